@@ -5,4 +5,5 @@
 
 from pxd.executors.mlx.patches import import_mlx_lm
 
+# This must precede any other import of mlx-lm, which would change the limit on open files.
 import_mlx_lm()

@@ -2,6 +2,10 @@
 
 transformers knows the names that each release gave a setting, and the defaults for missing ones;
 mlx-lm knows only some names, and has its own defaults.
+
+So `read_config` lets transformers read the file, merges the result back (`_merged`), and then
+copies settings to the names that mlx-lm reads (`_with_mlx_lm_names`). Throughout, `text` is the
+language model's part of a configuration.
 """
 
 import json
@@ -30,6 +34,7 @@ _NEVER_ASSUMED = frozenset(
 """A file without a model's sizes is damaged, so these never get default values."""
 
 _UNCHANGED = frozenset({"architectures", "eos_token_id", "quantization", "quantization_config"})
+"""Settings that keep the file's value, whatever transformers makes of them."""
 
 
 def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> Config:
@@ -37,6 +42,7 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
 
     Args:
         tied: False if the files have a separate `lm_head`, whatever the config says.
+        yarn: The rope scaling for a longer context than the model's own, if one was asked for.
     """
     config = load_config(path)
     if config.get("model_file") is not None:
@@ -60,7 +66,7 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
     config = _with_mlx_lm_names(config)
     text = text_of(config)
     if config.get("model_type") in ("gemma3", "gemma4") and "vocab_size" in text:
-        config["vocab_size"] = text["vocab_size"]  # mlx-lm overrides the one with the other.
+        config["vocab_size"] = text["vocab_size"]  # In mlx-lm, the outer one wins.
     if not tied:
         text["tie_word_embeddings"] = False
     elif resolved and "tie_word_embeddings" in config:
@@ -75,6 +81,7 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
 def _check_quantization(config: Config) -> None:
     """Raise `ExecutorError` for quantized weights that neither mlx-lm nor pxd can read."""
     quantization = config["quantization_config"]
+    # Accept MLX's own format, and those that pxd repacks.
     if isinstance(config.get("quantization"), dict) or format_of(config) is not None:
         return
     method = quantization.get("quant_method") if isinstance(quantization, dict) else quantization
@@ -116,6 +123,7 @@ def _as_transformers_reads(config: Config) -> Config | None:
 def _with_aliases(hf_config: Any) -> Config:
     """Return all settings, under every name that transformers has for them."""
     resolved: Config = hf_config.to_dict()
+    # Drop the window settings that a default configuration of this type does not have.
     for name in _WINDOWS - type(hf_config)().to_dict().keys():
         resolved.pop(name, None)
     for alias, name in type(hf_config).attribute_map.items():
@@ -143,12 +151,13 @@ def _with_mlx_lm_names(config: Config) -> Config:
     """Return a copy of `config` that has its settings under the names that mlx-lm reads."""
     config = dict(config)
     layer_types = config.get("layer_types") or ()
+    # mlx-lm wants the period with which full attention recurs, not a list of layers.
     if {"linear_attention", "full_attention"} == set(layer_types):
         config["full_attention_interval"] = layer_types.index("full_attention") + 1
     if {"sliding_attention", "full_attention"} == set(layer_types):
         config["sliding_window_pattern"] = layer_types.index("full_attention") + 1
     if config.get("model_type") == "exaone4" and layer_types:
-        letters = {"sliding_attention": "L", "full_attention": "G"}
+        letters = {"sliding_attention": "L", "full_attention": "G"}  # local, global
         config["sliding_window_pattern"] = "".join(letters[kind] for kind in layer_types)
     if config.get("model_type") == "gemma4_text" and "per_layer_config" in config:
         # It lists what differs in layers of full attention. Other layouts fail by their shapes.
@@ -185,6 +194,7 @@ def _add_rope_aliases(config: Config) -> None:
 
 _GRANITE_TYPES = {"linear_attention": "mamba", "full_attention": "attention"}
 
+# {names that mlx-lm's models read: the setting in `rope_parameters`}
 _ROPE_ALIASES = {
     ("rope_theta", "rotary_emb_base"): "rope_theta",
     ("partial_rotary_factor", "rotary_pct"): "partial_rotary_factor",

@@ -2,6 +2,8 @@
 
 In 16 bits, MLX 0.32 rounds after every addition there. A product in bfloat16 is then 3 % off and
 takes ten times as long; in float16 it takes forty times as long.
+
+Each quantized module gets a subclass of its own class that converts its inputs.
 """
 
 from functools import cache
@@ -41,6 +43,7 @@ def _float32_embedding_class(base: Any, dtype: mx.Dtype) -> type:
             return super().__call__(tokens).astype(dtype)  # Its scales may have another type.
 
         def as_linear(self, x: mx.array) -> mx.array:
+            """Compute logits, for a model whose `lm_head` is tied to the embedding."""
             return super().as_linear(x.astype(mx.float32))
 
     return InFloat32

@@ -1,4 +1,8 @@
-"""Describes a model for planning, from its files and a dry run without weights."""
+"""Describes a model for planning, from its files and a dry run without weights.
+
+The planner learns the memory that each layer needs for KV and recurrent state, and the `splits`:
+the layers at which a stage may begin.
+"""
 
 from pathlib import Path
 
@@ -40,9 +44,10 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     """
     model_files = open_files(path, variant)
     model = make_skeleton(path, tied=model_files.tied, yarn=model_files.yarn)
-    why_whole = ""
+    why_whole = ""  # why the model cannot be split into stages; empty if it can
     try:
-        if not model_files.missing and not model_files.absent:
+        is_downloaded = not model_files.missing and not model_files.absent
+        if is_downloaded:
             check_weights(path, model_files)
         try:
             plan = plan_split(model, model_files.layers)
@@ -63,6 +68,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     kv_bytes, state_bytes = zip(*map(sizes_of, _caches_by_layer(stage, plan, dtype)), strict=True)
     vision = vision_to_run(path, variant)
     why_no_images = _why_no_images(path, model_files, model, vision) if vision else ""
+    # Some models send further values between stages, as extra columns of the hidden state.
     extra_columns = max((columns(carried, dtype) for carried in plan.carried.values()), default=0)
     context = model_files.context
     if not context:
@@ -81,6 +87,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         description,
         mtp_bytes=mtp_bytes(path, model_files, model, dtype) if model_files.mtp_tensors else 0,
         why_no_images=why_no_images[:MAX_REASON],
+        # This must come last, because it leaves `model` unusable.
         sharding=describe_sharding(model, model_files, config),
     )
 

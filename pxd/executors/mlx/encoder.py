@@ -1,4 +1,7 @@
-"""Runs encoders with mlx-vlm's code, in float32."""
+"""Runs encoders with mlx-vlm's code, in float32.
+
+An encoder is a BERT-like model for embeddings or reranking. It runs as a whole, without a KV cache.
+"""
 
 from functools import partial
 from pathlib import Path
@@ -34,6 +37,7 @@ class MlxEncoder:
         self._reranks = reranks
 
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
+        """Return a reranker's logits, or else the last hidden states. Inputs are ``(texts, n)``."""
         output = self._model(
             mx.array(tokens.astype(np.int32)),
             attention_mask=mx.array(mask.astype(np.int32)),
@@ -51,6 +55,7 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
     """Load an encoder that takes `size` bytes. Implements `LoadEncoder`."""
     check_device()
     check_fits(size, free_memory(), ADVICE)
+    # This limits the freed buffers that MLX keeps for reuse.
     mx.set_cache_limit(spec.scratch_bytes // 2)
     path = Path(spec.path)
     config = ModelConfig.read(path).raw
@@ -76,6 +81,7 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
 
 
 def _package_of(config: Config) -> str:
+    """Return the name of the package in `mlx_vlm.models` that has this encoder's code."""
     model_type: str = config["model_type"]
     return model_type if model_type in ("bert", "modernbert") else "xlm_roberta"
 
@@ -110,6 +116,7 @@ def _skeleton(raw: Config) -> Any:
 def _modernbert_settings(config: Config) -> Config:
     """Translate ModernBERT's settings for mlx-vlm. Raises `ValueError` if that is impossible."""
     is_local = [kind == "sliding_attention" for kind in config["layer_types"]]
+    # The index of the next global layer after layer 0, or the number of layers if there is none.
     period = [*is_local, False].index(False, 1)
     if is_local != [layer % period != 0 for layer in range(len(is_local))]:
         raise ValueError("its layer_types follow no period")
@@ -133,4 +140,5 @@ def _attend(
     *args: Any,
     **kwargs: Any,
 ) -> mx.array:
+    """Replace mlx-vlm's attention function with one that takes at most `max_bytes`."""
     return attend_in_pieces(max_bytes, queries, keys, values, *args, **kwargs)

@@ -1,4 +1,8 @@
-"""Wraps the calls of single modules, wherever a model's code holds them."""
+"""Wraps the calls of single modules, wherever a model's code holds them.
+
+MLX has no forward hooks, and Python looks up `__call__` on the class. So a hooked module gets a
+subclass whose `__call__` runs the hook.
+"""
 
 from collections.abc import Callable
 from functools import cache
@@ -26,6 +30,7 @@ def add_hook(module: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
 @cache
 def _with_hook(module_class: Any) -> type:
     def call(module: Any, *args: Any, **kwargs: Any) -> Any:
+        # `__get__` binds the original method to this module.
         return module.hook(module_class.__call__.__get__(module), *args, **kwargs)
 
     return type(module_class.__name__, (module_class,), {"__call__": call})

@@ -14,6 +14,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 
 _ACTIVATIONS = ("hidden_act", "hidden_activation", "activation_function", "mlp_hidden_act")
+# Settings of config.json that change a model's output, but not the shapes of its weights.
 _SIGNIFICANT = (
     *_ACTIVATIONS,
     "add_cross_attention",
@@ -56,6 +57,7 @@ def check_ignored(model: nn.Module, config: Config) -> None:
     if text.get("model_type") not in CONFIG_MAPPING:
         return
     defaults = CONFIG_MAPPING[text["model_type"]]().to_dict()
+    # Every word in the model's source code. A setting that appears there is assumed to be handled.
     identifiers = set(re.findall(r"\w+", "".join(_sources(model))))
     for name in _SIGNIFICANT:
         if name not in text or name not in defaults or name in identifiers:
@@ -75,7 +77,7 @@ def _normalize(value: Any) -> Any:
     """Map equivalent values of a setting to the same value."""
     if isinstance(value, str):
         return _ALIKE.get(value, value)
-    return value or None
+    return value or None  # False, 0 and None all mean "off".
 
 
 def _sources(model: nn.Module) -> Iterator[str]:

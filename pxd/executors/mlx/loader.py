@@ -2,6 +2,13 @@
 
 All files are opened lazily. Only the stage's own layers ever take memory, and what it needs of the
 model's *ends*: the embedding, the final norm and `lm_head`.
+
+A stage is layers [start, end). MLX reads a weight only when it is *evaluated*, and a *dry run*
+builds a graph without evaluating it. Loading has three levels:
+
+- `_Loading` runs mlx-lm's `load_model`, with hooks that drop the weights of other stages.
+- `load_stage` evaluates the stage's weights; with tensor parallelism, only this rank's shard.
+- `load_runner` adds the vision encoder, the multi-token prediction (MTP) head and the KV cache.
 """
 
 import gc
@@ -80,6 +87,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
         # At this limit, MLX waits for its pending operations, and frees what it has cached.
         mx.set_memory_limit(spec.memory_limit)
     if spec.working_bytes:
+        # This limits the freed buffers that MLX keeps for reuse; it is not the KV cache.
         mx.set_cache_limit(spec.working_bytes // 4)
     group = ShardGroup(spec.shard) if spec.shard else None
     with wrap_library_errors():
@@ -94,6 +102,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
         )
         images, encoder = _load_vision(spec, model_files, stage, dtype)
     batch_decodes = supports_batches(stage, dtype)
+    # Speculative decoding needs caches that pxd can roll back, which those with a layout are.
     can_rollback = layout_of(stage, dtype) is not None and supports_speculation(stage, dtype)
     has_mtp = can_rollback and stage.last and group is None and model_files.mtp_tensors
     mtp_head = _load_mtp_head(spec, model_files, stage, dtype) if has_mtp else None
@@ -103,8 +112,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     cache_spec = _cache_spec(stage, dtype, spec, model_files.context, can_rollback)
     kv_cache = MlxKVCache(stage, dtype, cache_spec, limited=spec.kv_bytes > 0)
     mx.clear_cache()
-    runner = MlxRunner if group is None else partial(MlxShardedRunner, group)
-    return runner(
+    make_runner = MlxRunner if group is None else partial(MlxShardedRunner, group)
+    return make_runner(
         stage,
         dtype,
         kv_cache,
@@ -120,18 +129,21 @@ def _load_mtp_head(
     spec: LoadSpec, model_files: ModelFiles, stage: MlxStage, dtype: mx.Dtype
 ) -> MlxMtpHead | None:
     """Load the MTP head; return None if it does not fit, or fails its first pass."""
-    head = None
+    mtp_head = None
 
     def run() -> None:
-        nonlocal head
-        head = MlxMtpHead(Path(spec.path), model_files, stage.model, dtype)
+        nonlocal mtp_head
+        mtp_head = MlxMtpHead(Path(spec.path), model_files, stage.model, dtype)
         if not spec.has_mtp_memory:
             raise ExecutorError("the plan has set no memory aside for it")
+        # The MTP head embeds tokens, so it loads the embedding if this stage has not.
         embedding_bytes = 0 if stage.first or model_files.tied else model_files.embedding_bytes
-        check_fits(head.nbytes() + embedding_bytes + spec.working_bytes, free_memory(), _advice())
-        head.load()
+        check_fits(
+            mtp_head.nbytes() + embedding_bytes + spec.working_bytes, free_memory(), _advice()
+        )
+        mtp_head.load()
 
-    return head if try_fast_path("mtp", run) else None
+    return mtp_head if try_fast_path("mtp", run) else None
 
 
 def _load_vision(
@@ -140,18 +152,21 @@ def _load_vision(
     """Load what the stage needs for images. If the model's encoder is refused, serve text only."""
     path = Path(spec.path)
     vision = vision_to_run(path, spec.variant)
+    # Qwen3-VL adds image embeddings to its first layers (DeepStack), and only the first stage has
+    # them. If a stage begins among those layers, the pipeline was planned without images.
     if vision is None or 0 < spec.start < vision.deepstack_layers:
-        return None, None  # Only a plan without images cuts there.
+        return None, None
     config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     try:
         images = ImageEffects(stage.model, range(spec.start, spec.end), vision, config, dtype)
         if not stage.first or (spec.shard and spec.shard.rank):
-            return images, None
+            return images, None  # Only rank 0 of the first stage encodes images.
         encoder = MlxVisionEncoder(config, images)
         encoder.assign(path, model_files)
     except ExecutorError as refusal:
         record_fast_path(VISION_ENCODER, str(refusal))
         return None, None
+    # Refuse a first stage that ends among the DeepStack layers.
     splits = splits_with_images(tuple(range(1, model_files.layers)), vision)
     check_cuts(model_files, splits, 0, spec.end)
     check_fits(sum(array.nbytes for array in encoder.weights.values()), free_memory(), _advice())
@@ -163,7 +178,8 @@ def _cache_spec(
     stage: MlxStage, dtype: mx.Dtype, spec: LoadSpec, context: int | None, can_rollback: bool
 ) -> CacheSpec:
     """Find out what the caches can do, and how much fits into the planned bytes."""
-    # Shadow caches take 8 bytes a token. Plans do not count them, so neither may the capacity.
+    # Shadow caches only serve to make masks, and take 8 bytes a token. The planner does not count
+    # them, so neither may the capacity.
     caches = stage.without_shadows(example_caches(stage, dtype))
     token_bytes, state_bytes = sizes_of(caches)
     sizes = CacheSizes(token_bytes, state_bytes, stage.hidden_size)
@@ -220,17 +236,17 @@ def load_stage(
     if mx.default_device() == mx.cpu:
         multiply_in_float32(model, loading.dtype)
     stage = loading.stage
-    ends_bytes = 0
+    ends_bytes = 0  # A whole model counts as one "layer", which includes its ends.
     if isinstance(stage, PartialMlxStage):
-        stage.tap()
+        stage.tap()  # Hooks up the values that enter and leave the stage.
         ends_bytes = stage_bytes(model_files, start, end) - sum(model_files.layer_bytes[start:end])
         if not stage.last:
             ends_bytes = model_files.embedding_bytes if stage.first else 0
     if stage.last:
-        stage.watch_norm()
+        stage.watch_norm()  # Exposes the input of `lm_head`.
     parameters = [layer.parameters() for layer in stage.own_layers]
     arrays = [array for _, array in tree_flatten(parameters)]
-    layer_bytes = sum(array.nbytes for array in arrays) or 1
+    layer_bytes = sum(array.nbytes for array in arrays) or 1  # Progress divides by it.
     check_memory(ends_bytes + layer_bytes)
     loaded_bytes = 0
     # Converting a weight, or reading it to cut a shard, takes several times its size for a moment.
@@ -257,8 +273,11 @@ def check_weights(directory: Path, model_files: ModelFiles) -> nn.Module:
 def first_values(
     directory: Path, model_files: ModelFiles, names: Collection[str], count: int
 ) -> dict[str, np.ndarray]:
-    """Up to `count` first values of each parameter in `names`, as float32 ``(values,)``, as mlx-lm
-    computes with them. Reads one whole parameter at a time. Raises `ExecutorError`."""
+    """Return the first `count` values of each parameter in `names`, as flat float32 arrays.
+
+    They are as mlx-lm computes with them. Reads one whole parameter at a time. Raises
+    `ExecutorError`.
+    """
     parameters = dict(tree_flatten(check_weights(directory, model_files).parameters()))
     if unknown := {*names} - parameters.keys():
         raise ExecutorError(f"mlx-lm's model has no {listed(unknown)}")
@@ -271,7 +290,14 @@ def first_values(
 
 
 class _Loading:
-    """Hooks into one `load_model`, when it makes the model and when it assigns weights."""
+    """Hooks into one `load_model`, when it makes the model and when it assigns weights.
+
+    `load_model` calls back in this order:
+
+    1. `model_classes`, whose constructor builds the model and sets `stage`.
+    2. The model's `sanitize`, which gives the files' tensors the model's names and layout.
+    3. The model's `load_weights`, where `_check_and_fill` sets `absent` and `dtype`.
+    """
 
     stage: MlxStage
     absent: Collection[str] = ()  # tensors that the model has and the files lack
@@ -319,8 +345,11 @@ class _Loading:
         model_files = self.model_files
         start = self.start
         end = self.end
+        # The name prefixes of all layers' tensors, and of this stage's. For a whole model they stay
+        # empty, and so match every name.
         self._layer_prefix = ""
         self._own_prefixes: tuple[str, ...] = ("",)
+        # Ranks other than 0 compute no logits, so they are partial stages even with all layers.
         if end - start == model_files.layers and not self.rank:
             self.stage = MlxStage(model, model_files.hidden_size or 0, vocab_size_of(twin))
         else:
@@ -343,7 +372,7 @@ class _Loading:
 
         def sanitize_own(weights: Weights) -> Weights:
             kept = {name: value for name, value in weights.items() if not self._is_partial(name)}
-            lay_out = sanitize or dict
+            lay_out = sanitize or dict  # `dict` leaves the weights as they are.
             if self.repack_format is None:
                 sanitized = lay_out(upcast(kept) if self.model_files.upcast else kept)
             else:
@@ -353,6 +382,7 @@ class _Loading:
                 sanitized = convert(
                     kept, self._read_headers(), self.repack_format, self.dtype, lay_out, names
                 )
+            # Keep this stage's layers, and everything outside the layers.
             return {
                 name: value
                 for name, value in sanitized.items()
@@ -360,7 +390,7 @@ class _Loading:
             }
 
         def load_own_weights(weights: list[tuple[str, mx.array]], strict: bool = True) -> nn.Module:
-            fillers = self._check(model, dict(weights))
+            fillers = self._check_and_fill(model, dict(weights))
             return load_weights([*weights, *fillers], strict=strict)
 
         # Bypass the module tree: nn.Module would treat a plain assignment as a parameter.
@@ -385,7 +415,7 @@ class _Loading:
             return bool(self.model_files.missing)
         return name in self.model_files.absent
 
-    def _check(self, model: nn.Module, weights: Weights) -> list[tuple[str, mx.array]]:
+    def _check_and_fill(self, model: nn.Module, weights: Weights) -> list[tuple[str, mx.array]]:
         """Compare the checkpoint with the model; returns fillers for what the checkpoint lacks.
 
         Only the ends of the model may be incomplete, since a stage may not need them. Missing
@@ -413,7 +443,8 @@ class _Loading:
                 if self.model_files.is_left_out(name) or not _is_copy(name, weights)
             ],
         )
-        # Some models keep most of their small tensors in float32.
+        # Take the most common float type, without the tensors that the model always keeps in
+        # float32. If it has no `cast_predicate`, all count.
         castable = filter(getattr(model, "cast_predicate", None), present)
         dtype_counts = Counter(weights[name].dtype for name in castable if _is_float(weights[name]))
         if dtype_counts:
@@ -444,6 +475,7 @@ def _warm_up(stage: MlxStage, loading: _Loading) -> None:
         output = stage.forward(dummy_inputs(stage, 2, loading.dtype), caches)[:, -1:]
         mx.eval(output, [cache.state for cache in caches])
     except (RuntimeError, ValueError) as error:
+        # That is MLX's operation for the matrix products of experts.
         if "GatherMM" not in str(error):
             raise
         raise ExecutorError(

@@ -45,7 +45,7 @@ def _memory() -> int:
 
 
 def _product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
-    """Return a function that runs one matrix product of these sizes."""
+    """Return a function that multiplies ``(rows, inputs)`` by a weight ``(outputs, inputs)``."""
     x = mx.ones((rows, inputs), getattr(mx, dtype))
     weight = mx.ones((outputs, inputs), getattr(mx, dtype))
     mx.eval(x, weight)

@@ -1,4 +1,10 @@
-"""Runs a model's MTP head with mlx-vlm's drafters, in place of their own drafting loop."""
+"""Runs a model's MTP head with mlx-vlm's drafters, in place of their own drafting loop.
+
+The multi-token prediction (MTP) head is a small extra layer that proposes draft tokens for
+speculative decoding. From a token and the model's hidden state before it, it predicts the next
+token. A *drafter* is mlx-vlm's module for such a head. It has its own KV cache, and borrows the
+model's embedding and `lm_head`.
+"""
 
 import logging
 import re
@@ -44,14 +50,16 @@ class MlxMtpHead:
             multiply_in_float32(self._drafter, dtype)
         self._model = model
         self._dtype = dtype
-        self._length = 0
-        # Where a model has this module, the head takes its input instead of that of `lm_head`.
+        self._length = 0  # the tokens in the drafter's KV cache
+        # This module joins a model's parallel residual streams. Where it exists, the MTP head takes
+        # its input instead of that of `lm_head`.
         self._mixer = model.get("language_model", model).model.get("hyper_connection_mixer")
         streams = model.args.hc_count if self._mixer is not None else 1
         self._width = streams * (model_files.hidden_size or 0)
 
     def nbytes(self) -> int:
         """Return the bytes of the head's weights and full KV cache, without the embeddings."""
+        # Add one token, lazily, to see how much KV it takes.
         self._run([0], mx.zeros((1, self._width)), 0)
         token_bytes = _nbytes([cache.state for cache in self._drafter._cache])
         return _nbytes(self._drafter.parameters()) + MTP_CONTEXT * token_bytes
@@ -85,7 +93,13 @@ class MlxMtpHead:
     def __call__(
         self, tokens: Sequence[int], hidden: NDArray[np.float32], position: int
     ) -> tuple[mx.array, NDArray[np.float32]]:
-        if position == 0:  # The drafters leave out the first token, which has no hidden state.
+        """Append `tokens` at `position`, each with the `hidden` state before it, ``(n, width)``.
+
+        Returns the logits ``(1, vocab)`` after the last token, and the hidden state to feed back.
+        """
+        # The drafter leaves out a sequence's first token, which has no hidden state before it.
+        # So all its positions are one less than the caller's.
+        if position == 0:
             tokens = tokens[1:]
             hidden = hidden[1:]
             position = 1
@@ -106,7 +120,7 @@ class MlxMtpHead:
         drafter = self._drafter
         if position == 0:
             drafter.reset(self._model)
-        elif position < self._length:
+        elif position < self._length:  # Roll back what earlier drafts have added.
             for cache in drafter._cache:
                 cache.trim(self._length - position)
         drafter._next_position = position
@@ -135,9 +149,10 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
     """
     config = read_config(path, tied=model_files.tied)
     import_vlm("mlx_vlm", model_files.architecture)
+    # mlx-vlm's tool that extracts this family's MTP head from a model's files.
     splitter = patches.import_drafters().get_mtp_splitter(source_config=config)
     text = splitter.read_text_config(config)
-    # Text has the same position in all sections.
+    # Any `mrope_section` will do as a default: text has the same position in all sections.
     text["rope_parameters"] = {"mrope_section": [11, 11, 10]} | text["rope_parameters"]
     package = import_module(f"mlx_vlm.speculative.drafters.{splitter.output_model_type}")
     drafter = package.Model(
@@ -156,6 +171,7 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
         formats.add(metadata.get("format"))
 
     def lay_out(weights: Weights) -> Weights:
+        """Give the tensors the drafter's names and layout. MLX's files only lose a prefix."""
         if formats == {"mlx"} and all(map(_PREFIX.match, weights)):
             return {_PREFIX.sub("", name): array for name, array in weights.items()}
         named = {_PREFIX.sub("mtp.", name): array for name, array in weights.items()}
@@ -170,6 +186,7 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
         weights = convert(stored, infos, repack_format, dtype, lay_out, packable)
 
     def quantization_of(name: str, module: nn.Module) -> Config | bool:
+        """Return a module's quantization settings, or False to leave it unquantized."""
         if f"{name}.scales" not in weights:
             return False
         return infer_quant_config(name, module, weights)

@@ -20,6 +20,7 @@ class MlxOps:
         self.on_cpu = mx.default_device().type == mx.DeviceType.cpu
 
     def peak_bytes(self, run: Callable[[], None]) -> int:
+        """Call `run`, and return the peak of the temporary memory that it took."""
         mx.reset_peak_memory()
         run()
         mx.synchronize()
@@ -60,8 +61,9 @@ class MlxOps:
 
     def greedy(self, x: mx.array) -> mx.array:
         """Return the likeliest tokens of logits ``(rows, vocab)``, as uint32 ``(rows, 1)``."""
-        # `mlx_lm.generate_step` normalizes in the model's dtype first, which can round two logits
-        # to one value. It reduces its single row over all axes; other kernels round differently.
+        # Break ties exactly as `mlx_lm.generate_step` does. It normalizes in the model's dtype
+        # first, which can round two logits to one value. And it reduces its single row over all
+        # axes; other kernels round differently.
         axis = None if x.shape[0] == 1 else -1
         return self.argmax(x - mx.logsumexp(x, axis=axis, keepdims=True))
 

@@ -3,6 +3,10 @@
 A prefill runs alone, on the request's own caches, and so does a row that verifies draft tokens.
 Decodes run in batches of similar lengths; a single one runs on its own caches, and so computes
 exactly what `mlx_lm.generate_step` would.
+
+A *row* is a run of consecutive tokens of one request, of which the last `num_samples` need logits.
+It becomes a prefill chunk without logits, followed by a sampled chunk: a *decode* if that has one
+token, and else a *verify*. Either may be absent.
 """
 
 from typing import NamedTuple
@@ -46,15 +50,19 @@ def split_batch(
     prefills: list[RowChunk] = []
     verifies: list[RowChunk] = []
     decodes: list[RowChunk] = []
+    # With images, the last position that each token attends to, which may lie ahead of it.
     ends = batch.images.attention_ends if batch.images is not None else None
     # Whether each token must share its pass with the next.
-    joined = np.zeros(len(batch.positions), bool) if ends is None else ends > batch.positions
+    joined_to_next = (
+        np.zeros(len(batch.positions), bool) if ends is None else ends > batch.positions
+    )
     start = 0
     for index, row in enumerate(batch.rows):
         # The last token of a prompt is a normal decode: the logits before it are never needed.
         num_prefill = row.count - row.num_samples
         end = start + row.count
-        while row.num_samples and num_prefill and joined[start + num_prefill - 1]:
+        # If the prefill would end within an image, move that whole image to the sampled chunk.
+        while row.num_samples and num_prefill and joined_to_next[start + num_prefill - 1]:
             num_prefill -= 1
         if num_prefill:
             prefills.append(
@@ -78,11 +86,12 @@ def split_batch(
         start = end
     passes: list[list[RowChunk]] = []
     for chunk in (*prefills, *verifies):
-        passes += [[part] for part in _split_chunk(chunk, max_pairs, joined)]
+        passes += [[part] for part in _split_chunk(chunk, max_pairs, joined_to_next)]
     # Decodes come last, because they may continue where a prefill ends.
     batched = []
     for chunk in decodes:
-        # An empty cache cannot be merged into a batch.
+        # An empty cache cannot be merged into a batch. And requests for embeddings (`pooled`) need
+        # hidden states that only a pass of their own returns.
         if batch_decodes and chunk.position > 0 and chunk.request not in batch.pooled:
             batched.append(chunk)
         else:
@@ -90,9 +99,12 @@ def split_batch(
     return [*passes, batched] if batched else passes
 
 
-def _split_chunk(chunk: RowChunk, max_pairs: int, joined: NDArray[np.bool_]) -> list[RowChunk]:
+def _split_chunk(
+    chunk: RowChunk, max_pairs: int, joined_to_next: NDArray[np.bool_]
+) -> list[RowChunk]:
     """Split a chunk if its attention would take too much memory."""
-    if not chunk.position:  # The size of steps was measured with such chunks.
+    # The max tokens of a step were measured at the start of a prompt, so such a chunk fits.
+    if chunk.position == 0:
         return [chunk]
     seq_len = chunk.position + chunk.end - chunk.start
     max_tokens = max(MIN_TOKENS, max_pairs // seq_len)
@@ -100,7 +112,7 @@ def _split_chunk(chunk: RowChunk, max_pairs: int, joined: NDArray[np.bool_]) -> 
     start = chunk.start
     while start < chunk.end:
         end = min(start + max_tokens, chunk.end)
-        while end < chunk.end and joined[end - 1]:
+        while end < chunk.end and joined_to_next[end - 1]:
             end += 1
         position = chunk.position + start - chunk.start
         parts.append(chunk._replace(position=position, start=start, end=end))

@@ -1,4 +1,11 @@
-"""All that pxd replaces in MLX, mlx-lm and mlx-vlm, and their private names that it uses."""
+"""All that pxd replaces in MLX, mlx-lm and mlx-vlm, and their private names that it uses.
+
+A `Patch` names a library's attribute: `apply` replaces it for good, and `applied` within a block.
+`postpone` defers a package's `__init__`, so that its submodules can be imported without it.
+Functions that wrap the original have `@cache`, so that they do so only once.
+
+Tests fail if an installed release is not in `CHECKED_ON`, or if a listed name is gone.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -122,6 +129,7 @@ def replace_vision_attention(package: str, attend: Call) -> None:
 
     No language model uses the functions that this replaces.
     """
+    # Give only these modules a copy of `mx` in which that one function differs.
     fast = SimpleNamespace(**vars(mx.fast) | {"scaled_dot_product_attention": attend})
     for patch in (_SHARED_MX, _VISION_MX[package]):
         patch.apply(SimpleNamespace(**vars(mx) | {"fast": fast}))
@@ -144,6 +152,7 @@ def look_up_gemma4_positions() -> None:
     """Look up Gemma 4's position embeddings by index. mlx-vlm's one-hot vectors take 200 MB."""
 
     def look_up(embedder: Any, positions: mx.array, padding: mx.array) -> mx.array:
+        # There is a table for each of the image's two axes. Padding has negative positions.
         rows = embedder.position_embedding_table[mx.arange(2), mx.maximum(positions, 0)]
         return mx.where(padding[..., None], 0, rows.sum(axis=-2))
 

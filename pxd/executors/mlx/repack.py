@@ -2,6 +2,12 @@
 
 Integers in groups and MXFP4 keep their codes and bits. All else is requantized to 8 bits. Nothing
 is computed here: `pxd.weights` decodes MLX's lazy arrays.
+
+A quantized weight has integer *codes*, and a scale and a bias for each *group* of columns. A
+model's `sanitize` renames, stacks and slices weights, but knows nothing of these formats. So
+`convert` runs it four times: on the dequantized weights, and with their codes, scales and biases in
+their place. Where those three still fit together afterward, they replace the dequantized weight,
+which is then never evaluated.
 """
 
 import logging
@@ -32,6 +38,7 @@ def format_of(config: Mapping[str, Any]) -> QuantConfig | None:
     Raises `ExecutorError` for a variant that pxd cannot read.
     """
     settings = config.get("quantization_config")
+    # With `quantization`, the files are in MLX's own format already.
     if not isinstance(settings, Mapping) or isinstance(config.get("quantization"), Mapping):
         return None
     needed = method_of(settings) in METHODS and not is_mxfp8(settings)
@@ -59,9 +66,9 @@ def convert(
     to `dtype`. Raises `ExecutorError` if a tensor is not stored as the configuration says.
     """
     headers = {name: (infos[name].dtype, infos[name].shape) for name in weights if name in infos}
-    quantized, others = find_quantized(headers, weights.__getitem__, config)
-    claimed = headers.keys() - {*others}
-    plain = {name: value for name, value in weights.items() if name not in claimed}
+    quantized, unquantized_names = find_quantized(headers, weights.__getitem__, config)
+    quantized_part_names = headers.keys() - {*unquantized_names}
+    plain = {name: value for name, value in weights.items() if name not in quantized_part_names}
     packed: list[Weights] = [{}, {}, {}]  # codes, scales and biases
     num_requantized = 0
     for name, stored in quantized.items():
@@ -72,8 +79,8 @@ def convert(
             if parts is not None:
                 num_requantized += 1
         plain[name] = values.astype(dtype)
-        for group, part in zip(packed, parts or (), strict=False):
-            group[name] = part
+        for parts_by_name, part in zip(packed, parts or (), strict=False):
+            parts_by_name[name] = part
     if num_requantized:
         log.info("%d weights have no kernel in MLX and are requantized to 8 bits", num_requantized)
     # Code that renames, stacks and cuts rows does the same to each part of a quantized weight.
@@ -87,7 +94,7 @@ def convert(
         ):
             converted[name] = codes[name]
             converted[f"{module}.scales"] = scales[name]
-            if biases[name].dtype != mx.uint8:
+            if biases[name].dtype != mx.uint8:  # MXFP4 has no biases; see `Packed`.
                 converted[f"{module}.biases"] = biases[name]
     return converted
 
@@ -97,13 +104,17 @@ def _lossless(
 ) -> tuple[mx.array, Packed] | None:
     """Return the dequantized and the packed weight, if MLX has a kernel for its codes."""
     size = mlx_group_size(weight.group_size)
+    # MLX computes code * scale + bias over consecutive columns. That rules out a lookup `table`,
+    # and GPTQ's reordered columns (`g_idx`).
     affine = weight.table is None and weight.g_idx is None and stored.group_size
     if size is None or not (affine or stored.format == "mxfp4"):
         return None
     codes = mx.contiguous(weight.codes).view(mx.uint32)
     if not affine:
+        # MXFP4's scales are powers of two. Drop float32's 23 mantissa bits to get the exponents.
         exponents = (weight.scales.view(mx.uint32) >> 23).astype(mx.uint8)
         return mx.dequantize(codes, exponents, mode="mxfp4"), (codes, exponents, exponents)
+    # If MLX's groups are smaller than the file's, repeat each scale and bias.
     scales, biases = (
         mx.repeat(part, weight.group_size // size, axis=-1)
         for part in (weight.scales, weight.affine_biases())
@@ -129,5 +140,6 @@ def _parts_fit(plain: mx.array, codes: Any, scales: Any, biases: Any) -> bool:
     return (
         codes.shape[:-1] == scales.shape[:-1] == rows
         and any(scales.shape[-1] * size == columns for size in MLX_GROUP_SIZES)
+        # Each word of codes has 32 bits.
         and any(codes.shape[-1] * 32 == columns * bits for bits in MLX_BITS)
     )

@@ -1,6 +1,12 @@
 """Corrects a model's rotary embedding where mlx-lm does not follow the configuration.
 
 Formulas and names are those of transformers' `modeling_rope_utils`.
+
+For each RoPE module, `_expected_params` computes what the configuration asks for, and
+`_current_params` reads what the module does. If they differ, a `Rotary` replaces it. Both give
+`lengths`, the positions per radian of each pair of columns (MLX calls them `freqs`), and a `factor`
+that scales the rotated columns. `text` is the language model's configuration, and `settings` its
+rope parameters for one type of layer.
 """
 
 import math
@@ -60,6 +66,7 @@ def set_rotary(model: nn.Module, config: Config) -> None:
         if settings is None or not isinstance(layer, nn.Module):
             continue
         for path, module in layer.named_modules():
+            # mlx-lm's scaled variants are recognized by their `_freqs`.
             if isinstance(module, nn.RoPE) or "_freqs" in module:
                 _correct(layer, path, module, settings, text)
 
@@ -73,7 +80,7 @@ def _correct(layer: nn.Module, path: str, rope: nn.Module, settings: Config, tex
         rope_type, settings, _dims(rope, rope_type, settings, text), text
     )
     current, current_factor = _current_params(rope)
-    has_same_lengths = current.shape == lengths.shape and np.allclose(current, lengths, 1e-4)
+    has_same_lengths = current.shape == lengths.shape and np.allclose(current, lengths, rtol=1e-4)
     if has_same_lengths and current_factor == factor:
         return
     *parents, name = path.split(".")
@@ -121,6 +128,7 @@ def _expected_params(
         return lengths * scale, 1.0
     if rope_type == "proportional":
         num_rotated = int(settings.get("partial_rotary_factor", 1.0) * dims // 2)
+        # An infinite length leaves a pair unrotated.
         return np.where(np.arange(dims // 2) < num_rotated, lengths * scale, np.inf), 1.0
     if rope_type == "llama3":
         low, high = settings["low_freq_factor"], settings["high_freq_factor"]
@@ -155,6 +163,7 @@ def _yarn_lengths(settings: Config, dims: int, trained_length: int) -> np.ndarra
     if settings.get("truncate", True):
         low, high = math.floor(low), math.ceil(high)
     low, high = max(low, 0), min(high, dims - 1)
+    # A ramp from 0 for pairs that turn fast to 1 for slow ones. 0.001 avoids a division by zero.
     stretched = np.clip((np.arange(dims // 2) - low) / ((high - low) or 0.001), 0, 1)
     return np.asarray(lengths / (stretched / settings["factor"] + 1 - stretched))
 

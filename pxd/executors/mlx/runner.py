@@ -1,4 +1,12 @@
-"""Runs batches on MLX, with mlx-lm's model code and caches."""
+"""Runs batches on MLX, with mlx-lm's model code and caches.
+
+A batch is split into forward *passes* (`passes.py`): one for each *chunk* of a request's tokens, or
+one for many decodes together. `_run` runs them, and puts their outputs back in the batch's order.
+
+MLX is lazy, so where arrays are evaluated decides both peak memory and waiting. Attention's
+temporary memory (*scratch*) grows with a chunk's query-key *pairs*. The limit on those starts low,
+and rises as prefills show how much memory they really take.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -25,7 +33,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import DType
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
-"""Caches grow this often, and MLX would keep their old arrays."""
+"""How often MLX's freed buffers are released. KV caches outgrow their arrays at this rate."""
 MAX_BORROWED = 2 << 30
 """The max bytes that attention may borrow from the unused KV budget."""
 
@@ -66,9 +74,10 @@ class MlxRunner:
         self.batch_decodes = batch_decodes
         self._weight_bytes = _weight_bytes(stage)
         self._steps = 0
+        self._scratch_bytes = scratch_bytes
         # Whether attention keeps its scores depends on the device and the model. Until passes show
         # otherwise, assume that it does: 16 bytes for each query-key pair and head of 64 values.
-        self._scratch_bytes = scratch_bytes
+        # That makes hidden_size / 4 bytes per pair.
         self._max_pairs = 4 * scratch_bytes // max(1, stage.hidden_size)
 
     def input_width(self, dtype: DType) -> int:
@@ -84,7 +93,10 @@ class MlxRunner:
     def forward_async(
         self, batch: ForwardBatch, tokens: mx.array, first: Sequence[mx.array]
     ) -> tuple[ForwardOutput, Callable[[], None]]:
-        """Decode int32 `tokens` ``(rows,)``, which may be lazy. Also return an undo function."""
+        """Decode int32 `tokens` ``(rows,)``, which may be lazy. Also return an undo function.
+
+        The evaluation of `tokens` and of the arrays in `first` is started before this step's own.
+        """
         # Start these separately: an array is ready only when all that were started with it are.
         mx.async_eval(tokens, *first)  # type: ignore[no-untyped-call]
         undos: list[Callable[[], None]] = []
@@ -105,17 +117,18 @@ class MlxRunner:
             inputs = self._images.without_placeholders(inputs, batch.images)
         outputs: list[mx.array] = []
         token_indices: list[int] = []  # of the rows of `outputs`
-        normed: defaultdict[int, list[mx.array]] = defaultdict(list)
+        # The final hidden states, for embedding requests and the multi-token prediction (MTP) head.
+        normed_by_row: defaultdict[int, list[mx.array]] = defaultdict(list)
         for chunks in passes:
             first_chunk = chunks[0]
-            pooled = None
+            pass_normed = None
             num_tokens = first_chunk.end - first_chunk.start
             measures_memory = num_tokens >= MIN_TOKENS and not first_chunk.sampled
             if measures_memory:
                 mx.reset_peak_memory()
             num_encoded = self._encoder.finished if self._encoder is not None else 0
             if len(chunks) > 1:
-                chunks_run, caches = self._batch_of(chunks)
+                chunks_run, caches = self._merge_into_batch(chunks)
                 before_pass(caches)
                 with self._with_images(batch, chunks_run):
                     output = self._run_decodes(inputs, chunks_run, caches)
@@ -124,7 +137,7 @@ class MlxRunner:
                 caches = self.kv_cache.caches_of(first_chunk.request)
                 before_pass(caches)
                 with self._with_images(batch, chunks):
-                    output, pooled = self._run_alone(inputs, first_chunk, caches, batch)
+                    output, pass_normed = self._run_alone(inputs, first_chunk, caches, batch)
                 compact(caches)
             to_evaluate = [cache.state for cache in caches]
             # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
@@ -132,9 +145,9 @@ class MlxRunner:
                 outputs.append(output)
                 token_indices += (i for chunk in chunks_run for i in range(chunk.start, chunk.end))
                 to_evaluate.append(output)
-            if pooled is not None:
-                normed[first_chunk.row].append(pooled)
-                to_evaluate.append(pooled)
+            if pass_normed is not None:
+                normed_by_row[first_chunk.row].append(pass_normed)
+                to_evaluate.append(pass_normed)
             # The sampler or `to_wire` waits for these. Decodes take little memory, unless they
             # dequantize their KV.
             is_small = num_tokens == 1 and not self.stage.unpack_bytes
@@ -143,20 +156,24 @@ class MlxRunner:
             else:
                 mx.eval(to_evaluate)  # which frees the activations before the next pass
                 # The memory of an image that was encoded meanwhile would count, too.
-                was_alone = self._encoder is None or self._encoder.started == num_encoded
-                if measures_memory and was_alone:
+                encoder_was_idle = self._encoder is None or self._encoder.started == num_encoded
+                if measures_memory and encoder_was_idle:
                     self._update_max_pairs(first_chunk)
         self._steps += 1
-        if not passes[0][0].sampled or self._steps % CLEAR_CACHE_STEPS == 0:
+        had_prefill = not passes[0][0].sampled  # Prefills come first.
+        if had_prefill or self._steps % CLEAR_CACHE_STEPS == 0:
             mx.clear_cache()
         values = _in_token_order(outputs, token_indices)
         if self.stage.last and values is not None and len(values) > len(batch.logits_indices):
             # Samples began within an image, which ran as a whole.
             values = values[mx.array(np.searchsorted(sorted(token_indices), batch.logits_indices))]
-        if batch.for_mtp:
-            return ForwardOutput(values, mtp_hidden=mx.concatenate(normed[0]) if normed else None)
+        if batch.for_mtp:  # Such a batch has only row 0.
+            return ForwardOutput(
+                values, mtp_hidden=mx.concatenate(normed_by_row[0]) if normed_by_row else None
+            )
         return ForwardOutput(
-            values, {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed.items()}
+            values,
+            {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed_by_row.items()},
         )
 
     def _update_max_pairs(self, chunk: RowChunk) -> None:
@@ -169,12 +186,15 @@ class MlxRunner:
     def _pairs_now(self) -> int:
         """Return the max query-key pairs of a pass, which may borrow half of the unused KV."""
         spec = self.kv_cache.spec
-        unused = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
-        borrowed = min(unused * spec.sizes.block_bytes // 2, MAX_BORROWED) if spec.sizes else 0
-        return self._max_pairs + self._max_pairs * borrowed // max(self._scratch_bytes, 1)
+        unused_blocks = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
+        borrowed_bytes = (
+            min(unused_blocks * spec.sizes.block_bytes // 2, MAX_BORROWED) if spec.sizes else 0
+        )
+        return self._max_pairs + self._max_pairs * borrowed_bytes // max(self._scratch_bytes, 1)
 
     def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
         passes = split_batch(batch, self._pairs_now(), batch_decodes=self.batch_decodes)
+        # Only the last pass can have several chunks: all decodes that may be batched.
         if len(passes[-1]) > 1:
             passes[-1:] = self._grouped(passes[-1])
         return passes
@@ -195,6 +215,7 @@ class MlxRunner:
         groups = self.kv_cache.group(lengths, self._weight_bytes)
         passes = []
         for group in groups:
+            # 0 unless the KV is quantized.
             row_bytes = self.stage.unpack_bytes * max(lengths[request] for request in group)
             max_rows = max(1, self._scratch_bytes // row_bytes) if row_bytes else len(group)
             chunks = [by_request[request] for request in group]
@@ -221,10 +242,10 @@ class MlxRunner:
             return self.stage.forward(pass_inputs, caches)[0], None
         return output[0], None if normed is None else normed[0].astype(mx.float32)
 
-    def _batch_of(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
+    def _merge_into_batch(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
         """Return the chunks in the order of their batch, and its caches."""
         by_request = {chunk.request: chunk for chunk in chunks}
-        requests, caches = self.kv_cache.batch_of(list(by_request))
+        requests, caches = self.kv_cache.merge_into_batch(list(by_request))
         return [by_request[request] for request in requests], caches
 
     def _run_decodes(self, inputs: mx.array, chunks: list[RowChunk], caches: Caches) -> mx.array:
@@ -247,6 +268,7 @@ def _weight_bytes(stage: MlxStage) -> int:
     weights: dict[str, mx.array] = dict(tree_flatten(stage.model.parameters()))
     if not isinstance(stage, PartialMlxStage):
         return sum(array.nbytes for array in weights.values())
+    # Of the weights outside the layers, a partial stage reads only those that it uses.
     ends = {
         name: array for name, array in weights.items() if not name.startswith(stage.layer_prefix)
     }

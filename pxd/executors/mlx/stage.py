@@ -4,6 +4,11 @@ The model's `__call__` still handles masks, scales and layer order. Stand-ins th
 replace the layers of other stages, each at its own index. The one before `start` inserts the
 incoming hidden state; the last own layer is tapped for the outgoing one. What the model computes
 around that (embedding of dummy tokens, norm, `lm_head`) is never evaluated and so costs nothing.
+
+`plan` is the result of a dry run of the whole model (`split/split.py`). It lists the *carried*
+values: arrays besides the hidden state that later layers need from earlier ones. They travel
+between stages as extra columns. `first` means that a stage takes token ids, and `last` that it
+returns logits.
 """
 
 from collections import defaultdict
@@ -49,10 +54,10 @@ class MlxStage:
     def __init__(self, model: nn.Module, hidden_size: int, vocab_size: int) -> None:
         self.model = model
         self.own_layers: list[Any] = [model]
-        """What this stage runs besides the model's ends. `tap` takes some of it out of `model`."""
+        """The modules that this stage runs: the whole model, or a partial stage's layers."""
         self.hidden_size = hidden_size
         self.vocab_size = vocab_size
-        self._normed: list[mx.array] | None = None
+        self._normed: list[mx.array] | None = None  # a list only during `forward_normed`
 
     def width(self, dtype: mx.Dtype, *, incoming: bool) -> int:
         """Return the columns of the incoming or outgoing hidden states, with carried values."""
@@ -77,11 +82,13 @@ class MlxStage:
 
     def skip_to(self, layer: int) -> None:
         """Run only the own layers from `layer` on, with new caches. Raises `ExecutorError`."""
+        # A whole model can only begin at layer 0; this raises for any other.
         check_skip((), 0, len(self.model.layers), layer)
 
     def watch_norm(self) -> None:
         """Hook into the inner model, for `forward_normed`. Call it on a loaded last stage."""
         with suppress(CannotSplit):
+            # The inner model owns the layers ("model" for "model.layers."), and ends with the norm.
             owner = find_layers(self.model).prefix.rstrip(".").rpartition(".")[0]
             inner = dict(self.model.named_modules()).get(owner)
             if owner and inner is not None:
@@ -126,25 +133,27 @@ class PartialMlxStage(MlxStage):
     ) -> None:
         super().__init__(model, plan.hidden_size, plan.vocab_size)
         self.first = start == 0
+        # With tensor parallelism, only rank 0 computes logits.
         self.last = end == plan.layers and not rank
         self._plan = plan
         self.start = start  # the first loaded layer
         self._end = end
         layer_list = find_layers(model)
         self.layer_prefix = layer_list.prefix
-        self._layers = layer_list.layers
-        self._all_layers = list(layer_list.layers)
+        # The model's own list, into which stand-ins are put, and a copy that keeps the real layers.
+        self._model_layers = layer_list.layers
+        self._real_layers = list(layer_list.layers)
         # During a forward pass: the hidden state on its way in or out, and the carried values.
         self._hidden: Any = None
-        self._values: dict[CarriedValue, mx.array] = {}
-        self._cut(start)
+        self._carried_arrays: dict[CarriedValue, mx.array] = {}
+        self._install_standins(start)
 
-    def _cut(self, start: int) -> None:
+    def _install_standins(self, start: int) -> None:
         """Replace all layers but [start, end) with stand-ins."""
         plan = self._plan
         end = self._end
-        self._start = start  # the first layer that runs; see `skip_to`
-        self.own_layers = self._all_layers[start:end]
+        self._first_running = start  # later than `self.start` after `skip_to`
+        self.own_layers = self._real_layers[start:end]
         self._incoming = plan.carried.get(start, ())
         self._outgoing = plan.carried.get(end, ())
         self._choose_caches()
@@ -153,18 +162,18 @@ class PartialMlxStage(MlxStage):
         for carried in self._outgoing:
             if carried not in self._incoming:
                 # Use the first of them: later ones may not get the value, as stand-ins drop it.
-                consumer, path = next(use for use in carried.uses if use[0] >= end)
+                consumer, path = next((layer, path) for layer, path in carried.uses if layer >= end)
                 to_capture[consumer][path] = carried
-        self._layers[:] = self._all_layers
-        for layer_index, layer in enumerate(self._all_layers):
+        self._model_layers[:] = self._real_layers
+        for layer_index, layer in enumerate(self._real_layers):
             if not start <= layer_index < end:
-                self._layers[layer_index] = Standin(
+                self._model_layers[layer_index] = Standin(
                     layer, partial(self._skip_layer, layer_index, to_capture[layer_index])
                 )
 
     def skip_to(self, layer: int) -> None:
         check_skip(self._plan.splits, self.start, self._end, layer)
-        self._cut(layer)
+        self._install_standins(layer)
         self.tap()
 
     def tap(self) -> None:
@@ -172,7 +181,7 @@ class PartialMlxStage(MlxStage):
 
         Those layers leave the parameter tree, so their weights must be assigned already.
         """
-        for layer_index, layer in enumerate(self.own_layers, self._start):
+        for layer_index, layer in enumerate(self.own_layers, self._first_running):
             to_feed: dict[Path, CarriedValue] = {}
             for carried in self._incoming:
                 to_feed |= {
@@ -180,7 +189,7 @@ class PartialMlxStage(MlxStage):
                 }
             sends_output = layer_index == self._end - 1 and not self.last
             if to_feed or sends_output:
-                self._layers[layer_index] = Standin(
+                self._model_layers[layer_index] = Standin(
                     layer, partial(self._run_own, layer_index, layer, to_feed)
                 )
 
@@ -192,16 +201,16 @@ class PartialMlxStage(MlxStage):
         Also captures values for later stages.
         """
         arguments = arguments_of(args, kwargs)
-        self._values |= {
+        self._carried_arrays |= {
             carried: get_at_path(path, arguments) for path, carried in to_capture.items()
         }
         hidden = arguments[self._plan.hidden_at]
-        if layer_index == self._start - 1:
+        if layer_index == self._first_running - 1:
             hidden = self._hidden
             self._hidden = None
-            if self._plan.streams:
+            if self._plan.streams:  # Parallel residual streams travel side by side.
                 hidden = mx.unflatten(hidden, 2, (*self._plan.streams, -1))
-        if self._plan.tuple_length is None:
+        if self._plan.tuple_length is None:  # The real layers return a bare array.
             return hidden
         extras = (None,) * (self._plan.tuple_length - 1)
         return (hidden, *extras)
@@ -216,9 +225,11 @@ class PartialMlxStage(MlxStage):
     ) -> Any:
         """Run a layer, with carried values in place of the model's own arguments."""
         arguments = arguments_of(args, kwargs)
+        # Stand-ins may have dropped the arguments that contain carried values. Take their structure
+        # from the dry run, and then put the received arrays in.
         arguments |= {key: self._plan.arguments[layer_index][key] for key, *_ in to_feed}
         for (key, *steps), carried in to_feed.items():
-            arguments[key] = replace_at_path(arguments[key], steps, self._values[carried])
+            arguments[key] = replace_at_path(arguments[key], steps, self._carried_arrays[carried])
         output = layer(
             *(arguments[index] for index in range(len(args))),
             **{name: arguments[name] for name in kwargs},
@@ -234,7 +245,7 @@ class PartialMlxStage(MlxStage):
         """Choose which of the model's caches a request holds: its layers', then the shadows."""
         plan = self._plan
         used_indices = {
-            plan.cache_of[i] for i in range(self._start, self._end) if i in plan.cache_of
+            plan.cache_of[i] for i in range(self._first_running, self._end) if i in plan.cache_of
         }
         if self.first:  # caches that no layer uses belong to the embedding
             used_indices |= set(range(len(plan.kinds))) - set(plan.cache_of.values())
@@ -243,11 +254,14 @@ class PartialMlxStage(MlxStage):
         self._num_layer_caches = len(used_indices)
         # Index in the model's list -> index in the request's list; the others get a fresh cache.
         self._cache_slots = {index: i for i, index in enumerate(self._cache_indices)}
+        # A cache of another stage is replaced by the request's first cache of the same kind. If
+        # there is none, an attention cache gets a shadow.
         by_kind = {plan.kinds[index]: i for index, i in reversed(self._cache_slots.items())}
         for index, kind in enumerate(plan.kinds):
             if index in used_indices:
                 continue
-            if kind not in by_kind and kind[0] in ("KVCache", "RotatingKVCache"):
+            class_name = kind[0]
+            if kind not in by_kind and class_name in ("KVCache", "RotatingKVCache"):
                 by_kind[kind] = len(self._cache_indices)
                 self._cache_indices.append(index)
             if kind in by_kind:
@@ -266,7 +280,7 @@ class PartialMlxStage(MlxStage):
         tokens = inputs
         if not self.first:
             self._hidden, values = unpack(inputs, self._incoming, self.hidden_size)
-            self._values = dict(zip(self._incoming, values, strict=True))
+            self._carried_arrays = dict(zip(self._incoming, values, strict=True))
             tokens = mx.zeros((batch, count), mx.int32)
         # A cache that is never evaluated must not accumulate a graph, so use new ones each time.
         needs_fresh = len(self._cache_slots) < len(self._plan.kinds)
@@ -278,13 +292,14 @@ class PartialMlxStage(MlxStage):
                 for index in range(len(self._plan.kinds))
             ],
         )
+        # No layer writes to the shadows, so advance them here.
         for shadow in caches[self._num_layer_caches :]:
             dummy = mx.zeros((batch, 1, count, 1))
             shadow.update_and_fetch(dummy, dummy)
         hidden = self._hidden
-        values = [self._values[carried] for carried in self._outgoing]
+        values = [self._carried_arrays[carried] for carried in self._outgoing]
         self._hidden = None
-        self._values = {}
+        self._carried_arrays = {}
         if self.last:
             return logits
         if hidden is None:

@@ -1,4 +1,7 @@
-"""Converts arrays to frame bytes and back."""
+"""Converts arrays to frame bytes and back.
+
+A *frame* is a message between stages. `pxd.wire.Tensor` has only the dtype and shape of its body.
+"""
 
 import mlx.core as mx
 import numpy as np
@@ -46,7 +49,8 @@ def to_wire(array: mx.array) -> tuple[Tensor, memoryview]:
     """Encode float ``(tokens, hidden)``. Raises `TypeError` like `dtype_of`."""
     dtype = dtype_of(array)
     shape = tuple(array.shape)
-    # A view as integers would be another operation, and another wait for the GPU.
+    # Read the raw buffer. Viewing bfloat16 as integers for NumPy would be another operation, and
+    # another wait for the GPU.
     mx.eval(array)
     data = memoryview(array)  # type: ignore[arg-type]
     contiguous = data if data.c_contiguous else bytes(data)

@@ -3,6 +3,10 @@
 Some models' code does not work with mlx-lm's left-padded batch caches: it fails, combines masks
 with the wrong dimension, or silently computes wrong values. The reference is one request, token by
 token, as in `mlx_lm.generate_step`.
+
+Both features are *fast paths*: a stage that fails their check runs without them. To tell an error
+from rounding, the validator also gets a *nudged* forward pass, which shows how far the output moves
+if cached values change by their last bit.
 """
 
 import logging
@@ -52,6 +56,7 @@ def _validate_fast_path(
     runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
     tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
     validate = partial(check, Validator(runner, tolerance), partial(_forward_nudged, runner, dtype))
+    # `check_once` skips a check that an earlier load of this stage has passed.
     return try_fast_path(name, partial(check_once, name, validate))
 
 
@@ -61,12 +66,13 @@ def _forward_nudged(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) -> 
     def nudged(value: Any) -> Any:
         if not isinstance(value, mx.array) or not mx.issubdtype(value.dtype, mx.floating):
             return value
+        # A random +1 or -1 for each element.
         signs = 2 * mx.random.bernoulli(shape=value.shape, key=mx.random.key(0)) - 1
         return (value * (1 + signs * mx.finfo(dtype).eps)).astype(value.dtype)
 
     for row in batch.rows:
         if row.position == 0:
-            continue
+            continue  # Its caches are still empty.
         for cache in runner.kv_cache.caches_of(row.request):
             cache.state = tree_map(nudged, cache.state)
     return runner.forward(batch)

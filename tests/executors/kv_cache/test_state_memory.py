@@ -33,7 +33,9 @@ def held_by_torch(engine: Any) -> int:
 
 def held_by_mlx(engine: Any) -> int:
     mx.synchronize()
-    return mx.get_active_memory() + sum(map(len, engine.runner.kv_cache._saved.values()))
+    return mx.get_active_memory() + sum(
+        map(len, engine.runner.kv_cache._checkpoint_blocks.values())
+    )
 
 
 def max_held(path: Path, kind: str, tokens: int, long: int) -> tuple[int, int]:

@@ -1,8 +1,13 @@
-"""Maps the head's KV block ids to storage on stages that keep each request's KV contiguous.
+"""Maps the scheduler's KV block ids to storage on stages that keep each request's KV contiguous.
 
-The head allocates blocks; this module tracks which segment of KV holds each one. A segment belongs
-to one request and holds block i of its table at positions [i * BLOCK_TOKENS, (i + 1) *
-BLOCK_TOKENS). It outlives the request until the head has evicted all of its blocks.
+The *head*, the first stage of a pipeline, runs the scheduler, which allocates KV in numbered
+blocks. MLX instead stores one *segment* of KV per request, with the request's block i at positions
+[i * BLOCK_TOKENS, (i + 1) * BLOCK_TOKENS). This module only tracks where each block is; it has no
+arrays.
+
+A block id is in at most one segment, where it is *live*. It leaves when the head evicts it or gives
+it to another request. A segment outlives its request until it has no live block. Methods that can
+end segments return their ids.
 """
 
 from collections.abc import Iterable, Mapping
@@ -11,6 +16,9 @@ import msgspec
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest
+
+_NOWHERE = (-1, -1)
+"""The (segment id, index) of an unknown block. It matches no segment and no index."""
 
 
 class MirrorError(Exception):
@@ -62,12 +70,13 @@ class BlockMirror:
 
     def __init__(self) -> None:
         self._segments: dict[int, _Segment] = {}
-        self._segment_ids: dict[int, int] = {}
+        self._segment_ids: dict[int, int] = {}  # running request -> segment id
         self._locations: dict[int, tuple[int, int]] = {}  # block id -> (segment id, index)
         self._next_segment_id = 0
 
     @property
     def segments(self) -> int:
+        """The number of segments."""
         return len(self._segments)
 
     def segment_of(self, request: int) -> int:
@@ -98,7 +107,9 @@ class BlockMirror:
                     f"{len(new_request.hits)} blocks for {new_request.cached} positions"
                 )
             for index, block in enumerate(new_request.hits):
-                segment, held_index = self._locations.get(block, (-1, -1))
+                segment, held_index = self._locations.get(block, _NOWHERE)
+                # KV depends on its position, so a hit must be at the same index, and fully
+                # computed.
                 if held_index != index or lengths.get(segment, 0) < (index + 1) * BLOCK_TOKENS:
                     raise MirrorError(f"block {block} does not hold block {index} of a prefix")
 
@@ -130,7 +141,8 @@ class BlockMirror:
         return [segment for block in blocks for segment in self._unassign(block)]
 
     def move(self, moves: Mapping[int, int]) -> list[int]:
-        """Give blocks new numbers, all at once; returns segments that are now empty."""
+        """Renumber blocks {old id: new id}, all at once; returns segments that are now empty."""
+        # Take all sources out first, since one move's target may be another's source.
         locations = {
             moves[block]: self._locations.pop(block) for block in moves if block in self._locations
         }
@@ -164,7 +176,7 @@ class BlockMirror:
                 del self._locations[block]
 
     def _unassign(self, block: int) -> list[int]:
-        segment_id, _ = self._locations.pop(block, (-1, -1))
+        segment_id, _ = self._locations.pop(block, _NOWHERE)
         if segment_id not in self._segments:
             return []
         self._segments[segment_id].live -= 1

@@ -1,9 +1,12 @@
 """Prefix caching on MLX: a new request starts with a copy of other requests' KV.
 
-Each request's KV is one contiguous segment: its own caches, or a row of a batch's. When the request
-ends, the segment is kept while the head may still refer to any of its blocks. Those blocks are
-*live*, and the rest of the segment is *garbage*. Freeing garbage means copying the live blocks into
-new *pieces*, so that is put off while there is room.
+Each request's KV is one contiguous *segment*: its own caches, or a row of a batch's. The scheduler
+knows only block ids, and `BlockMirror` tracks where each block is. A *run* is consecutive blocks of
+one segment, and a *hit* a run that a new request can reuse.
+
+When a request ends, its segment is *kept* while the scheduler may still refer to any of its blocks.
+Those blocks are *live*, and the rest of the segment is *garbage*. Freeing garbage (*trimming*)
+means copying the live blocks into new *pieces*, so that is put off while there is room.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +15,7 @@ from typing import NamedTuple
 import mlx.core as mx
 
 from pxd.executors.mlx.cache.block_mirror import BlockMirror, BlockRun, MirrorError
-from pxd.executors.mlx.cache.request_caches import RequestCaches, own_caches, slice_kv
+from pxd.executors.mlx.cache.request_caches import RequestCaches, slice_kv, unbatch
 from pxd.executors.mlx.cache.state import kv_of
 from pxd.executors.protocol import StepRejected
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
@@ -23,7 +26,7 @@ class _Piece(NamedTuple):
     """Positions [start, end) of a segment, stored contiguously.
 
     `arrays` are the keys and values of every layer in turn, each ``(1, kv_heads, positions,
-    head_dim)``. The list is empty if the stage has only state.
+    head_dim)``. The list is empty if the stage has no layer that stores KV.
     """
 
     start: int
@@ -60,7 +63,7 @@ class PrefixCache:
         self.clear()
 
     def clear(self) -> None:
-        """Forget all KV: a new head session knows nothing of it, and no request is open."""
+        """Forget all KV. No request may be open."""
         self._mirror = BlockMirror()
         self._kept: dict[int, list[_Piece]] = {}  # the KV of ended requests, by segment
         self.live_blocks = 0
@@ -105,6 +108,7 @@ class PrefixCache:
         self._recount()
 
     def _recount(self) -> None:
+        """Recompute `live_blocks` and `_garbage`."""
         self.live_blocks = 0
         self._garbage = {}
         for segment in self._kept:
@@ -118,6 +122,7 @@ class PrefixCache:
             self._garbage[segment] = garbage
 
     def _size(self, segment: int) -> int:
+        """Return the positions that a kept segment takes memory for."""
         return sum(piece.size for piece in self._kept[segment])
 
     def fill(self, hits: Mapping[int, Sequence[BlockRun]], max_garbage: float) -> None:
@@ -131,19 +136,20 @@ class PrefixCache:
             return
         by_segment = self._by_segment()
         prefixes = [[self._span_of(run, by_segment) for run in runs] for runs in hits.values()]
-        live = self._live_spans(trimmed)
+        live_spans = self._live_spans(trimmed)
         # If copying fails, these segments are lost, and `check` refuses their blocks.
-        old = [piece for segment in trimmed for piece in self._kept.pop(segment)]
+        old_pieces = [piece for segment in trimmed for piece in self._kept.pop(segment)]
         try:
-            copies = _copy_spans([*prefixes, *([span] for _, span in live)], old)
-            for (segment, span), arrays in zip(live, copies[len(hits) :], strict=True):
+            # One copy for each new request's prefix, followed by one for each live span.
+            copies = _copy_spans([*prefixes, *([span] for _, span in live_spans)], old_pieces)
+            for (segment, span), arrays in zip(live_spans, copies[len(hits) :], strict=True):
                 self._kept.setdefault(segment, []).append(_Piece(span.start, span.end, arrays))
         finally:
             self._recount()
         for request, arrays in zip(hits, copies, strict=False):
-            caches = kv_of(own_caches(self._requests[request]))
+            caches = kv_of(unbatch(self._requests[request]))
             for cache, keys, values in zip(caches, arrays[::2], arrays[1::2], strict=True):
-                cache.state = keys, values, keys.shape[2]
+                cache.state = keys, values, keys.shape[2]  # with the number of positions
 
     def _live_spans(self, segments: Sequence[int]) -> list[tuple[int, _Span]]:
         """Return the spans of kept segments that hold live blocks, each with its segment."""
@@ -158,12 +164,13 @@ class PrefixCache:
     def _segments_to_trim(self, max_garbage: float) -> list[int]:
         """Return the segments that are at least half garbage, and more to meet `max_garbage`."""
         chosen = []
-        total = 0
+        remaining_garbage = 0
+        # Least garbage first, so that as many segments as possible are spared the copying.
         for segment, garbage in sorted(self._garbage.items(), key=lambda item: item[1]):
-            if 2 * garbage >= self._size(segment) or total + garbage > max_garbage:
+            if 2 * garbage >= self._size(segment) or remaining_garbage + garbage > max_garbage:
                 chosen.append(segment)
             else:
-                total += garbage
+                remaining_garbage += garbage
         return chosen
 
     def _span_of(self, run: BlockRun, by_segment: Mapping[int, RequestCaches]) -> _Span:
@@ -204,12 +211,17 @@ class PrefixCache:
         return [(None if entry is None else entry.request, index) for entry, _, index in located]
 
     def _locate(self, blocks: Sequence[int]) -> Iterator[tuple[RequestCaches | None, int, int]]:
+        """Yield for each block (its running request or None, its segment, its index in that).
+
+        Segment and index are -1 for an unknown block.
+        """
         by_segment = self._by_segment()
         for block in blocks:
             segment, index = self._mirror.locate(block) or (-1, -1)
             yield by_segment.get(segment), segment, index
 
     def _by_segment(self) -> dict[int, RequestCaches]:
+        """Return the running requests by their segment ids."""
         return {self._mirror.segment_of(entry.request): entry for entry in self._requests.values()}
 
     def release(self, entry: RequestCaches) -> None:
@@ -217,7 +229,7 @@ class PrefixCache:
         segment = self._mirror.segment_of(entry.request)
         emptied = self._mirror.release([entry.request])
         if not emptied and entry.seq_len:
-            caches = kv_of(own_caches(entry))
+            caches = kv_of(unbatch(entry))
             arrays = [array for cache in caches for array in (cache.keys, cache.values)]
             self._kept[segment] = [_Piece(0, entry.seq_len, arrays)]
             self._add_to_count(segment)

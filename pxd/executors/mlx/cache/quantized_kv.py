@@ -21,11 +21,15 @@ def quantize_kv(stage: MlxStage, dtype: mx.Dtype) -> None:
     layout = layout_of(stage, dtype)
     if layout is None:
         raise refuse_kv_bits("mlx-lm keeps this model's KV in caches of another kind")
+    # Leave out the shadows: tiny caches at the end of the list, which only exist for making masks.
     num_caches = len(kv_of(stage.without_shadows(stage.make_caches())))
-    kv_specs = layout.kv[: 2 * num_caches]
-    check_kv_dims([array.shape[3] for array in kv_specs], whole_model=stage.first and stage.last)
-    # Keys and values, and a contiguous copy of their integers.
+    kv_specs = layout.kv[: 2 * num_caches]  # keys and values of each
+    head_dims = [array.shape[3] for array in kv_specs]
+    check_kv_dims(head_dims, whole_model=stage.first and stage.last)
+    # A layer temporarily needs three such arrays: its dequantized keys, its dequantized values, and
+    # a contiguous copy of the integers of both.
     stage.unpack_bytes = 3 * max((array.nbytes for array in kv_specs), default=0)
+    # Override the method for this stage only.
     vars(stage)["forward"] = partial(_forward, stage, stage.forward)
     try:
         layout_of(stage, dtype)  # a dry run with packed KV
@@ -57,12 +61,13 @@ def _update_and_fetch(cache: Any, keys: mx.array, values: mx.array) -> tuple[mx.
 
 
 def _group_size(head_dim: int) -> int:
+    """Return how many values share a scale: 64 if that divides `head_dim`, else 32."""
     return 32 if head_dim % 64 else 64
 
 
 def _pack(floats: mx.array) -> mx.array:
     """Quantize ``(..., head_dim)`` to uint32 ``(..., n)``."""
-    if not floats.size:
+    if not floats.size:  # Some caches store keys without values.
         return floats
     integers, *factors = mx.quantize(floats, _group_size(floats.shape[-1]), bits=8)
     return mx.concatenate([integers, mx.concatenate(factors, axis=-1).view(mx.uint32)], axis=-1)
@@ -73,6 +78,7 @@ def _unpack(packed: mx.array, like: mx.array) -> mx.array:
     head_dim = like.shape[-1]
     if not head_dim:
         return packed
+    # A uint32 holds four 8-bit integers. The scales and then the biases follow them.
     integers, factors = mx.split(packed, [head_dim // 4], axis=-1)
     scales, biases = mx.split(factors.view(like.dtype), 2, axis=-1)
     return mx.dequantize(integers, scales, biases, _group_size(head_dim), bits=8)

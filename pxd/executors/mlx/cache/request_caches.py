@@ -21,13 +21,16 @@ from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
 
 @dataclass(eq=False)
 class RequestCaches:
-    """A request whose KV is in `caches` of its own, or in one row of a batch's."""
+    """A request whose KV is in `caches` of its own, or in one row of a batch's.
+
+    One of `caches` and `batch` is set. Both are None once the request is dropped.
+    """
 
     request: int
     seq_len: int
     caches: Caches | None
     batch: "DecodeBatch | None" = None
-    num_blocks: int = 0  # how many the head has given it; its own caches never take more
+    num_blocks: int = 0  # how many the scheduler has given it; its own caches never take more
 
 
 class DecodeBatch:
@@ -46,13 +49,15 @@ class DecodeBatch:
         return padding_of({request: request.seq_len for request in self.members})
 
     def dissolve(self) -> None:
+        """Give every member its own caches again."""
         self.leave(self.members, keep_caches=True)
 
     def join(self, newcomers: Sequence[RequestCaches]) -> None:
         """Append requests that have caches of their own."""
         # Each request's caches are popped as they are merged, which frees their memory.
-        unmerged = [own_caches(request) for request in newcomers]
+        unmerged = [unbatch(request) for request in newcomers]
         for layer in range(len(unmerged[0])):
+            # `merge` is a class method, reached through the first newcomer's cache of this layer.
             merged = unmerged[0][0].merge([caches.pop(0) for caches in unmerged])
             if self.members:
                 self.caches[layer].extend(merged)
@@ -81,32 +86,33 @@ class DecodeBatch:
         leaving_rows = [
             row for row, request in enumerate(self.members) if id(request) in leaver_ids
         ]
-        kept: dict[int, Caches] = {row: [] for row in leaving_rows if keep_caches}
+        caches_by_row: dict[int, Caches] = {row: [] for row in leaving_rows if keep_caches}
         lengths = [request.seq_len for request in self.members]
         if all(lengths[row] < max(lengths) for row in staying_rows):
             # The batch would keep the memory for its longest request, so dissolve it.
-            kept |= {row: [] for row in staying_rows}
+            caches_by_row |= {row: [] for row in staying_rows}
             leaving_rows = leaving_rows + staying_rows
             staying_rows = []
         for layer in range(len(self.caches)):
+            # If nobody stays, free each layer's cache as soon as its rows are extracted.
             cache = self.caches[layer] if staying_rows else self.caches.pop(0)
-            changed = [cache.extract(row) for row in kept]
+            changed = [cache.extract(row) for row in caches_by_row]
             # Otherwise these requests would keep the whole batch's arrays alive.
             compact(changed)
-            for caches, extracted in zip(kept.values(), changed, strict=True):
+            for caches, extracted in zip(caches_by_row.values(), changed, strict=True):
                 caches.append(extracted)
             if staying_rows:
                 cache.filter(mx.array(staying_rows))
                 changed.append(cache)
             mx.eval([updated.state for updated in changed])
         for row in leaving_rows:
-            self.members[row].caches = kept.get(row)
+            self.members[row].caches = caches_by_row.get(row)
             self.members[row].batch = None
         self.members = [self.members[row] for row in staying_rows]
 
 
-def own_caches(request: RequestCaches) -> Caches:
-    """Return the request's own caches, taking it out of its batch if necessary."""
+def unbatch(request: RequestCaches) -> Caches:
+    """Take the request out of its batch, if it is in one, and return its own caches."""
     if request.batch is not None:
         request.batch.leave([request], keep_caches=True)
     if request.caches is None:
@@ -123,7 +129,7 @@ def slice_kv(request: RequestCaches, start: int, end: int) -> list[mx.array]:
     batch = request.batch
     arrays = []
     row = batch.members.index(request) if batch else 0
-    for cache in kv_of(batch.caches if batch else own_caches(request)):
+    for cache in kv_of(batch.caches if batch else unbatch(request)):
         padding = cache.left_padding[row].item() if isinstance(cache, BatchKVCache) else 0
         for array in (cache.keys, cache.values):
             arrays.append(array[row : row + 1, :, padding + start : padding + end, :])
@@ -134,10 +140,13 @@ def grow_by_blocks(caches: Caches, count: int) -> None:
     """Let caches that are about to get `count` tokens grow by blocks, not by 256 positions."""
     for cache in leaves(caches):
         if type(cache) is KVCache:
+            # `offset` is the cache's length, and `step` how much mlx-lm allocates when it is full.
             cache.step = whole_blocks(cache.offset + count) - cache.offset
             if cache.keys is not None and cache.offset < cache.keys.shape[2] < cache.offset + count:
+                # It is about to grow. Drop its unused tail first, so it ends at a block boundary.
                 cache.keys, cache.values = cache.keys_and_values()
         elif type(cache).__module__ == KVCache.__module__ and hasattr(cache, "step"):
+            # mlx-lm's other growing caches, such as those of batches.
             cache.step = BLOCK_TOKENS
 
 
@@ -159,10 +168,12 @@ def group_by_length(
     all padding together is at most `max_padding`.
     """
     ordered = sorted(lengths, key=lambda request: -lengths[request])
+    # Retry with half the cost, which splits more, until the padding fits. At 0, all run alone.
     while pass_cost:
         groups = [[ordered[0]]]
         for index, request in enumerate(ordered[1:], 1):
             longest = lengths[groups[-1][0]]
+            # A new batch from here on would spare this request and all shorter ones the difference.
             saved_padding = (longest - lengths[request]) * (len(ordered) - index)
             if saved_padding > pass_cost:
                 groups.append([])
@@ -177,7 +188,7 @@ def group_by_length(
     return [[request] for request in ordered], 0
 
 
-def batch_of(requests: Sequence[RequestCaches]) -> DecodeBatch:
+def merge_into_batch(requests: Sequence[RequestCaches]) -> DecodeBatch:
     """Make a batch of exactly these requests, with as little copying as possible."""
     best = _largest_overlap(requests)
     if best is None:

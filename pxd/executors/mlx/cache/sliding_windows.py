@@ -1,4 +1,11 @@
-"""Adds the sliding windows that mlx-lm leaves out, and chooses the caches of large ones."""
+"""Adds the sliding windows that mlx-lm leaves out, and chooses the caches of large ones.
+
+Some of mlx-lm's models ignore `sliding_window` in config.json, and attend to all positions. Those
+get a `RotatingKVCache` and a mask of their own for each layer with a window.
+
+To reuse a prefix, pxd must have saved a rotating cache as a whole at that position. Windows of over
+`MAX_STATE_WINDOW` positions are too large for that, and get a plain `KVCache` instead.
+"""
 
 import inspect
 from typing import Any
@@ -20,9 +27,11 @@ def add_windows(model: nn.Module, config: Config) -> None:
         return
     caches = make_prompt_cache(model)
     if len(caches) != len(windows):
-        return
+        return  # The caches cannot be matched to layers.
     is_rotating = [isinstance(cache, RotatingKVCache) for cache in caches]
     if any(not isinstance(cache, KVCache) for cache in caches):
+        # The model chooses its own kinds of cache. Only check that it agrees with the
+        # configuration.
         types = set(text_of(config).get("layer_types") or ())
         has_usual_types = types == {"sliding_attention", "full_attention"}
         if (
@@ -59,6 +68,7 @@ def keep_large_windows(model: nn.Module) -> None:
     def convert(cache: Any) -> Any:
         if type(cache) is CacheList:
             return CacheList(*map(convert, cache.caches))
+        # With `keep`, a cache also retains the first positions, and so is no plain window.
         is_window = type(cache) is RotatingKVCache and not cache.keep
         return KVCache() if is_window and cache.max_size > MAX_STATE_WINDOW else cache
 
@@ -70,7 +80,8 @@ def _configured_windows(text: Config, num_layers: int) -> list[int]:
     """Return the window of each layer; 0 if it attends to all positions."""
     window = text.get("sliding_window")
     types = text.get("layer_types")
-    if not isinstance(window, int) or window >= (text.get("max_position_embeddings") or 1 << 40):
+    max_positions = text.get("max_position_embeddings") or 1 << 40  # else practically unlimited
+    if not isinstance(window, int) or window >= max_positions:
         return [0] * num_layers
     if not types:
         return [window] * num_layers
@@ -86,10 +97,12 @@ def _use_layer_mask(layer: nn.Module, window: int) -> None:
         bound = signature.bind(self, x, *args, **kwargs)
         mask = bound.arguments.get("mask")
         cache = bound.arguments.get("cache")
+        # mlx-lm's masks are None, "causal" or an array. Keep an array if the model made one.
         as_array = mask is not None and not isinstance(mask, str)
         bound.arguments["mask"] = create_attention_mask(
             x, cache, window or None, return_array=as_array
         )
         return layer_class.__call__(*bound.args, **bound.kwargs)
 
+    # Python looks up `__call__` on the class, so this layer gets a subclass of its own.
     layer.__class__ = type(layer_class.__name__, (layer_class,), {"__call__": call})

@@ -1,6 +1,13 @@
 """Divides mlx-lm's caches into KV, which keeps every position, and state, which does not.
 
 State is that of recurrent layers (`ArraysCache`) and of sliding windows (`RotatingKVCache`).
+
+KV can be cut back to any length, but each token overwrites state. So state must be saved in
+advance: as bytes for the prefix cache (`read_state`), or on the device to roll back draft tokens
+(`snapshot`).
+
+Keys and values are ``(batch, kv_heads, positions, head_dim)``. In mlx-lm's caches, `offset` counts
+the tokens so far, and the property `state` is all content of any kind of cache.
 """
 
 import copy
@@ -18,6 +25,7 @@ from pxd.executors.mlx.stage import Caches, MlxStage, dummy_inputs
 from pxd.wire import Buffer
 
 _EXAMPLE_CHUNKS = (8, 1, 5)
+"""Token counts of a prefill, a decode and another prefill. The layout must not vary with them."""
 _KV_ARRAYS = ("keys", "values")
 
 
@@ -79,7 +87,8 @@ def layout_of(stage: MlxStage, dtype: mx.Dtype) -> CacheLayout | None:
         stage.forward(dummy_inputs(stage, count, dtype), caches)
         length += count
         for cache, known in zip(leaves(caches), attributes, strict=True):
-            # A model that adds attributes keeps something there that would not be saved.
+            # A model that adds attributes keeps something there that would not be saved. And a
+            # cache with an `offset` must advance by one position per token.
             if set(vars(cache)) != known or getattr(cache, "offset", length) != length:
                 return None
         kv = [spec for cache in kv_of(caches) for spec in _kv_specs(cache, 1)]
@@ -96,10 +105,10 @@ def sizes_of(caches: Caches) -> tuple[int, int]:
     """
     token_bytes = state_bytes = 0
     for cache in leaves(caches):
-        held = getattr(cache, "keys", None), getattr(cache, "values", None)
+        keys_and_values = getattr(cache, "keys", None), getattr(cache, "values", None)
         arrays = [
             array
-            for array in held
+            for array in keys_and_values
             if isinstance(array, mx.array) and array.ndim == 4 and array.shape[2]
         ]
         is_state_window = type(cache) is RotatingKVCache and _is_supported(cache)
@@ -113,7 +122,7 @@ def sizes_of(caches: Caches) -> tuple[int, int]:
 def _is_supported(cache: Any) -> bool:
     """Whether pxd can save and restore this kind of cache."""
     if type(cache) is RotatingKVCache:
-        return not cache.keep
+        return not cache.keep  # the number of first positions that it never evicts
     return type(cache) in (KVCache, ArraysCache)
 
 
@@ -140,8 +149,10 @@ def _window(cache: RotatingKVCache) -> list[mx.array]:
 
 
 def _set_window(cache: RotatingKVCache, arrays: Sequence[mx.array], length: int) -> None:
+    """Fill a window with [keys, values], oldest first, for a request of `length` tokens."""
     keys, values = map(mx.contiguous, arrays)
-    cache.state = (keys, values, length, cache.keep, cache.max_size, keys.shape[2])
+    write_index = keys.shape[2]
+    cache.state = (keys, values, length, cache.keep, cache.max_size, write_index)
 
 
 def compact(caches: Caches) -> None:
@@ -209,6 +220,7 @@ def write_state(caches: Caches, layout: CacheLayout, data: Buffer, length: int) 
     arrays: Iterator[Any] = (None if spec is None else next(decoded) for spec in layout.state)
     for cache in _state_of(caches):
         if type(cache) is RotatingKVCache:
+            # Take its keys and values, without the padding of a window that was not full.
             _set_window(cache, [array[..., :length, :] for array in islice(arrays, 2)], length)
         else:
             cache.cache = list(islice(arrays, len(cache.cache)))
@@ -232,7 +244,7 @@ def undo_token(caches: Caches) -> Callable[[], None]:
     the next token overwrites. In a full window that is the oldest, which no later token attends to.
     """
     saved = [
-        (cache, {name: held for name, held in vars(cache).items() if name not in _KV_ARRAYS})
+        (cache, {name: value for name, value in vars(cache).items() if name not in _KV_ARRAYS})
         for cache in leaves(caches)
     ]
     copies = [(cache, tree_map(copy.copy, attributes)) for cache, attributes in saved]

@@ -13,6 +13,7 @@ from pxd.models.config import Config
 [RELEASE] = patches.CHECKED_ON["mlx-vlm"]
 """The only supported mlx-vlm: pxd relies on how its layers use caches and pass values on."""
 
+# By `model_type`, the wrapper class in `vlm_models.py`, which can only be imported with mlx-vlm.
 _MODELS = {
     "deepseek_v4": "VlmDeepseekV4",
     "glm5_next": "VlmGlmNext",
@@ -23,7 +24,8 @@ _MODELS = {
 
 
 def needs_vlm(config: Config) -> bool:
-    if config.get("model_type") == "glm_moe_dsa":  # mlx-lm's has an indexer in every layer.
+    if config.get("model_type") == "glm_moe_dsa":
+        # mlx-lm has this model, but not the variant whose layers share a sparse-attention indexer.
         return "shared" in (config.get("indexer_types") or ())
     return config.get("model_type") in _MODELS
 
@@ -39,6 +41,7 @@ def vlm_classes(config: Config) -> tuple[Any, Any]:
     """Return the classes of a model and its arguments, for mlx-lm. Raises `ExecutorError`."""
     kind = config["model_type"]
     models = import_vlm("pxd.executors.mlx.extra_models.vlm_models", kind)
+    # mlx-lm calls `args_class.from_dict(config)`, but the wrappers take the plain dictionary.
     return getattr(models, _MODELS[kind]), SimpleNamespace(from_dict=dict)
 
 

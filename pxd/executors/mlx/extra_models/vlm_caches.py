@@ -1,6 +1,10 @@
 """Lets mlx-vlm's models use mlx-lm's caches, which pxd can count, save and share.
 
 These views last for one forward pass of one request, and keep nothing themselves.
+
+Sparse attention has two helpers with caches of their own. An *indexer* chooses the positions that a
+token attends to. A *compressor* pools several positions into one *entry*. In shapes, n counts the
+tokens of this pass.
 """
 
 from typing import Any
@@ -8,6 +12,12 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models.cache import ArraysCache, KVCache
 from mlx_vlm.models import cache as vlm
+
+# The slots of a `PoolingView`'s state.
+_KV_INPUTS = 0
+_GATE_INPUTS = 1
+_LATEST_ENTRY = 2
+_NUM_SLOTS = 3
 
 
 def recurrent_view(cache: ArraysCache) -> Any:
@@ -19,6 +29,7 @@ def recurrent_view(cache: ArraysCache) -> Any:
 
 def _append(cache: KVCache, keys: mx.array) -> mx.array:
     """Store float ``(1, n, width)`` without values. Returns ``(1, positions, width)``."""
+    # Store them as one KV head, whose values have a width of 0.
     all_keys, _ = cache.update_and_fetch(keys[:, None], keys[:, None, :, :0])
     return all_keys[:, 0]
 
@@ -40,7 +51,7 @@ class IndexedKVView:
 
 def pooling_caches() -> tuple[KVCache, ArraysCache]:
     """Create the caches in which a `PoolingView` stores its entries and its state."""
-    return KVCache(), ArraysCache(3)
+    return KVCache(), ArraysCache(_NUM_SLOTS)
 
 
 class PoolingView(vlm.PoolingCache):
@@ -48,7 +59,8 @@ class PoolingView(vlm.PoolingCache):
 
     Blocks need the same bytes for each position, and must not depend on later tokens. So each entry
     is spread over the `ratio` positions after its own in `kv`. `state` holds the latest inputs
-    (slots 0 and 1) and the latest entry (slot 2).
+    and the latest entry. With a ratio of 4, positions 4 to 7 each store a quarter of the entry for
+    positions 0 to 3.
 
     With `overlap`, an entry also depends on the positions of the one before. mlx-vlm forgets those
     between passes, so the compressor gets them again, and its first result is dropped.
@@ -79,35 +91,39 @@ class PoolingView(vlm.PoolingCache):
         num_entries = (num_waiting + self._num_tokens) // ratio
         repeats_entry = self._overlap and num_entries > 0 and offset >= ratio
         self._num_repeated = 1 if repeats_entry else 0
+        # How many inputs from before `offset` are returned.
         lookback = num_waiting + self._num_repeated * ratio
         num_ready = (self._num_repeated + num_entries) * ratio
         ready = []
-        for slot, new in enumerate((kv, gate)):
+        for slot, new in ((_KV_INPUTS, kv), (_GATE_INPUTS, gate)):
             joined = mx.concatenate([self._read_state(slot, num_kept, new), new], axis=1)
             self._state[slot] = joined[:, -num_kept:]
             ready.append(joined[:, num_kept - lookback :][:, :num_ready])
-        return ready[0], ready[1], offset - lookback
+        ready_kv, ready_gate = ready
+        return ready_kv, ready_gate, offset - lookback
 
     def update_and_fetch(self, entries: mx.array) -> mx.array:
         """Append float ``(1, entries, width)``. Returns all entries, in the inputs' dtype."""
         ratio = self.ratio
         width = entries.shape[2]
-        new = entries[:, self._num_repeated :].astype(self._state[0].dtype)
-        recent = mx.concatenate([self._read_state(2, 1, new), new], axis=1)
-        self._state[2] = latest = recent[:, -1:]
+        new = entries[:, self._num_repeated :].astype(self._state[_KV_INPUTS].dtype)
+        recent = mx.concatenate([self._read_state(_LATEST_ENTRY, 1, new), new], axis=1)
+        self._state[_LATEST_ENTRY] = latest = recent[:, -1:]
         # Cut each entry into `ratio` parts, and store one part for each token of this pass.
         padded = mx.pad(recent, [(0, 0), (0, 0), (0, -width % ratio)])
         parts = padded.reshape(1, -1, padded.shape[2] // ratio)
         spread = _append(self._kv, parts[:, self._kv.offset % ratio :][:, : self._num_tokens])
-        count = self._kv.offset // ratio
-        if not count:
+        num_entries = self._kv.offset // ratio
+        if not num_entries:
             return new
         # Reassemble the entries. The first `ratio` positions hold only zeros.
-        earlier = spread[:, ratio : count * ratio].reshape(1, count - 1, padded.shape[2])
+        earlier = spread[:, ratio : num_entries * ratio].reshape(
+            1, num_entries - 1, padded.shape[2]
+        )
         self.pooled = mx.concatenate([earlier[..., :width], latest], axis=1)
         return self.pooled
 
     def _read_state(self, slot: int, count: int, like: mx.array) -> mx.array:
         """Return state ``(1, count, width)``; at first zeros with the width and dtype of `like`."""
-        held = self._state[slot]
-        return mx.zeros((1, count, like.shape[2]), like.dtype) if held is None else held
+        stored = self._state[slot]
+        return mx.zeros((1, count, like.shape[2]), like.dtype) if stored is None else stored

@@ -1,6 +1,12 @@
 """Gives mlx-vlm's language models the interface of mlx-lm's models.
 
 Their weights have the names that they have in mlx-vlm's copies.
+
+Each wrapper has `make_cache`, which creates mlx-lm's caches for pxd to manage; `views`, which
+adapts those for one pass of mlx-vlm's code; and `sanitize`, which renames the files' tensors.
+
+In sparse attention, an *indexer* chooses the positions that a token attends to, and a *compressor*
+pools several positions into one entry.
 """
 
 from functools import partial
@@ -77,6 +83,7 @@ class VlmLanguageModel(nn.Module):
         # The code around the inner model keeps positions between calls, and may bypass the layers.
         outer = self.language_model
         hidden = outer.model(tokens, cache=self.views(cache))
+        # Without an `lm_head`, it is tied to the embedding.
         return outer.get("lm_head", outer.model.embed_tokens.as_linear)(hidden)
 
 
@@ -94,6 +101,7 @@ def _language_weights(weights: Weights, prefix: str) -> Weights:
 
 def _indexer_of(layers: list[Any], index: int) -> int:
     """Return the layer whose indexer chooses positions for layer `index`, which may be itself."""
+    # True: reuses an earlier layer's choice. False: has an indexer. None: has no sparse attention.
     shares = [getattr(layer.self_attn, "skip_topk", None) for layer in layers]
     if not shares[index]:
         return index
@@ -150,6 +158,7 @@ def _attend_in_slices(
         Float ``(1, n, heads * head_dim)``, and `chosen`.
     """
     count = queries.shape[2]
+    # Slice only if the context has more positions than a query can choose.
     size = DECODE_BLOCK_SIZE if latents.shape[2] > chosen.shape[2] else count
     attend = partial(original, attention)
     outputs = [
@@ -173,7 +182,7 @@ class VlmGlmNext(VlmLanguageModel):
     def make_cache(self) -> list[Any]:
         def make_layer_cache(layer: Any) -> Any:
             if layer.is_linear:
-                return ArraysCache(2)
+                return ArraysCache(2)  # the convolution's inputs, and the recurrent state
             indexer = () if layer.self_attn.skip_topk else (KVCache(), *pooling_caches())
             return CacheList(KVCache(), *indexer)
 
@@ -183,10 +192,13 @@ class VlmGlmNext(VlmLanguageModel):
         def make_view(cache: Any) -> Any:
             if type(cache) is ArraysCache:
                 return recurrent_view(cache)
-            # The last cache would keep keys and values for every head: 64 times the latents.
-            if len(cache.caches) == 1:
+            # None replaces mlx-vlm's last cache, which would keep keys and values for every head:
+            # 64 times the latents.
+            if len(cache.caches) == 1:  # a layer without an indexer
                 return cache[0], None
-            return cache[0], cache[1], PoolingView(cache[2], cache[3], self.args.index_kpool), None
+            latents, indexer_keys, pool_kv, pool_state = cache.caches
+            pool = PoolingView(pool_kv, pool_state, self.args.index_kpool)
+            return latents, indexer_keys, pool, None
 
         return [*map(make_view, caches)]
 
@@ -203,7 +215,7 @@ class VlmQwenExp(VlmLanguageModel):
             raise ValueError("its n-gram embeddings are in other files (ple_storage)")
         if text.get("rope_scaling"):
             raise ValueError("its rope is scaled")
-        # Text has the same position in all sections.
+        # Any `mrope_section` will do as a default: text has the same position in all sections.
         rope = {"mrope_section": [11, 11, 10], "partial_rotary_factor": 1.0}
         text = text | {"rope_parameters": rope | text["rope_parameters"]}
         text["output_gate_type"] = text.get("output_gate_type") or text["hidden_act"]
@@ -213,13 +225,16 @@ class VlmQwenExp(VlmLanguageModel):
         patches.bound_qwen_mask()
 
     def first_needed(self, index: int) -> int:
-        return 0 if index + 1 in self.args.ple_layer_ids else index  # It embeds token ids.
+        # Layers with an n-gram embedding (`ple_layer_ids`, counted from 1) need the token ids,
+        # which only the first stage has.
+        return 0 if index + 1 in self.args.ple_layer_ids else index
 
     def make_cache(self) -> list[Any]:
         def make_layer_cache(index: int, layer: Any) -> Any:
             if layer.is_linear:
+                # Two arrays for linear attention, and two more for an n-gram embedding.
                 return ArraysCache(4 if index + 1 in self.args.ple_layer_ids else 2)
-            return CacheList(KVCache(), KVCache())
+            return CacheList(KVCache(), KVCache())  # attention's KV, and the indexer's keys
 
         return [*starmap(make_layer_cache, enumerate(self.layers))]
 
@@ -234,11 +249,15 @@ class VlmQwenExp(VlmLanguageModel):
         return _vlm_module("qwen4_exp.qwen4_exp").Model.sanitize(self, named)
 
 
-_RATIOS = {"compressed_sparse_attention": 4, "heavily_compressed_attention": 128}
+_SPARSE_RATIO = 4
+_RATIOS = {"compressed_sparse_attention": _SPARSE_RATIO, "heavily_compressed_attention": 128}
+"""By layer type, the positions that are pooled into one entry. Other layers get 0: no pooling."""
 _SAVED_BY_TRANSFORMERS = {".attn.norm.": ".attn.kv_norm.", "hc_head.hc_": "hc_head."}
 
 
 class VlmDeepseekV4(VlmLanguageModel):
+    """DeepSeek-V4. A layer's caches are its window, then a (kv, state) pair for each compressor."""
+
     def __init__(self, config: Config) -> None:
         main, compress = (config["rope_parameters"][name] for name in ("main", "compress"))
         if config["compress_rates"] != _RATIOS:
@@ -266,7 +285,7 @@ class VlmDeepseekV4(VlmLanguageModel):
             window = RotatingKVCache(self.args.sliding_window)
             if not ratio:
                 return CacheList(window)
-            if ratio == 4:  # Sparse attention has an indexer, with a compressor of its own.
+            if ratio == _SPARSE_RATIO:  # It also has an indexer, with a compressor of its own.
                 return CacheList(window, *pooling_caches(), *pooling_caches())
             return CacheList(window, *pooling_caches())
 
@@ -275,7 +294,9 @@ class VlmDeepseekV4(VlmLanguageModel):
     def views(self, caches: list[Any]) -> list[Any]:
         def make_view(ratio: int, cache: Any) -> Any:
             pairs = zip(cache.caches[1::2], cache.caches[2::2], strict=True)
-            pools = (PoolingView(kv, state, ratio, overlap=ratio == 4) for kv, state in pairs)
+            pools = (
+                PoolingView(kv, state, ratio, overlap=ratio == _SPARSE_RATIO) for kv, state in pairs
+            )
             return vlm.CacheList(cache[0], *pools) if ratio else cache[0]
 
         views = [*map(make_view, self.args.compress_ratios, caches)]

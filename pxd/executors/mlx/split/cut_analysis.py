@@ -7,6 +7,10 @@ It reads the lazy graph of a dry run (`split.py`), in which these arrays get nam
 - ``value_n``: any other array in a layer's arguments, such as a mask. n is its value id.
 
 A cut is possible if the later stage can compute all that its layers read, or can receive it.
+
+*Cut* i is the boundary before layer i. The *sources* of a named array are the nearest named arrays
+from which it is computed. The final norm and `lm_head` count as one more layer. A value that must
+be sent across a cut is *carried*.
 """
 
 import io
@@ -28,7 +32,7 @@ class LayerCall:
     layer: int
     arguments: Arguments  # as they were before the call
     arrays: dict[Path, mx.array]  # in the arguments
-    made: list[mx.array]  # new arrays in the arguments after the call
+    made: list[mx.array]  # in the arguments after the call, which may have added some
     filled: list[Any]  # caches that were empty before
     output: Any
     returned: list[mx.array]  # in the output as it was: later layers may change it
@@ -88,29 +92,32 @@ class CutAnalysis:
         carried: set[int] = set()
         for layer in range(cut, self._num_layers + 1):
             for source in self._sources[f"made_{layer}"]:
-                if not self._is_known(source, layer, cut, carried):
+                if not self._try_to_provide(source, layer, cut, carried):
                     return None
         return frozenset(carried)
 
-    def _is_known(self, source: str, consumer: int, cut: int, carried: set[int]) -> bool:
+    def _try_to_provide(self, source: str, consumer: int, cut: int, carried: set[int]) -> bool:
         """Whether a stage that begins at `cut` can have `source` when layer `consumer` needs it.
 
         Values that the stage must receive for this are added to `carried`.
         """
         kind, number = source.split("_")
         if kind != "value":
+            # A hidden state exists only in the stage that has its layer.
             return int(number) >= cut
         value_id = int(number)
         dependencies = self._dependencies_of(value_id)
         if not dependencies or min(dependencies) >= cut:
-            return True
+            return True  # The later stage computes it by itself.
         if max(dependencies) < cut and self._is_argument(value_id, consumer, cut):
+            # The earlier stages compute it, and it can be inserted as a layer's argument.
             carried.add(value_id)
             return True
-        # Code between layers can compute a value only from inputs that this stage knows.
+        # Otherwise a layer of this stage must produce it in time, from sources that can be provided
+        # in turn. -1 means that no layer produces it.
         producer = self._producers.get(value_id, -1)
         return cut <= producer <= consumer and all(
-            self._is_known(inner, producer, cut, carried) for inner in self._sources[source]
+            self._try_to_provide(inner, producer, cut, carried) for inner in self._sources[source]
         )
 
     def _is_argument(self, value_id: int, consumer: int, cut: int) -> bool:
@@ -137,6 +144,7 @@ class CutAnalysis:
         return self._dependencies[value_id]
 
 
+# An edge in DOT: `"array" -> operation` or `operation -> "array"`, where operations are numbers.
 _EDGE = re.compile(
     r'^(?:"(?P<source>[^"]+)"|(?P<op>\d+)) -> (?:"(?P<result>[^"]+)"|(?P<user>\d+))', re.MULTILINE
 )

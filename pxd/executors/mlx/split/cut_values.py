@@ -2,6 +2,10 @@
 
 Some models pass every layer a result of the first one, or of the embedding. At a cut, such values
 become extra columns of the hidden states.
+
+A *cut* is the layer boundary between two stages. `pack` and `unpack` encode these *carried* values.
+The other functions find them in a layer's arguments on the sending stage, and put them there on the
+receiving one.
 """
 
 import copy
@@ -75,12 +79,14 @@ def unpack(
         end = start + spec.size * spec.parts(packed.dtype)
         parts = list(mx.split(packed[..., start:end], spec.parts(packed.dtype), axis=-1))
         start = end
+        # Sum the parts, smallest first.
         value = parts.pop()
         while parts:
             value = parts.pop().astype(mx.float32) + value.astype(mx.float32)
         if spec.dtype is not None:
             value = value.astype(spec.dtype)
         value = value.reshape(*value.shape[:2], *spec.rest)
+        # Undo the transposition by `spec.order`.
         values.append(value.transpose([spec.order.index(axis) for axis in range(value.ndim)]))
     return packed[..., :hidden_size], values
 

@@ -23,6 +23,8 @@ def find_layers(model: nn.Module) -> LayerList:
     """Find the decoder layers. Raises `CannotSplit` if `model.layers` is not a single list."""
     layers = getattr(model, "layers", None)
     if isinstance(layers, list) and layers:
+        # `model.layers` is often a property. Find the list that the module tree itself has, so that
+        # replacing its items changes the model.
         for name, module in model.named_modules():
             for key, value in module.items():
                 has_same_length = isinstance(value, list) and len(value) == len(layers)

@@ -1,4 +1,8 @@
-"""Builds models from a configuration with mlx-lm's code, before any weight is read."""
+"""Builds models from a configuration with mlx-lm's code, before any weight is read.
+
+Such a *skeleton* has random weights that are never evaluated, and so takes no memory. `build_model`
+also corrects where mlx-lm differs from transformers, for skeletons and loaded models alike.
+"""
 
 import dataclasses
 from importlib.metadata import version
@@ -18,6 +22,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.rope_scaling import Yarn
 
+# What a model's constructor may raise for a configuration that it cannot handle.
 _UNUSABLE = (
     ValueError, TypeError, KeyError, IndexError, AttributeError, ArithmeticError,
     NotImplementedError,
@@ -72,7 +77,8 @@ def build_model(model_class: Any, arguments: Any, config: Config) -> nn.Module:
     keep_large_windows(model)
     for module in model.modules():
         if type(module) is Indexer:
-            # mlx-lm leaves MLX's default of 1e-5, with which other positions may be attended to.
+            # The indexer chooses the positions of sparse attention. mlx-lm leaves its norm at MLX's
+            # default of 1e-5, with which it may choose other positions than the reference.
             module.k_norm.eps = 1e-6
     return model
 

@@ -4,6 +4,9 @@ MLX is lazy: a model's skeleton of any size runs in a moment and without memory,
 is evaluated. The dry run replaces every layer's output with a fresh array before the next layer
 sees it. Whatever else a layer depends on crosses a cut. If the model passes it to its layers as an
 argument, it can be carried along with the hidden state. A model may state its `splits` instead.
+
+*Cut* i is the boundary before layer i, and `splits` are the allowed cuts. A *skeleton* is a model
+whose weights are not loaded.
 """
 
 import math
@@ -54,7 +57,10 @@ class MlxSplitPlan:
 
 
 def cache_kind(cache: Any) -> CacheKind:
-    """Return a key that is equal for caches that make the same attention masks."""
+    """Return a key that is equal for caches that make the same attention masks.
+
+    It is (class name, window, number of state arrays), or "CacheList" followed by its parts' keys.
+    """
     name = type(cache).__name__
     if name == "CacheList":
         return (name, *(cache_kind(part) for part in cache.caches))
@@ -67,7 +73,7 @@ def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
 
     Errors from the model itself are passed on, because it would also fail in use.
     """
-    # The random keys of initial weights depend on those of all earlier models; cut that chain.
+    # The random keys of initial weights depend on those of all earlier models; end that chain.
     mx.eval(mx.random.state)
     layer_list = find_layers(model)
     if len(layer_list.layers) != count:
@@ -87,9 +93,12 @@ def plan_split(model: nn.Module, count: int) -> MlxSplitPlan:
         raise CannotSplit("its layers do not all return the same kind of hidden state")
     shape = calls[0].hidden.shape
     declared_splits = getattr(model, "splits", None)
+    # Expect (batch, tokens, hidden). A model that declares its splits may also have an axis of
+    # parallel residual streams.
     if (len(shape) != 3 and declared_splits is None) or shape[:2] != (1, DRY_RUN_TOKENS):
         raise CannotSplit(f"its hidden state has the unusual shape {shape}")
     cache_of = _find_cache_indices(calls, caches)
+    # The keys of `carried` are the allowed cuts, also where nothing extra crosses.
     if declared_splits is None:
         carried = _find_carried(model, layer_list, calls, CutAnalysis(calls, tokens, logits))
     else:
@@ -132,6 +141,7 @@ def _dry_run(
     calls: list[LayerCall] = []
 
     def probe(index: int, layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        """Call a layer and record the call. The next layer gets a fresh array instead."""
         empty = [cache for cache in caches if cache.empty()]
         passed = arguments_of(args, kwargs)
         # Copy them now, because layers may change their arguments.
@@ -176,6 +186,7 @@ def _hidden_at(calls: list[LayerCall]) -> Any:
         for key, value in after.arguments.items():
             if value is before.handed_on:
                 return key
+    # No layer got its predecessor's output directly, so assume the first argument.
     return next(iter(calls[0].arguments))
 
 
@@ -208,21 +219,22 @@ def _describe_values(
     model.set_dtype(mx.bfloat16)
     caches = make_prompt_cache(model)
     try:
+        # With one token cached, an axis over the context differs in size from one over new tokens.
         _dry_run(model, layer_list, caches, mx.zeros((BATCH, 1), mx.int32))
-        later, _ = _dry_run(model, layer_list, caches, mx.zeros((BATCH, TOKENS), mx.int32))
+        later_calls, _ = _dry_run(model, layer_list, caches, mx.zeros((BATCH, TOKENS), mx.int32))
     finally:
         model.update(parameters)
     specs = {}
-    for value in wanted:
-        layer, path = analysis.uses[value][0]
-        array = later[layer].arrays[path]
+    for value_id in wanted:
+        layer, path = analysis.uses[value_id][0]
+        array = later_calls[layer].arrays[path]
         order = axes_of(calls[layer].arrays[path].shape, array.shape)
         if order is not None:
-            specs[value] = CarriedValue(
-                uses=tuple(analysis.uses[value]),
+            specs[value_id] = CarriedValue(
+                uses=tuple(analysis.uses[value_id]),
                 order=order,
                 rest=tuple(array.shape[axis] for axis in order[2:]),
-                dtype=None if array.dtype == later[layer].hidden.dtype else array.dtype,
+                dtype=None if array.dtype == later_calls[layer].hidden.dtype else array.dtype,
             )
     return specs
 

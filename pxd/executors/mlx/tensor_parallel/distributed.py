@@ -2,6 +2,9 @@
 
 Their all-reduces are part of the graph, so the host does not wait for each. They start once in a
 process, and may spin forever on a dead rank. Neither gets a port on the network.
+
+A *rank* is one process of a tensor-parallel group. `link` is pxd's existing connection between the
+ranks, and `spec.peers` are all ranks but this one.
 """
 
 import json
@@ -53,7 +56,8 @@ class MlxCollective:
         self._last_sum: mx.array | None = None
         # As a test, each rank adds a bit of its own, and the sum must have all of them.
         total = self.all_reduce(np.full(1024, 1 << spec.rank, np.float32))
-        if (total != (2 << len(spec.peers)) - 1).any():
+        num_ranks = len(spec.peers) + 1
+        if (total != (1 << num_ranks) - 1).any():
             raise ExecutorError(f"the all-reduce of MLX's {kind} is wrong")
 
     def all_reduce(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -64,7 +68,8 @@ class MlxCollective:
     def all_sum(self, values: mx.array) -> mx.array:
         """Return the lazy sum of all ranks' floats. Call this within `evaluated`."""
         if self._last_sum is not None:
-            # MLX orders operations by what is evaluated, which differs between ranks.
+            # Chain the sums, so that all ranks run them in the same order. MLX would order them by
+            # what is evaluated, which differs between ranks.
             values = mx.depends(values, self._last_sum)
         self._last_sum = mx.distributed.all_sum(values, group=self._group)
         return self._last_sum
@@ -76,6 +81,7 @@ class MlxCollective:
             yield
             mx.eval(self._last_sum)
         except RuntimeError as error:
+            # MLX's errors have the backend's name in brackets.
             if f"[{self._kind}]" not in str(error):
                 raise
             raise GroupBroken(f"MLX's {self._kind} lost its link to a rank") from error
@@ -98,13 +104,14 @@ def _start_jaccl(spec: LinkSpec, link: Messenger) -> Any:
     devices = [peer.here.rdma_device for peer in spec.peers]
     if not mx.distributed.is_available("jaccl") or not all(devices):
         raise RuntimeError("it has no RDMA to every other rank")
-    devices.insert(spec.rank, "")
+    devices.insert(spec.rank, "")  # A rank has no device to itself.
 
     def all_gather(data: bytes) -> list[bytes]:
         link.send(data)
         received = [bytes(link.receive(peer.rank, MAX_MESSAGE)) for peer in spec.peers]
         return [*received[: spec.rank], data, *received[spec.rank :]]
 
+    # JACCL wants a matrix: row i names the devices by which rank i reaches each rank.
     rows = all_gather(" ".join(devices).encode())
     return _init(
         "jaccl",
@@ -121,6 +128,7 @@ def _start_ring(spec: LinkSpec, link: Messenger) -> Any:
     MLX takes no sockets: it listens, and whoever connects first is its neighbor. So it gets two
     connections on loopback, whose descriptors are then replaced by the link's sockets.
     """
+    # `server` plays the next rank, which MLX dials. The `_CONNECT` script plays the previous one.
     with socket.create_server((LOOPBACK, 0)) as server:
         with socket.create_server((LOOPBACK, 0)) as unused_port:
             listen_address = unused_port.getsockname()
@@ -135,6 +143,7 @@ def _start_ring(spec: LinkSpec, link: Messenger) -> Any:
                 group = _init("ring", spec.rank, "MLX_HOSTFILE", hosts)
             finally:
                 connecting.kill()
+        # Find MLX's two sockets among this process's, and put the real neighbors in their place.
         connections = psutil.Process().net_connections("tcp4")
         accepted = [conn.fd for conn in connections if conn.laddr == listen_address]
         dialed = [conn.fd for conn in connections if conn.raddr == next_address]

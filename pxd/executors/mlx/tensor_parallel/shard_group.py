@@ -3,6 +3,9 @@
 mlx-lm's `shard()` cuts equal parts: it divides by `group.size()`, and multiplies by `group.rank()`.
 Its arithmetic holds for fractions, too. A rank with 3 of 8 units, after 5 of others, is rank 5/3 in
 a group of size 8/3.
+
+For 16 heads, that rank computes 16 // (8/3) = 6 heads, beginning at head 5/3 * 6 = 10. This is how
+ranks get unequal shares. A *unit* is the smallest part into which a model can be divided.
 """
 
 from collections.abc import Callable
@@ -41,7 +44,7 @@ class _Ratio(float):
         _exact_int(count / self.exact)  # Raises if there would be a remainder.
         return 0
 
-    # One model skips its sharding if the size equals 1.
+    # Compare by identity, because one model would skip its sharding if the size equaled 1.
     __eq__ = object.__eq__
     __hash__ = object.__hash__
 
@@ -58,8 +61,8 @@ class ShardGroup:
     def __init__(self, shard: Shard | None = None) -> None:
         rank = shard.rank if shard else 0
         shares = shard.shares if shard else (1,)
-        self.own_rank = rank
-        self.ranks = len(shares)
+        self.own_rank = rank  # the real index, unlike `rank()`
+        self.ranks = len(shares)  # the real number, unlike `size()`
         self._rank = _Ratio(Fraction(sum(shares[:rank]), shares[rank]))
         self._size = _Ratio(Fraction(sum(shares), shares[rank]))
         self.all_sum: AllSum | None = None

@@ -1,7 +1,11 @@
-"""Runs batches on one rank of a group.
+"""Runs batches on one rank of a tensor-parallel group.
 
-A stage divides a batch into passes by its own memory and validation. Ranks must run the same
-passes, so they first agree on the smallest that any of them needs.
+Each rank has a slice of every layer, and sums its results with the others' over a *collective*.
+MLX's own collective is part of the lazy graph; any other sums on the host. Without one, the rank
+computes alone.
+
+A runner divides a batch into forward passes by its own memory and validation. Ranks must run the
+same passes, so they first agree on the smallest that any of them needs.
 """
 
 from collections import defaultdict
@@ -41,10 +45,10 @@ class MlxShardedRunner(MlxRunner):
         self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
     ) -> ForwardOutput:
         # All-reduce only here, and not in the KV cache's dry runs, which ranks make independently.
-        lazy = self._collective if isinstance(self._collective, MlxCollective) else None
-        self._group.all_sum = lazy.all_sum if lazy else self._all_sum
+        lazy_collective = self._collective if isinstance(self._collective, MlxCollective) else None
+        self._group.all_sum = lazy_collective.all_sum if lazy_collective else self._all_sum
         try:
-            with lazy.evaluated() if lazy else nullcontext():
+            with lazy_collective.evaluated() if lazy_collective else nullcontext():
                 return super()._run(batch, inputs, before_pass)
         finally:
             self._group.all_sum = None
@@ -60,6 +64,7 @@ class MlxShardedRunner(MlxRunner):
         """Return all ranks' values, ``(ranks, len(values))``. Those beyond 2**24 are rounded."""
         if self._collective is None:
             return np.array([values], np.float32)
+        # Each rank fills only its own row, so the sum has all rows.
         rows = np.zeros((self._group.ranks, len(values)), np.float32)
         rows[self._group.own_rank] = values
         return self._collective.all_reduce(rows)
@@ -75,14 +80,17 @@ class MlxShardedRunner(MlxRunner):
             groups = self._grouped(decodes) if self.batch_decodes else []
             pass_ids = {chunk: pass_id for pass_id, group in enumerate(groups) for chunk in group}
             local_ids = [pass_ids.get(chunk, -1 - index) for index, chunk in enumerate(decodes)]
+            # Group the decodes by their pass ids on all ranks.
             agreed = defaultdict(list)
             for chunk, key in zip(decodes, self._all_gather(local_ids).T.tolist(), strict=True):
                 agreed[tuple(key)].append(chunk)
             passes[-1:] = agreed.values()
         return passes
 
-    def _batch_of(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
+    def _merge_into_batch(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
         """Batch the chunks by request id, so that the rows have the same order on all ranks."""
         chunks = sorted(chunks, key=lambda chunk: chunk.request)
-        _, caches = self.kv_cache.batch_of([chunk.request for chunk in chunks], in_order=True)
+        _, caches = self.kv_cache.merge_into_batch(
+            [chunk.request for chunk in chunks], in_order=True
+        )
         return chunks, caches

@@ -2,6 +2,9 @@
 
 A dry run of `shard()` notes each count that it divides. Their greatest common divisor is the number
 of units that ranks can share out.
+
+For example, 8 KV heads and 12 groups of quantized columns give 4 units. `describe_sharding` makes
+that dry run for the planner, and `shard_layers` slices the weights of a stage that is loading.
 """
 
 import logging
@@ -70,6 +73,7 @@ def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Conf
     """Return how the model can be divided among ranks. This leaves `skeleton` unusable."""
     group = ShardGroup()
     group_sizes = _group_sizes(config)
+    # This list grows during `_shard`: the group's size records every count that is divided by it.
     counts = group.size().divided
 
     def note_cut(array: mx.array, axis: int) -> mx.array:
@@ -98,6 +102,7 @@ def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Conf
         replicated_bytes=tuple(
             _replicated_bytes(parameters, layer, nbytes) for parameters, layer, nbytes in layers
         ),
+        # `embed_q` marks latent attention (MLA), whose KV every rank needs in full.
         replicated_kv=any("embed_q" in module for module in skeleton.modules()),
     )
 
@@ -125,6 +130,7 @@ def _group_sizes(config: Config) -> set[int]:
     if (settings := config.get("quantization_config")) is None:
         return set()
     is_mx = format_of(config) is None or settings.get("quant_method") == "mxfp4"
+    # MXFP4 and MXFP8 always have groups of 32. Repacked weights may get any of MLX's sizes.
     return {32} if is_mx else {*MLX_GROUP_SIZES}
 
 
@@ -142,6 +148,7 @@ def _shard(
 
     def split(original: Any, array: mx.array, parts: Any, axis: int = 0) -> Any:
         if parts is group.size():
+            # `shard()` takes `split(array, size)[rank]`. A dictionary allows a fractional rank.
             return {group.rank(): cut(array, axis)}
         return original(array, parts, axis)
 
@@ -151,6 +158,7 @@ def _shard(
             # Qwen3.5 would also divide `lm_head`, which only rank 0 has.
             undo.callback(setattr, args, "tie_word_embeddings", args.tie_word_embeddings)
             args.tie_word_embeddings = True
+        # Show `shard()` only this stage's layers, and restore the list afterward.
         undo.callback(layers.__setitem__, slice(None), all_layers)
         layers[:] = all_layers[layer_range.start : layer_range.stop]
         owner.shard(group)
@@ -161,6 +169,7 @@ def _language_model(model: nn.Module, architecture: str) -> Any:
     owner = model if hasattr(model, "shard") else getattr(model, "language_model", None)
     if not hasattr(owner, "shard"):
         raise ModelRefused(f"mlx-lm cannot shard {architecture} models")
+    # pxd may have subclassed the model, so find the nearest class that is mlx-lm's.
     modules = (base.__module__.rpartition(".") for base in type(owner).__mro__)
     module_name = next((name for package, _, name in modules if package == "mlx_lm.models"), "")
     if module_name not in CHECKED:

@@ -6,9 +6,10 @@ import mlx.core as mx
 
 _SCORE_BYTES = 12
 """What attention takes for each pair of positions and each head, where MLX has no fused kernel."""
-_FUSED_HEADS = (64, 80, 128)
+_FUSED_HEAD_DIMS = (64, 80, 128)
 _MAX_FUSED_SCORES = 1 << 29
-"""Limits time, as Metal's fused kernel stores no scores: other work waits for these 0.2 TFLOP."""
+"""The max scores per call of Metal's fused kernel. It stores none, so this limits time instead:
+other work on the GPU waits for about 0.2 TFLOP."""
 
 
 def attend_in_pieces(
@@ -29,6 +30,7 @@ def attend_in_pieces(
     if fused_dim := _fused_size(head_dim):
         max_scores = _MAX_FUSED_SCORES
         if fused_dim > head_dim:
+            # Pad the last axis to the kernel's size. Zeros change no score, and are cut off below.
             padding = [(0, 0)] * 3 + [(0, fused_dim - head_dim)]
             queries, keys, values = (mx.pad(array, padding) for array in (queries, keys, values))
     attend = partial(mx.fast.scaled_dot_product_attention, scale=scale)
@@ -40,11 +42,13 @@ def attend_in_pieces(
         rows = slice(start, start + piece_length)
         piece_mask = mask if mask is None or mask.shape[2] == 1 else mask[:, :, rows]
         pieces.append(attend(queries[:, :, rows], keys, values, mask=piece_mask))
-        mx.eval(pieces[-1])
+        mx.eval(pieces[-1])  # This frees its scores before the next piece.
     return mx.concatenate(pieces, axis=2)[..., :head_dim]
 
 
 def _fused_size(head_dim: int) -> int:
     """Return the smallest head size of at least `head_dim` with a fused kernel, or else 0."""
     on_metal = mx.default_device() == mx.gpu and mx.metal.is_available()
-    return next((fused_dim for fused_dim in _FUSED_HEADS if on_metal and fused_dim >= head_dim), 0)
+    return next(
+        (fused_dim for fused_dim in _FUSED_HEAD_DIMS if on_metal and fused_dim >= head_dim), 0
+    )

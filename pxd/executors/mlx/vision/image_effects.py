@@ -1,6 +1,15 @@
 """Applies `BatchImages` to the forward passes of mlx-lm's models, which know only text.
 
 Hooks are in place only during a pass that needs them, so text runs on mlx-lm's code alone.
+
+Images change up to three things, each with its own hooks:
+
+- Embeddings: the vision encoder's output replaces that of the image's placeholder tokens. With
+  *DeepStack*, further embeddings are added to the outputs of the first layers.
+- Rotation: with *M-RoPE*, a token has three positions: time, row and column.
+- Masks: in some layers, the tokens of an image attend to each other in both directions.
+
+A hook is called as ``hook(original_call, *args, **kwargs)``.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -97,6 +106,7 @@ class ImageEffects:
 
         def replace(call: Call, ids: mx.array) -> mx.array:
             embeddings = call(ids)
+            # The model scales embeddings next, but those of images are final already.
             embeddings[where] = (image_embeddings / self.embedding_scale).astype(embeddings.dtype)
             return embeddings
 
@@ -116,7 +126,9 @@ class ImageEffects:
         if not self._ropes or not shifts.any():
             return
         hook: Call
-        if (shifts == shifts[:1, :, :1]).all():  # text after images
+        # `shifts` is (3 axes, rows, n). In text after images, each row has one shift for all axes
+        # and tokens, so the plain rope only needs another offset.
+        if (shifts == shifts[:1, :, :1]).all():
             starts = (
                 mx.array(rope_positions[0, :, 0])
                 if len(indices) > 1
@@ -131,10 +143,12 @@ class ImageEffects:
         """Yield hooks that let an image's tokens attend to its later tokens, too."""
         if images.attention_ends is None or (images.attention_ends[indices] == positions).all():
             return
+        # Decodes never look ahead, so this pass has a single row.
         [row_positions] = positions
         [ends] = images.attention_ends[indices]
         if ends.max() > row_positions[-1]:
             raise ValueError("a pass ends within an image whose tokens attend to each other")
+        # (queries, keys): true where the key comes after the query, within the same image.
         ahead = mx.array(
             (row_positions[:, None] < row_positions) & (row_positions <= ends[:, None])
         )
@@ -163,6 +177,7 @@ def _mrope_axes(traits: VisionTraits, sections: Sequence[int] | None, pairs: int
             axes[axis : 3 * sections[axis] : 3] = axis
     if len(axes) != pairs:
         raise ModelRefused(f"its mrope_section does not add up to {pairs}")
+    # A pair is the columns i and i + pairs.
     return np.tile(axes, 2)
 
 

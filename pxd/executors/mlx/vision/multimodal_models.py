@@ -1,6 +1,9 @@
 """Adapts mlx-lm's classes to run the language model of a multimodal model.
 
 The makers' files, each release of transformers, and mlx-vlm name and lay out tensors differently.
+
+`sanitize` is the method in which mlx-lm's models convert the files' tensors. The subclasses here
+first bring all those variants into the one form that it expects.
 """
 
 import re
@@ -32,7 +35,7 @@ def mlx_lm_classes(config: Config) -> tuple[Any, Any]:
         model_class, args_class = _get_classes({"model_type": model_type})
         return _adapted(model_class, model_type), args_class
     if model_type in ("idefics3", "smolvlm") and text_of(config).get("model_type") == "llama":
-        # mlx-lm has neither, but this one is a Llama under the same name.
+        # mlx-lm has neither model, but its mistral3 also wraps a Llama as `language_model`.
         model_class, args_class = _get_classes({"model_type": "mistral3"})
     else:
         model_class, args_class = _get_classes(config)
@@ -57,7 +60,7 @@ def _adapted(model_class: Any, model_type: str) -> type:
                 named = _stack_experts(named)
             if model_type != "qwen3_vl_moe":
                 return super().sanitize(named)
-            # mlx-lm insists on an `lm_head`.
+            # mlx-lm's `sanitize` insists on an `lm_head`, so a tied model gets a temporary one.
             filler = {} if _LM_HEAD in named else {_LM_HEAD: mx.zeros(())}
             converted = super().sanitize(
                 _experts_as_published(named, self.language_model.args) | filler
@@ -69,6 +72,7 @@ def _adapted(model_class: Any, model_type: str) -> type:
             embeddings = self.language_model.model.embed_tokens(inputs)
             if embeddings.dtype == mx.float32:  # mlx-lm always rounds their scale to bfloat16.
                 scale = embeddings.shape[-1] ** 0.5
+                # Cancel that rounding in advance.
                 embeddings *= scale / mx.array(scale, mx.bfloat16).astype(mx.float32)
             # mlx-lm indexes the first cache of full attention, which a shallow model may lack.
             num_missing = self.language_model.args.sliding_window_pattern - len(self.layers)
@@ -89,7 +93,8 @@ def _stack_experts(weights: Weights) -> Weights:
     converted = {}
     for name, value in weights.items():
         if match := _ONE_EXPERT.fullmatch(name):
-            unstacked[f"{match[1]}.switch_mlp.{match[3]}"][int(match[2])] = value
+            mlp, expert, parameter = match.groups()
+            unstacked[f"{mlp}.switch_mlp.{parameter}"][int(expert)] = value
         else:
             converted[name] = value
     for name, experts in unstacked.items():

@@ -1,4 +1,10 @@
-"""Loads a model's vision encoder, and encodes images with mlx-vlm's `get_input_embeddings`."""
+"""Loads a model's vision encoder, and encodes images with mlx-vlm's `get_input_embeddings`.
+
+Loading has three steps, so that memory can be checked before the last: the constructor builds the
+modules, `assign` gives them lazy weights, and `load` reads those. Tensors are matched to parameters
+by their *short names*, without the prefixes that differ between sources. A *block* is one of the
+encoder's transformer layers.
+"""
 
 import copy
 import re
@@ -33,6 +39,7 @@ Weights = dict[str, mx.array]
 
 _WRAPPERS = re.compile(r"^((model|language_model|visual|vision_tower|vision_model)\.)+")
 """What differs between the names of makers, transformers' releases and mlx-vlm."""
+# Tensors that may be left over. "put_min" matches both `input_min` and `output_min`.
 _UNUSED = re.compile(r"^head\.|(position_ids|inv_freq|put_min|put_max)$")
 
 
@@ -89,6 +96,7 @@ class MlxVisionEncoder:
         """Read the weights. Attention may take `scratch_bytes`."""
         mx.eval(self.weights, self._embedding.parameters())
         self._scratch_bytes = scratch_bytes
+        # Take the dtype from a vector, since matrices may be quantized to integers.
         parameters = tree_flatten(self._blocks[0].parameters())
         norms = (array for _, array in parameters if array.ndim == 1)
         dtype = next(norms).dtype
@@ -116,6 +124,7 @@ class MlxVisionEncoder:
     def _encode(self, inputs: ImageInputs) -> ImageEmbeddings:
         arrays = {name: mx.array(_narrow(array.numpy())) for name, array in inputs.arrays.items()}
         features = self._model.get_input_embeddings(mx.array([inputs.tokens]), **arrays)
+        # Qwen3-VL has further embeddings, to add after the language model's first layers.
         deepstack = features.deepstack_visual_embeds or ()
         embeddings = mx.stack(
             [array.astype(mx.float32) for array in (features.inputs_embeds[0], *deepstack)]
@@ -162,23 +171,32 @@ def _read_weights(directory: Path, model_files: ModelFiles, config: Config) -> W
     weights = {name: loaded[file][name] for name, file in files.items()}
     if (repack_format := format_of(config)) is not None:
         infos = {k: info for file in loaded for k, info in read_header(directory / file).items()}
-        weights = convert(weights, infos, repack_format, getattr(mx, model_files.dtype), dict, ())
+        # Dequantize all of them, and keep their names.
+        weights = convert(
+            weights,
+            infos,
+            repack_format,
+            getattr(mx, model_files.dtype),
+            sanitize=dict,
+            packable=(),
+        )
     elif model_files.upcast:
         weights = upcast(weights)
     return {_short_name(name): value for name, value in weights.items()}
 
 
 def _assign(model: nn.Module, stored: Weights) -> None:
-    """Load `stored` into the model. Raises `ModelRefused` unless they are the tensors it needs."""
+    """Move the tensors out of `stored` into the model. Raises `ModelRefused` unless they match."""
 
     def quantization_of(path: str, module: nn.Module) -> Any:
+        """Return a module's quantization settings, or False to leave it unquantized."""
         name = _short_name(path)
         if f"{name}.scales" not in stored or not hasattr(module, "to_quantized"):
             return False
         options = infer_quant_config(name, module, stored)
         if name != "patch_embedder.input_proj":
             return options
-        # Gemma 4 converts pixels to the type of this weight.
+        # Gemma 4 converts pixels to the type of this weight, so dequantize it in `stored`.
         parts: Any = [stored.pop(f"{name}.{k}", None) for k in ("weight", "scales", "biases")]
         stored[f"{name}.weight"] = mx.dequantize(*parts, **options)
         return False
@@ -189,6 +207,7 @@ def _assign(model: nn.Module, stored: Weights) -> None:
         path: stored.pop(_short_name(path)) for path in expected if _short_name(path) in stored
     }
     for path, value in matched.items():
+        # A convolution's kernel may be in PyTorch's layout.
         if value.ndim > 3 and value.moveaxis(1, -1).shape == expected[path].shape:
             matched[path] = mx.contiguous(value.moveaxis(1, -1))  # MLX has the channels last.
     problems = {

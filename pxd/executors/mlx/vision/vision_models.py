@@ -1,6 +1,10 @@
 """Builds mlx-vlm's vision models without their language models.
 
 Each family is corrected where it would differ from transformers, or take too much memory.
+
+Each `_correct_*` function changes a model in place, and returns its *blocks*: the transformer
+layers of its vision encoder (the *tower*). `vision` is the encoder's part of the configuration. A
+hook is called as ``hook(original_call, *args, **kwargs)``.
 """
 
 from collections.abc import Callable
@@ -115,6 +119,7 @@ def _correct_siglip(tower: nn.Module, vision: Config) -> Blocks:
 
 def _correct_idefics3(model: nn.Module, vision: Config) -> Blocks:
     def by_tiles(call: Call, tiles: mx.array, patch_attention_mask: mx.array, **_: Any) -> Any:
+        """Encode the image's tiles ``(tiles, height, width, channels)`` one at a time."""
         # mlx-vlm would attend to padding, and round the positions of whole tiles wrongly.
         if not patch_attention_mask.all() or {*tiles.shape[1:3]} != {vision["image_size"]}:
             raise ValueError("the processor's tiles do not have the vision encoder's size")
@@ -148,7 +153,8 @@ def _correct_qwen(model: nn.Module, vision: Config) -> Blocks:
     tower = model.vision_tower
     _set_activation([block.mlp for block in tower.blocks], vision["hidden_act"])
     tower.rotary_pos_emb.theta = vision.get("rope_parameters", {}).get("rope_theta", 10000.0)
-    if "ln_q" in tower.merger:  # Qwen2's always merges 2 by 2 patches.
+    if "ln_q" in tower.merger:
+        # mlx-vlm builds Qwen2's merger for 2 by 2 patches. Rebuild it with the configured size.
         sizes = model.config.text_config.hidden_size, tower.merger.ln_q.weight.size
         tower.merger = type(tower.merger)(*sizes, vision["spatial_merge_size"])
     return tower.blocks
@@ -164,7 +170,9 @@ def _correct_mistral3(model: nn.Module, vision: Config) -> Blocks:
     model.multi_modal_projector.gelu = _activation(model.config.projector_hidden_act)
     mx.eval(tower.patch_positional_embedding.inv_freq)  # Only this thread can evaluate it.
     patches.drop_pixtral_mask()
-    if feature_layer == -1:  # It would keep every layer's output.
+    if feature_layer == -1:
+        # Only the last layer's output is needed, but mlx-vlm would keep all. Turn that off (False),
+        # and return the last output where the caller expects the list of all.
         add_hook(tower, lambda call, x, image_sizes, **_: [call(x, False, image_sizes)[:1]])
     return blocks
 
