@@ -1,4 +1,8 @@
-"""Refuses the models that SGLang does not run for pxd, without importing it."""
+"""Decides which models run on SGLang, and imports only the model code that is needed.
+
+`read_config` refuses unsupported models without importing SGLang, so planning can use it.
+`import_sglang` and `register` are for the process that loads a model.
+"""
 
 import importlib
 import importlib.util
@@ -40,17 +44,17 @@ def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) ->
         raise ModelRefused("on SGLang, --context cannot exceed the model's own")
     if model_files.dtype == "float32" and os.environ.get(CPU_ENGINE) != "1":
         raise ModelRefused("its weights are in float32, for which SGLang has no kernels")
-    whole = read_json(source / "config.json")
-    if isinstance(whole.get("quantization"), dict):
+    whole_config = read_json(source / "config.json")
+    if isinstance(whole_config.get("quantization"), dict):
         raise ModelRefused("it is quantized in MLX's format, which SGLang cannot read")
-    config = _language_model(whole, model_files.tied)
+    config = _language_model(whole_config, model_files.tied)
     model_type = str(config.get("model_type"))
     if model_type not in ARCHITECTURES:
         raise ModelRefused(
             f"{model_type} does not run on SGLang: {family_of(model_type).not_on_sglang}"
         )
-    slides = config.get("sliding_window") and config.get("use_sliding_window", True)
-    if slides and not ARCHITECTURES[model_type].has_windows:
+    has_sliding_window = config.get("sliding_window") and config.get("use_sliding_window", True)
+    if has_sliding_window and not ARCHITECTURES[model_type].has_windows:
         raise ModelRefused(f"SGLang's {model_type} ignores its sliding window")
     if language_model_name(model_files.layer_prefix or "").rstrip(".") != "model.layers":
         raise ModelRefused("SGLang reads only the tensors of a model that generates text")
@@ -77,11 +81,12 @@ def _language_model(whole: Config, tied: bool) -> Config:
         config = whole["text_config"] | {"tie_word_embeddings": tied and may_tie}
         if "quantization_config" in whole:
             config["quantization_config"] = whole["quantization_config"]
+    # Some families use the code of another model type.
     if runs_as := family_of(config.get("model_type")).runs_as:
         config = config | {"model_type": runs_as}
     if factor := (config.get("rope_parameters") or {}).get("partial_rotary_factor"):
         config = config | {"partial_rotary_factor": factor}  # where SGLang looks for it
-    # `auto_map` names remote code.
+    # `auto_map` names code in the model's repository, which pxd never runs.
     kept = {name: value for name, value in config.items() if name != "auto_map"}
     # Quantization settings list modules by name, so those names change too.
     renamed: Config = json.loads(language_model_name(json.dumps(kept)))

@@ -1,4 +1,8 @@
-"""Describes a model for planning, with the sizes that it has on SGLang, which is not imported."""
+"""Describes a model for planning, with the sizes that it has on SGLang, which is not imported.
+
+Sizes follow from transformers' configuration; `text` is its part for the language model. A layer
+has either KV for each token, or, with linear attention, state of a fixed size.
+"""
 
 import math
 import re
@@ -14,7 +18,7 @@ from pxd.executors.sglang.architectures import read_config
 from pxd.executors.sglang.images import accepted_vision
 from pxd.executors.sglang.required_release import check_version
 from pxd.executors.torch import skeleton
-from pxd.executors.torch.repack import quantization_of
+from pxd.executors.torch.repack import pop_quantization
 from pxd.models.describe import ModelFiles
 from pxd.planning.model import Sharding
 from pxd.units import cdiv
@@ -37,6 +41,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     """
     check_version()
     model_files = open_files(path, variant)
+    # These two are called only to raise for unsupported models.
     read_config(path, model_files, variant)
     accepted_vision(path, model_files, variant)
     return describe_accepted(path, model_files)
@@ -48,9 +53,10 @@ def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
     Raises `ExecutorError` if transformers, the reference for validation, cannot read the model.
     """
     config = skeleton.read_config(path)
-    quantization = quantization_of(config)
+    quantization = pop_quantization(config)
     text = config.get_text_config()
     itemsize = getattr(torch, model_files.dtype).itemsize
+    # Without `layer_types`, no layer has linear attention.
     kinds = getattr(text, "layer_types", None) or [""] * model_files.layers
     linear_layers = [kind == "linear_attention" for kind in kinds]
     description = describe_with(
@@ -65,11 +71,11 @@ def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
         ),
         splits=tuple(range(1, model_files.layers)),
     )
-    growth = 1.0
+    padding_factor = 1.0
     if quantization is not None and quantization.method == "mxfp4":
         for size in (text.hidden_size, text.intermediate_size):
-            growth *= cdiv(size, MXFP4_TILE) * MXFP4_TILE / size
-    layer_bytes = tuple(int(size * growth) for size in description.layer_bytes)
+            padding_factor *= cdiv(size, MXFP4_TILE) * MXFP4_TILE / size
+    layer_bytes = tuple(int(size * padding_factor) for size in description.layer_bytes)
     return msgspec.structs.replace(
         description,
         layer_bytes=layer_bytes,
@@ -84,31 +90,35 @@ def _sharding(config: Any, quantization: QuantConfig | None, model_files: ModelF
     """
     text = config.get_text_config()
     is_latent = bool(getattr(text, "kv_lora_rank", None))
-    block = 1
+    columns_per_scale = 1
     if quantization is not None and quantization.method != "mxfp4":  # SGLang pads MXFP4.
-        block = max(quantization.block or (quantization.group_size, 1))
+        columns_per_scale = max(quantization.block or (quantization.group_size, 1))
+    # Latent KV (MLA) has no heads to divide. A count of 0 does not constrain the gcd below.
     kv_heads = 0 if is_latent else text.num_key_value_heads
     # With more ranks than KV heads, SGLang copies these. One number must divide the other.
     can_copy_kv_heads = kv_heads > 0 and MAX_RANKS % kv_heads == 0
-    heads = [text.num_attention_heads, MAX_RANKS if can_copy_kv_heads else kv_heads]
-    heads += [getattr(text, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")]
+    head_counts = [text.num_attention_heads, MAX_RANKS if can_copy_kv_heads else kv_heads]
+    head_counts += [getattr(text, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")]
     widths = (getattr(text, name, None) or 0 for name in _MLP_WIDTHS)
-    units = math.gcd(*heads, *(width // block for width in widths))
+    # The max number of equal parts. The number of ranks must divide it.
+    units = math.gcd(*head_counts, *(width // columns_per_scale for width in widths))
     if units < 2:
         return Sharding(refusal="SGLang cannot cut its heads and MLPs into equal parts")
-    replicated = [0] * model_files.layers
+    # By layer, the weights that every rank has in full. Both patterns capture the layer number.
+    replicated_bytes = [0] * model_files.layers
     itemsize = getattr(torch, model_files.dtype).itemsize
     for name, weight in skeleton.make_skeleton(config).named_parameters():
         match = _REPLICATED.search(name)
         if match is None and 0 < kv_heads < units:
             match = _KV_PROJECTION.search(name)
         if match and int(match[1]) < model_files.layers:
-            replicated[int(match[1])] += weight.numel() * itemsize
+            replicated_bytes[int(match[1])] += weight.numel() * itemsize
     return Sharding(
         units=units,
         equal_only=True,
-        replicated_bytes=tuple(replicated),
+        replicated_bytes=tuple(replicated_bytes),
         replicated_kv=is_latent,
+        # Only given if there can be more ranks than KV heads.
         kv_heads=kv_heads if kv_heads < units else 0,
     )
 
@@ -126,5 +136,6 @@ def _state_bytes(text: Any, itemsize: int) -> int:
     """Count a Gated DeltaNet's state: its convolution's last inputs, and float32 matrices."""
     keys = text.linear_num_key_heads * text.linear_key_head_dim
     values = text.linear_num_value_heads * text.linear_value_head_dim
+    # The convolution covers queries, keys and values; queries are as wide as keys.
     inputs = (2 * keys + values) * (text.linear_conv_kernel_dim - 1)
-    return int(inputs * itemsize + values * text.linear_key_head_dim * 4)
+    return int(inputs * itemsize + values * text.linear_key_head_dim * torch.float32.itemsize)

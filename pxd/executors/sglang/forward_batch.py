@@ -1,4 +1,9 @@
-"""Makes SGLang's own `ForwardBatch` for a pass, without the requests of SGLang's scheduler."""
+"""Makes SGLang's own `ForwardBatch` for a pass, without the requests of SGLang's scheduler.
+
+A *pass* is one run of the model, which either decodes one token of each sequence or *extends*
+(prefills) them. `part` is its layout on the host, and `runner` is SGLang's `ModelRunner`. SGLang
+finds KV through its table of requests, which is rewritten here for every pass.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -30,6 +35,7 @@ class PassTensors(NamedTuple):
     @classmethod
     def of(cls, part: SglangPass, slots: Sequence[int], device: torch.device) -> "PassTensors":
         """Upload a pass's arrays and state `slots` in one copy, as each copy waits for the GPU."""
+        # Every field but the last, `state_slots`, is an array of the same name in `SglangPass`.
         arrays = [getattr(part, name).ravel() for name in cls._fields[:-1]]
         arrays.append(np.array(slots, np.int64))
         joined = torch.from_numpy(np.concatenate(arrays)).to(device)
@@ -69,9 +75,11 @@ def forward_batch(
         rids=[str(row) for row in range(num_seqs)],
         lora_ids=[None] * num_seqs,
     )
+    # The constructor leaves these two steps to its caller.
     runner.kv_index_translator.own_plan(batch).bind(batch, runner.kv_index_translator)
     batch._init_num_token_non_padded(device=ids.device, is_draft_worker=False)
     if len(tensors.rope_positions):
+        # With images, each token has three positions: time, height and width.
         batch.mrope_positions = tensors.rope_positions.view(3, -1)
     elif getattr(runner.model, "is_mrope_enabled", False):
         # Text has the same position in time, height and width.
@@ -83,7 +91,7 @@ def forward_batch(
         batch.replace_positions = tensors.image_tokens
     if not part.is_decode:
         query_lens = tensors.query_lens.int()
-        batch.req_pool_indices_cpu = torch.arange(1, num_seqs + 1)
+        batch.req_pool_indices_cpu = torch.arange(1, num_seqs + 1)  # as in `_write_requests`
         batch.extend_seq_lens = query_lens
         batch.extend_seq_lens_cpu = part.query_lens.tolist()
         batch.extend_prefix_lens = batch.orig_seq_lens - query_lens
@@ -99,6 +107,7 @@ def _write_requests(pool: Any, tensors: PassTensors) -> torch.Tensor:
     rows in it, int64 ``(seqs,)``; row 0 is for padding."""
     num_seqs = len(tensors.seq_lens)
     table = pool.req_to_token
+    # SGLang's table has a KV slot for each token, so expand each page into its slots.
     offsets = torch.arange(BLOCK_TOKENS, device=table.device)
     slots = (tensors.page_tables.view(num_seqs, -1, 1) * BLOCK_TOKENS + offsets).flatten(1)
     # The context may end within a page.

@@ -1,6 +1,9 @@
 """Says whether a stage on SGLang takes images, and makes SGLang's M-RoPE that of transformers.
 
 SGLang runs only the language model. The vision encoder is the PyTorch executor's.
+
+M-RoPE gives a token three positions (time, row, column), and each rotary frequency follows one of
+them. `mrope_section` says how many frequencies each of the three gets.
 """
 
 from pathlib import Path
@@ -39,10 +42,15 @@ def with_mrope(config: Config, source: Path, vision: Vision) -> Config:
     """
     text = skeleton.read_config(source).get_text_config()
     rope = dict(text.rope_parameters)
-    pairs = int(text.head_dim * rope.get("partial_rotary_factor", 1.0)) // 2
+    num_frequencies = int(text.head_dim * rope.get("partial_rotary_factor", 1.0)) // 2
     section = rope.get("mrope_section", vision.traits.mrope_section)
-    rows = len(range(pairs)[1 : 3 * section[1] : 3])
-    columns = len(range(pairs)[2 : 3 * section[2] : 3])
-    rope |= {"mrope_interleaved": True, "mrope_section": [pairs - rows - columns, rows, columns]}
+    # Count what transformers assigns: frequencies 1, 4, 7... to rows, and 2, 5, 8... to columns.
+    # Time gets the rest.
+    rows = len(range(num_frequencies)[1 : 3 * section[1] : 3])
+    columns = len(range(num_frequencies)[2 : 3 * section[2] : 3])
+    rope |= {
+        "mrope_interleaved": True,
+        "mrope_section": [num_frequencies - rows - columns, rows, columns],
+    }
     others = {name: value for name, value in config.items() if name != "rope_scaling"}
     return others | {"rope_parameters": rope}

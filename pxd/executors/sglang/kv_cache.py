@@ -1,4 +1,9 @@
-"""The KV cache on SGLang: its own pools, with pages and checkpoints assigned by the head."""
+"""The KV cache on SGLang: its own memory pools, addressed by pxd's block numbers.
+
+The scheduler on the pipeline's first stage allocates the blocks. SGLang calls a block a *page*.
+Recurrent layers have fixed-size *state* for each request instead, in a second pool. A *checkpoint*
+is a copy of that state for the prefix cache, stored as raw bytes in KV blocks.
+"""
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -23,6 +28,7 @@ class SglangKVCache(PagedKVCache):
     def __init__(self, buffers: Sequence[torch.Tensor], num_blocks: int) -> None:
         """Wrap the pool's `buffers`, which are contiguous ``(slots, ...)`` of any dtype."""
         super().__init__(num_blocks)
+        # One uint8 view ``(pages, bytes)`` of each buffer.
         self._pages = [
             buffer.view(torch.uint8).view(len(buffer) // BLOCK_TOKENS, -1) for buffer in buffers
         ]
@@ -65,7 +71,7 @@ class StatefulSglangKVCache(SglangKVCache):
         """Also wrap `states` ``(layers, slots, ...)``, which include a slot for health checks."""
         super().__init__(buffers, num_blocks)
         self._states = [state.view(torch.uint8).flatten(2) for state in states]
-        self._slots: dict[int, int] = {}
+        self._slots: dict[int, int] = {}  # request id -> state slot
         self._free_slots = list(range(1, states[0].shape[1]))
         self.spec = self.spec.resized(num_blocks, max_requests)._replace(
             state_bytes=sum(state[:, 0].numel() for state in self._states),
@@ -101,6 +107,7 @@ class StatefulSglangKVCache(SglangKVCache):
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
+        """Hide all requests within the context, and yield the one block that may be used."""
         slots = self._slots
         self._slots = {}
         try:
@@ -149,6 +156,7 @@ def kv_buffers(pool: Any) -> list[torch.Tensor]:
 
     if type(pool) is memory_pool.HybridLinearKVPool:
         return kv_buffers(pool.full_kv_pool)
+    # "nhd" is the axis order (slots, heads, head_dim).
     if type(pool) is memory_pool.MHATokenToKVPool and pool.kv_cache_layout == "nhd":
         return [*pool.k_buffer, *pool.v_buffer]
     if type(pool) is memory_pool.MLATokenToKVPool:

@@ -1,4 +1,12 @@
-"""Loads a stage of a model directory into SGLang."""
+"""Loads a stage of a model directory into SGLang.
+
+A stage is layers [start, end). With tensor parallelism (`spec.shard`), several processes, its
+*ranks*, each load a slice of those layers.
+
+SGLang is slow to import and can load only once in a process, so all cheap refusals come first.
+SGLang then loads from a *view*: a temporary directory that links to just the stage's files. Last,
+its output is compared with a *reference* that transformers has computed on the CPU.
+"""
 
 import gc
 import tempfile
@@ -52,6 +60,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         sum(description.state_bytes[layers]),
         description.hidden_size,
     )
+    # This concerns only hybrid models, whose recurrent layers have state instead of KV.
     if description.state_bytes and not (sizes.state_bytes and sizes.token_bytes):
         raise ModelRefused("SGLang needs a layer with attention and a recurrent one in each stage")
     if spec.shard:
@@ -61,7 +70,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     runtime.check_unused()
     device = torch.device(runtime.choose_device())
     weight_bytes = cdiv(stage_bytes(model_files, spec.start, spec.end), num_ranks)
-    with wrap_library_errors(), tempfile.TemporaryDirectory(dir=own_directory()) as view:
+    with wrap_library_errors(), tempfile.TemporaryDirectory(dir=own_directory()) as view_directory:
         encoder = None
         encoding_bytes = 0
         if vision is not None and spec.start == 0 and rank == 0:
@@ -70,14 +79,15 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             encoding_bytes = read_vision_cost(source, vision).working_bytes
         check_fits(weight_bytes, free_memory(device), ADVICE)
         check_headers(source, model_files, spec.start, spec.end)
-        make_view(source, Path(view), model_files, spec.start, spec.end, config)
+        make_view(source, Path(view_directory), model_files, spec.start, spec.end, config)
+        # No reference is needed if an earlier load of this stage has passed the comparison.
         reference = None
         if rank == 0 and not has_passed(WITH_TRANSFORMERS):
             reference = compute_reference(spec, model_files)
         progress(0.1)
-        stage = runtime.SglangStageSpec(
+        stage_spec = runtime.SglangStageSpec(
             source=spec.path,
-            view=view,
+            view=view_directory,
             model_type=config["model_type"],
             start=spec.start,
             end=spec.end,
@@ -91,9 +101,11 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             vision=vision,
             shard=spec.shard,
         )
+        # SGLang compiles kernels in parallel jobs. They must leave room for any weights in host
+        # memory.
         has_dedicated_memory = device.type == "cuda" and not is_integrated(device)
         limit_jobs(0 if has_dedicated_memory else weight_bytes)
-        runner = _load(stage, progress)
+        runner = _load(stage_spec, progress)
     if encoder is not None:
         runner.config = runner.config._replace(encode_image=encoder.encode)
     progress(1.0)
@@ -111,6 +123,7 @@ def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
         check_written(sglang.model)
     progress(0.7)
     runner_class = SglangShardedRunner if spec.shard else SglangRunner
+    # This allocates the pools for KV and state.
     runner = runner_class(sglang, spec)
     limit_jobs()  # The pools may have taken the host's memory.
     validate_stage(runner, spec, progress)
@@ -119,6 +132,7 @@ def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
 
 
 def _check_shares(shares: Sequence[int], sharding: Sharding) -> None:
+    """Raise `ModelRefused` unless SGLang can divide the model among ranks in these proportions."""
     if sharding.refusal:
         raise ModelRefused(sharding.refusal)
     if len(set(shares)) > 1 or sharding.units % len(shares):

@@ -9,5 +9,5 @@ from pxd.executors.torch import measure as torch_device
 def measure() -> Device:
     """Measure the GPU for one to two seconds. Raises `ExecutorError` without a GPU or SGLang."""
     check_version()
-    choose_device()
+    choose_device()  # Raises without a GPU.
     return torch_device.measure("sglang")

@@ -2,6 +2,9 @@
 
 Neither encrypts or authenticates, so they listen only on loopback or on a trusted link. What the
 ranks need to find each other, such as NCCL's secret id, travels only over their own link.
+
+`link` is pxd's existing connection between the ranks. A `LinkEnd` is this machine's side of the
+network path to one peer; it has a `host` address only if that path is trusted.
 """
 
 import os
@@ -42,14 +45,14 @@ class NcclCollective:
         ends = [peer.here for peer in spec.peers]
         if not all(end.host for end in ends):
             raise ExecutorError("NCCL needs a link that both ends trust")
-        # Ranks on this machine can reach those addresses, too.
+        # Prefer network interfaces to loopback: ranks on this machine can reach those, too.
         ends = [end for end in ends if end.interface] or ends
         self._device = device
         size = len(spec.peers) + 1
         try:
             with _shared_store(spec, link) as store:
                 self._group = _process_group(store, spec.rank, size, ends, device)
-                # NCCL connects at its first use.
+                # NCCL connects at its first use. As a test, the ranks sum 1 + 2 + ... + size.
                 total = self.all_reduce(np.array([spec.rank + 1], np.float32))[0]
         except (OSError, RuntimeError, AttributeError) as error:
             raise ExecutorError(f"NCCL cannot be set up: {error}") from error
@@ -81,6 +84,7 @@ def all_reduce_tensor(collective: Collective | None, partial_sum: torch.Tensor) 
         return partial_sum
     if isinstance(collective, NcclCollective):
         return collective.all_reduce_tensor(partial_sum)
+    # pxd's other collectives sum float32 arrays on the host.
     values = partial_sum.reshape(-1, partial_sum.shape[-1]).cpu().float().contiguous()
     total = torch.from_numpy(collective.all_reduce(values.numpy()))
     return total.to(partial_sum.dtype).to(partial_sum.device).view(partial_sum.shape)
@@ -90,6 +94,7 @@ def nccl_environment(ends: list[LinkEnd]) -> dict[str, str]:
     """Return the variables that restrict NCCL to these link ends. By default it uses any
     network."""
     interfaces = sorted({end.interface or "lo" for end in ends})
+    # A leading "=" makes NCCL match whole names instead of prefixes.
     environment = {"NCCL_SOCKET_IFNAME": "=" + ",".join(interfaces), "NCCL_IB_DISABLE": "1"}
     if all(end.rdma_device for end in ends):
         devices = sorted({end.rdma_device for end in ends})
@@ -122,6 +127,7 @@ def _shared_store(spec: LinkSpec, link: Messenger) -> Iterator[dist.Store]:
     leaving = threading.Event()
 
     def exchange() -> None:
+        """Swap new entries with all peers in rounds, until all ranks are leaving."""
         known: set[str] = set()
         while True:
             all_leave = leaving.is_set()
@@ -142,6 +148,7 @@ def _shared_store(spec: LinkSpec, link: Messenger) -> Iterator[dist.Store]:
 
     pool = ThreadPoolExecutor(1)
     exchanging = pool.submit(exchange)
+    # The thread runs on until `exchange` returns, but an error in the body does not wait for it.
     pool.shutdown(wait=False)
     yield store  # After an error the link is closed, which ends the exchange.
     leaving.set()

@@ -4,6 +4,9 @@ SGLang either extends sequences by several tokens, or decodes one token of each.
 CUDA graphs, so draft tokens are decoded too, each as a sequence of its own: every layer writes keys
 and values before any token attends, and each token attends only up to itself. Recurrent layers
 cannot do that.
+
+A *page* is SGLang's word for a block of KV, and a *slot* is one token's index in the KV pool.
+*Pooled* requests ask for embeddings, and so need their hidden states.
 """
 
 from typing import NamedTuple
@@ -59,6 +62,7 @@ def split_batch(
     indices_by_request: dict[int, list[int]] = {}
     for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
         indices_by_request.setdefault(row.request, []).extend(range(start, start + row.count))
+    # Decoding computes logits for every token, so use it only where all of them are wanted.
     decodable = {*batch.logits_indices.tolist()} - {*_image_tokens(batch).tolist()}
     max_decoded = 1 if recurrent else MAX_DECODED
     extends = []
@@ -87,16 +91,17 @@ def _image_tokens(batch: ForwardBatch) -> Indices:
 def _make_pass(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> SglangPass:
     """Build one pass. `seqs` has each sequence's token indices in the batch."""
     token_indices = np.array([index for seq in seqs for index in seq], np.int64)
-    last = [seq[-1] for seq in seqs]
-    seq_lens = batch.positions[last] + 1
+    last_token_indices = [seq[-1] for seq in seqs]
+    seq_lens = batch.positions[last_token_indices] + 1
     num_pages = (seq_lens + BLOCK_TOKENS - 1) // BLOCK_TOKENS
-    pages = batch.block_tables[batch.row_indices[last], : num_pages.max()] + 1
+    # Page 0 is SGLang's padding, so blocks shift by 1, and slots by `BLOCK_TOKENS`.
+    pages = batch.block_tables[batch.row_indices[last_token_indices], : num_pages.max()] + 1
     sampled = np.flatnonzero(np.isin(token_indices, batch.logits_indices))
     image_tokens = np.flatnonzero(np.isin(token_indices, _image_tokens(batch)))
     rope = batch.images.rope_positions if batch.images else None
     return SglangPass(
         is_decode,
-        requests=[batch.rows[row].request for row in batch.row_indices[last]],
+        requests=[batch.rows[row].request for row in batch.row_indices[last_token_indices]],
         token_indices=token_indices,
         positions=batch.positions[token_indices],
         slot_mapping=batch.slot_mapping[token_indices] + BLOCK_TOKENS,

@@ -1,6 +1,8 @@
 """pxd's patches to SGLang, and the private names that this backend uses.
 
 Call these functions after `import_sglang`.
+
+Tests fail if the installed release is not in `CHECKED_ON`, or if a listed name is gone.
 """
 
 from collections.abc import Callable, Iterator

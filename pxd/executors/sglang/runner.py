@@ -1,4 +1,9 @@
-"""Runs batches on a stage, through SGLang's own `ModelRunner`."""
+"""Runs batches on a stage, through SGLang's own `ModelRunner`.
+
+A batch is split into *passes*, each one run of the model (`passes.py`), whose results are gathered
+into one output. The first stage takes token ids and the last returns logits. Between stages travel
+hidden states, which SGLang wraps in `PPProxyTensors`. A *graph* is a CUDA graph.
+"""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -75,22 +80,30 @@ class SglangRunner:
         normed: dict[int, NDArray[np.float32]] = {}
         cache = self.kv_cache
         max_seqs = self.sglang.req_to_token_pool.size
-        stateful = cache if isinstance(cache, StatefulSglangKVCache) else None
-        for part in split_batch(batch, max_seqs, recurrent=stateful is not None):
-            slots = [stateful.slot(request) for request in part.requests] if stateful else []
-            tensors = PassTensors.of(part, slots, self._device)
+        stateful_cache = cache if isinstance(cache, StatefulSglangKVCache) else None
+        for model_pass in split_batch(batch, max_seqs, recurrent=stateful_cache is not None):
+            state_slots = (
+                [stateful_cache.slot(request) for request in model_pass.requests]
+                if stateful_cache
+                else []
+            )
+            tensors = PassTensors.of(model_pass, state_slots, self._device)
             if len(tensors.new_pages):
                 cache.zero_pages(tensors.new_pages)
             pass_inputs = inputs[tensors.token_indices]
             if not self.config.last:
-                hidden = _hidden_states(self._run(part, tensors, pass_inputs, batch.images))
+                hidden = _hidden_states(self._run(model_pass, tensors, pass_inputs, batch.images))
                 output[tensors.token_indices] = hidden[: len(pass_inputs)]
                 continue
             with self._logits_at(tensors.sampled) as lm_head_inputs:
-                logits = self._run(part, tensors, pass_inputs, batch.images).next_token_logits
-            output[tensors.logits_rows] = logits[: len(part.sampled), : shape[1]].float()
-            if batch.pooled and not part.is_decode:
-                normed |= _pooled_rows(batch, part, lm_head_inputs[0])
+                logits = self._run(model_pass, tensors, pass_inputs, batch.images).next_token_logits
+            # Drop any padding of the batch and of the vocabulary.
+            output[tensors.logits_rows] = logits[
+                : len(model_pass.sampled), : self.config.vocab_size
+            ].float()
+            # Requests for embeddings (`pooled`) also need the hidden states after the final norm.
+            if batch.pooled and not model_pass.is_decode:
+                normed |= _pooled_rows(batch, model_pass, lm_head_inputs[0])
         return ForwardOutput(output, normed)
 
     to_wire = staticmethod(to_wire)
@@ -103,10 +116,14 @@ class SglangRunner:
 
     @contextmanager
     def ending_at(self, layer: int) -> Iterator[None]:
-        """Within the context, end the stage before `layer`. CUDA graphs ignore this."""
+        """Within the context, end the stage before `layer`. CUDA graphs ignore this.
+
+        Validation uses this to see the hidden states after the first layers.
+        """
         body = self.sglang.model.model
         group = self.sglang.pp_group
         config = self.config
+        # SGLang's models store their last layer under either name.
         attribute = "end_layer" if "end_layer" in vars(body) else "_end_layer"
         original_end = getattr(body, attribute)
         setattr(body, attribute, layer)
@@ -133,6 +150,7 @@ class SglangRunner:
         ids = inputs
         proxy = None
         if not self.config.first:
+            # SGLang's batch needs token ids, though a later stage does not embed them.
             ids = torch.zeros_like(tensors.positions)
             # `hidden_states` already include the residual.
             proxy = PPProxyTensors({"hidden_states": inputs, "residual": torch.zeros_like(inputs)})
@@ -155,6 +173,7 @@ class SglangRunner:
             ids, hidden, lm_head, *_ = args
             lm_head_inputs.append(hidden)
             rows = sampled if len(sampled) else slice(1)  # Kernels may refuse an empty input.
+            # In decode mode, SGLang computes logits for every row that it gets.
             return ids[rows], hidden[rows], lm_head, LogitsMetadata(ForwardMode.DECODE)
 
         with self.sglang.model.logits_processor.register_forward_pre_hook(select):
@@ -174,7 +193,7 @@ def _hidden_states(output: Any) -> torch.Tensor:
 def _pooled_rows(
     batch: ForwardBatch, part: SglangPass, normed: torch.Tensor
 ) -> dict[int, NDArray[np.float32]]:
-    """Split a pass's float ``(tokens, hidden)`` as in `ForwardOutput.normed`."""
+    """Return the slice of `normed` ``(tokens, hidden)`` for each row that asks for embeddings."""
     rows = batch.row_indices[part.token_indices]
     values = normed.float().cpu().numpy()
     pooled = (row for row in set(rows.tolist()) if batch.rows[row].request in batch.pooled)

@@ -3,6 +3,10 @@
 SGLang sees a pipeline of up to three parts: the layers before this stage, its own, and those after
 it. It then builds only its own part. `torch.distributed` does not connect the parts; the group that
 stands for the pipeline only knows their order. A process can set up the runtime only once.
+
+Call `open_runner`, then `allocate_pools`, and optionally `capture_graphs`. Throughout, `runner` is
+SGLang's `ModelRunner`, "pp" is pipeline parallelism, and *state* is what recurrent layers keep for
+each request instead of KV.
 """
 
 import gc
@@ -44,6 +48,7 @@ MIN_STATES = 3
 _permanent_patches = ExitStack()
 """Patches that last for the life of the process."""
 _is_used = False
+"""Whether this process has called `open_runner`, even without success."""
 
 
 class Reference(NamedTuple):
@@ -67,13 +72,13 @@ class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
     sizes: CacheSizes  # of all ranks together
     kv_bytes: int  # 0 if no budget is given
     min_working_bytes: int
-    reference: Reference | None
+    reference: Reference | None  # None if this load makes no comparison with transformers
     vision: Vision | None  # None if it takes no images
-    shard: Shard | None
+    shard: Shard | None  # None without tensor parallelism
 
     @property
     def is_last(self) -> bool:
-        """Whether this rank computes logits."""
+        """Whether this process computes logits. With tensor parallelism, only rank 0 does."""
         return self.end == self.layers and not (self.shard and self.shard.rank)
 
 
@@ -148,7 +153,9 @@ def open_runner(spec: SglangStageSpec) -> Any:
     logging.getLogger("sglang").setLevel(logging.WARNING)
     settings = _server_args(spec, device, len(parts))
     ranks = SpawnRanks(world_rank=pp_rank, gpu_id=0)
+    # Make the settings global, as SGLang's own scheduler process would.
     publish(settings, role="scheduler", ranks=ranks)
+    # Start as a pipeline of one, since no other part will connect. The stub below replaces it.
     with get_parallel().override(pp_size=1, pp_rank=0):
         bootstrap.init_parallel_runtime(server_args=settings, device=device, dist_port=0)
     initialize_moe_config()
@@ -187,6 +194,7 @@ def _set_environment(spec: SglangStageSpec, parts: list[int]) -> None:
 
 
 def _memory_file() -> int:
+    """Return the descriptor of a new anonymous file."""
     if sys.platform == "linux":
         return os.memfd_create("pxd-sglang")
     raise ExecutorError("SGLang runs only on Linux")
@@ -249,11 +257,13 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     # One extra block and one extra state are for health checks.
     num_states = max(max_requests + 1, MIN_STATES)
     pools = MemoryPoolConfig(
+        # Validation needs `NUM_BLOCKS`, however small the budget is.
         max_total_num_tokens=max(num_blocks + 1, NUM_BLOCKS) * BLOCK_TOKENS,
         max_running_requests=MAX_SEQS,
     )
     with get_schedule().override(max_mamba_cache_size=num_states), patches.pools_sized_as(pools):
         runner.alloc_memory_pool()
+    # `attention_backends` returns those for (prefill, decode).
     if runner.sliding_window_size and attention_backends()[1] == "triton":
         # Triton would decode with a window that is one token short. Prompts use their own mask.
         runner.sliding_window_size += 1
@@ -287,6 +297,8 @@ def _unwritten_as_nan() -> Iterator[None]:
     """Fill newly allocated tensors with NaN.
 
     SGLang does not report missing tensors; their parameters would hold random memory.
+
+    The filling is a side effect of PyTorch's deterministic mode.
     """
     before = torch.are_deterministic_algorithms_enabled()
     with warnings.catch_warnings():

@@ -1,4 +1,8 @@
-"""Runs one rank of a group on SGLang."""
+"""Runs one rank of a tensor-parallel group on SGLang.
+
+Each rank has a slice of every layer. A *collective* is the connection over which the ranks sum
+their partial results. A rank loads without one, and gets it once the whole group is up.
+"""
 
 from typing import Any
 
@@ -21,7 +25,7 @@ class SglangShardedRunner(SglangRunner):
         self._spec = spec
         self._all_reduce = group_all_reduce()
         self._validated: Collective | None = None
-        self._graphs = None
+        self._graphs = None  # SGLang's CUDA graph runner for the validated collective, if any
 
     def open_collective(self, kind: CollectiveKind, spec: LinkSpec, link: Messenger) -> Collective:
         return NcclCollective(kind, spec, link, torch.device(self.sglang.device))

@@ -26,16 +26,21 @@ def make_view(
     A last stage that is not the first has no embedding to share, so it gets a copy of a tied one
     as its `lm_head`. Raises `ExecutorError`, and `OSError` if there is no disk space for that.
     """
-    files = model_files.files_for(start, end)
-    index = {tensor: file for tensor, file in model_files.shards.items() if file in files}
-    for file in files:
-        (target / file).symlink_to((source / file).resolve())
+    file_names = model_files.files_for(start, end)
+    weight_map = {
+        tensor: file_name
+        for tensor, file_name in model_files.shards.items()
+        if file_name in file_names
+    }
+    for file_name in file_names:
+        (target / file_name).symlink_to((source / file_name).resolve())
+    # Only a stage that is the whole model can tie its `lm_head` to the embedding.
     if end - start < model_files.layers:
         if model_files.tied and end == model_files.layers:
-            _copy_lm_head(target, model_files, index)
-            index["lm_head.weight"] = TIED_LM_HEAD
+            _copy_lm_head(target, model_files, weight_map)
+            weight_map["lm_head.weight"] = TIED_LM_HEAD
         config = {**config, "tie_word_embeddings": False}
-    (target / INDEX_NAME).write_text(json.dumps({"metadata": {}, "weight_map": index}))
+    (target / INDEX_NAME).write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
     (target / "config.json").write_text(json.dumps(config))
 
 

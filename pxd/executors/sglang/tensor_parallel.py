@@ -14,6 +14,7 @@ from pxd.executors.sglang.nccl import all_reduce_tensor
 from pxd.executors.tensor_parallel.collective import Collective
 from pxd.wire import Shard
 
+# SGLang has separate tensor-parallel (TP) settings for dense layers, attention and experts.
 _SHARDED = ("tp", "attn_tp", "moe_tp")
 
 
@@ -21,7 +22,7 @@ class SglangAllReduce:
     """Takes the place of `GroupCoordinator.all_reduce`."""
 
     def __init__(self) -> None:
-        self.collective: Collective | None = None
+        self.collective: Collective | None = None  # With None, inputs are returned unchanged.
 
     def __call__(self, input_: torch.Tensor) -> torch.Tensor:
         return all_reduce_tensor(self.collective, input_)
@@ -45,6 +46,7 @@ def as_rank(shard: Shard) -> Iterator[None]:
     group.device_group = _NoProcessGroup()
     group.all_reduce = SglangAllReduce()
     values = {"size": size, "rank": shard.rank, "group": group}
+    # This gives `tp_size`, `tp_rank`, `tp_group`, `attn_tp_size` and so on.
     fields = {f"{kind}_{name}": value for kind in _SHARDED for name, value in values.items()}
     with parallel.override(**fields):
         yield

@@ -10,6 +10,9 @@ If it takes images, the first prompt has one. The stage must also use an image's
 does those of tokens, and rotate queries and keys by M-RoPE positions as transformers does.
 
 A rank of a group passes the second check alone, and the others whenever its group is linked.
+
+The *reference* is transformers' output for the first check. A *group* is a tensor-parallel group.
+`Span(prompt, start, end)` names a range of tokens in one of the test prompts.
 """
 
 import logging
@@ -59,7 +62,7 @@ LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
 CUTS = (40, 3, 2)
 """Where each prompt's second chunk begins. Two of those chunks are longer than `MAX_DECODED`."""
 WITH_TRANSFORMERS = "comparison with transformers"
-COMPARED = Span(1, 0, LENGTHS[1])
+COMPARED = Span(prompt=1, start=0, end=LENGTHS[1])
 """The prompt that transformers computes, too."""
 IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
 """The image in the first prompt. It spans both chunks."""
@@ -68,6 +71,8 @@ TOLERANCES = {"float32": (0.01, 0.01), "16 bits": (0.1, 0.3), "quantized": (0.3,
 """Allowed errors of the first layers and of all, as a share of what they add to a hidden state.
 Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M. Kernels for quantized weights may round their
 inputs to 8 or 4 bits."""
+_UNUSED_TOLERANCE = 0
+"""For a `Validator` that only runs prompts, and compares nothing."""
 ROTATION_TOLERANCE = 0.05
 """Rounding to bf16 causes 0.003. One of 32 frequencies on the wrong axis causes about 0.2."""
 
@@ -78,14 +83,16 @@ def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | No
     This runs enough layers to cover each kind of layer, or just one if the host lacks memory.
     Returns None if even one does not fit. Raises `ExecutorError`.
     """
-    # Layers of one kind have the same tensors.
+    # A layer's kind is the set of its tensor names, without layer and expert numbers.
     kinds: list[set[str]] = [set() for _ in range(model_files.layers)]
     for name in model_files.shards:
         if (layer := model_files.layer_of(name)) is not None:
             kinds[layer].add(re.sub(r"\d+", "", name))
+    # The shortest run of layers from `spec.start` in which each of the stage's kinds appears.
     end_with_all_kinds = 1 + max(
         kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end]
     )
+    # `dict.fromkeys` drops the second attempt if it equals the first.
     for end in dict.fromkeys((end_with_all_kinds, spec.start + 1)):
         reference_spec = LoadSpec(
             path=spec.path, start=spec.start, end=end, variant=ModelVariant(vision=False)
@@ -101,8 +108,11 @@ def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | No
 
 
 def _run_on_cpu(spec: LoadSpec) -> bytes:
+    """Return the PyTorch executor's output for `COMPARED`, as float32 bytes."""
     runner = load_runner(spec, lambda _: None, torch.device("cpu"))
-    return Validator(runner, 0, LENGTHS).run([[COMPARED]])[COMPARED.prompt].tobytes()
+    return (
+        Validator(runner, _UNUSED_TOLERANCE, LENGTHS).run([[COMPARED]])[COMPARED.prompt].tobytes()
+    )
 
 
 def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progress) -> None:
@@ -112,6 +122,7 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
         _check_rotation(runner, spec)
     is_rank_zero = spec.shard is None or spec.shard.rank == 0
     if spec.reference is None and not has_passed(WITH_TRANSFORMERS) and is_rank_zero:
+        # The comparison was due but is skipped. Say so in the stage's report.
         record_fast_path(WITH_TRANSFORMERS, "the host has too little free memory")
     # A shard is compared with the reference later, in `validate_group`.
     reference = None if spec.shard else spec.reference
@@ -122,6 +133,8 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
             progress(0.8)
             check_once(WITH_TRANSFORMERS, partial(prompts.compare_with_transformers, reference))
             prompts.compare_with_steps()
+    # Check all layers, unless the reference has covered them. Either way, `prompts` then has the
+    # outputs of the whole stage.
     if reference is None or reference.end < spec.end:
         prompts = _WholePrompts(runner, spec, stage_tolerance)
         prompts.compare_with_steps()
@@ -144,7 +157,7 @@ def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Coll
     """
     first_layers_tolerance, stage_tolerance = _tolerances(runner, spec)
     runner.kv_cache.clear()
-    # Only rank 0 has a reference. The sum tells the other ranks where it ends.
+    # Only rank 0 has a reference. The sum tells all ranks where it ends, or is 0 if there is none.
     own_end = spec.reference.end if spec.reference else 0
     end = int(collective.all_reduce(np.array([own_end], np.float32))[0])
     if end:
@@ -153,6 +166,7 @@ def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Coll
             if spec.reference:
                 prompts.compare_with_transformers(spec.reference)
     if isinstance(collective, NcclCollective) and runtime.has_graphs(runner.sglang):
+        # Graphs contain all-reduces, so they are used only if every rank allows them.
         objection = 0 if is_allowed(GRAPHS) else 1
         objections = collective.all_reduce(np.array([objection], np.float32))
         if not objections[0]:
@@ -161,11 +175,13 @@ def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Coll
 
 
 def _tolerances(runner: SglangRunner, spec: SglangStageSpec) -> tuple[float, float]:
+    """Return the allowed errors of the first layers, and of the whole stage."""
     precision = "float32" if spec.dtype == "float32" else "16 bits"
     return TOLERANCES["quantized" if runner.sglang.model_config.quantization else precision]
 
 
 def _check_graphs(runner: SglangRunner, spec: SglangStageSpec, prompts: "_WholePrompts") -> None:
+    """Capture the CUDA graphs, which turns them on, and check their results and memory."""
     runtime.capture_graphs(runner.sglang)
     prompts.compare_with_steps()
     if free_memory(torch.device(runner.sglang.device)) < spec.min_working_bytes:
@@ -179,20 +195,32 @@ def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
 
     text = skeleton.read_config(Path(spec.source)).get_text_config()
     length = LENGTHS[0]
+    # A random time, row and column for each token.
     positions = np.random.default_rng(0).integers(0, min(spec.context, 4096), (3, length))
     captured: list[torch.Tensor] = []
     layer = runner.sglang.model.model.layers[text.layer_types.index("full_attention", spec.start)]
 
     def keep(_attention: object, args: tuple[torch.Tensor, ...]) -> None:
+        """Record the queries and keys, which are attention's first two arguments."""
         heads = torch.cat([tensor.reshape(length, -1, text.head_dim) for tensor in args[:2]], dim=1)
         captured.append(heads.float().cpu())
 
     def forward(rope: np.ndarray, batch: ForwardBatch) -> ForwardOutput:
-        return runner.forward(replace(batch, images=BatchImages(rope, None, None, np.arange(0))))
+        return runner.forward(
+            replace(
+                batch,
+                images=BatchImages(
+                    rope, attention_ends=None, embeddings=None, indices=np.arange(0)
+                ),
+            )
+        )
 
     with layer.attn.register_forward_pre_hook(keep):
+        # Position 0 rotates nothing, so the first run gives the values before rotation.
         for rope in (0 * positions, positions):
-            Validator(runner, 0, LENGTHS).run([[Span(0, 0, length)]], partial(forward, rope))
+            Validator(runner, _UNUSED_TOLERANCE, LENGTHS).run(
+                [[Span(0, 0, length)]], partial(forward, rope)
+            )
     unrotated, actual = captured
     rotary = qwen.Qwen3_5TextRotaryEmbedding(text)
     # YaRN's scale is in `unrotated` already.
@@ -239,7 +267,7 @@ class _WholePrompts:
         with torch.no_grad():
             embeddings = embed(torch.tensor(tokens[inside]).to(device, torch.int64))
         encoded = {IMAGE.digest: embeddings.float().cpu().numpy()[None]}
-        tokens[inside] = 0
+        tokens[inside] = 0  # Now only the image's embeddings can give the right output.
 
         def forward(batch: ForwardBatch) -> ForwardOutput:
             images = BatchImages.of(batch.rows, [[self._image]], encoded)

@@ -1,5 +1,13 @@
 """Passes a checkpoint's tensors to SGLang's loader, and refuses what that would hide: tensors that
-are missing, too large or of no use to it."""
+are missing, too large or of no use to it.
+
+There are three checks:
+
+- Before loading, `check_headers` compares the shapes in the files' headers with transformers'
+  model.
+- While loading, `watching_weights` finds tensors that SGLang never touches.
+- Afterward, `check_written` finds parameters that got no data. They were allocated as NaN.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,7 +22,7 @@ from pxd.executors.loading.model_files import check_tensors, listed, open_files
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import language_model_name
-from pxd.executors.torch.repack import quantization_of
+from pxd.executors.torch.repack import pop_quantization
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.models.describe import ModelFiles
 from pxd.planning.cost.tensors import EMBEDDING
@@ -31,25 +39,29 @@ def check_headers(source: Path, model_files: ModelFiles, start: int, end: int) -
     value. The shapes of quantized tensors are not checked.
     """
     config = read_config(source)
-    quantization_of(config)
-    known = make_skeleton(config).state_dict()
+    pop_quantization(config)  # so that the skeleton is an unquantized model
+    expected_tensors = make_skeleton(config).state_dict()
     needed = model_files.tensors_for(start, end)
     misshapen = []
     for file in model_files.files_for(start, end):
         for name, info in read_header(source / file).items():
             if name not in needed or info.dtype not in ("F32", "BF16", "F16"):
                 continue
-            expected = known.get(language_model_name(name))
+            expected = expected_tensors.get(language_model_name(name))
             if expected is not None and expected.shape != info.shape:
                 misshapen.append(name)
     prefixes = [f"model.layers.{layer}." for layer in range(start, end)]
     if end == model_files.layers:
         prefixes.append("model.norm.")
-    norms = {name for name in known if "norm" in name and name.startswith(tuple(prefixes))}
-    names = {language_model_name(name) for name in needed}
-    lacking = norms - names
+    norms = {
+        name for name in expected_tensors if "norm" in name and name.startswith(tuple(prefixes))
+    }
+    stored_names = {language_model_name(name) for name in needed}
+    lacking = norms - stored_names
     # If norms are missing, the error also names what the files have instead.
-    unknown = {name for name in names - known.keys() if lacking and "experts" not in name}
+    unknown = {
+        name for name in stored_names - expected_tensors.keys() if lacking and "experts" not in name
+    }
     check_tensors("SGLang", model_files, misshapen=misshapen, lacking=lacking, unused=unknown)
 
 
@@ -61,6 +73,7 @@ def check_written(model: nn.Module) -> None:
 
 
 def _is_lacking(value: torch.Tensor) -> bool:
+    """Whether too many rows of a float parameter are still all NaN."""
     if value.dtype not in (torch.float32, torch.bfloat16, torch.float16) or not value.numel():
         return False
     empty = torch.isnan(value) if value.ndim < 2 else torch.isnan(value).flatten(1).all(dim=1)
@@ -75,20 +88,23 @@ def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
     model_files = open_files(source)
 
     def matters(name: str) -> bool:
+        """Whether it is an error if SGLang does not use this tensor."""
         if model_files.layer_of(name) is not None:
             return True
         # A tied `lm_head` is skipped with reason, and the embedding by all stages but the first.
         may_be_skipped = name.endswith("lm_head.weight") or EMBEDDING.search(name)
         return end == model_files.layers and not may_be_skipped
 
-    with _tracking_unused(model_files, range(start, end)) as names:
+    with _tracking_unused(model_files, range(start, end)) as unused_names:
         try:
             yield
         except ExecutorError as error:
-            if skipped := listed([*filter(matters, names)]):
+            if skipped := listed([*filter(matters, unused_names)]):
                 raise ExecutorError(f"{error}; it has {skipped}, which SGLang skips") from error
             raise
-    check_tensors("SGLang", model_files, misshapen=(), lacking=(), unused=[*filter(matters, names)])
+    check_tensors(
+        "SGLang", model_files, misshapen=(), lacking=(), unused=[*filter(matters, unused_names)]
+    )
 
 
 @contextmanager
@@ -101,6 +117,8 @@ def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str
     unused: set[str] = set()
 
     class Watched(torch.Tensor):
+        """A tensor that removes its name from `unused` as soon as any operation touches it."""
+
         @classmethod
         def __torch_function__(
             cls, run: Any, _types: Any, args: Any = (), kwargs: Any = None
@@ -117,10 +135,11 @@ def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str
             layer = model_files.layer_of(name)
             if layer is not None and layer not in layers:
                 continue
-            # Kernels that round their inputs need the scales of activations.
+            # Skip what text generation does not need (`left_out`), such as a vision encoder. But
+            # keep a layer's activation scales, for kernels that quantize their inputs.
             if left_out and (layer is None or "scale" not in name):
                 continue
-            # GPTQ writes biases of zeros for layers that have none.
+            # A bias of zeros may stay unused: GPTQ writes those for layers that have none.
             if not left_out and (not name.endswith(".bias") or tensor.any()):
                 unused.add(name)
             watched_tensor = tensor.as_subclass(Watched)

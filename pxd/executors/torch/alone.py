@@ -10,6 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 CHUNK = 1024
+"""The max prompt tokens per forward pass."""
 
 
 def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:

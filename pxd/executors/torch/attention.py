@@ -3,6 +3,13 @@
 A model passes its new keys and values to its cache, then calls the attention function that its
 configuration names. Both lead to the same `AttentionBackend`, which knows the request of each
 token.
+
+The backend for real batches is in `paged_attention.py`. This module has the protocol, the attention
+kernels, and a backend for dry runs without weights.
+
+In shapes, n counts queries, m keys, and rows are sequences that attend independently. A *mixer* is
+what a recurrent layer has in place of attention. An *indexer* chooses the k positions that a token
+sees in sparse attention.
 """
 
 from collections.abc import Callable, Iterator
@@ -96,7 +103,7 @@ class TransformersCacheShim:
         return positions, 0
 
     def get_max_cache_shape(self, *_args: Any, **_kwargs: Any) -> int:
-        return -1
+        return -1  # unlimited
 
 
 _backend: ContextVar[AttentionBackend | None] = ContextVar("attention_backend")
@@ -130,7 +137,16 @@ def _attend(
     if backend is None:
         raise RuntimeError("no attention backend is set for this pass")
     expand = getattr(module, "expand_kv", None)
-    params = AttentionParams(scaling, sliding_window or None, softcap, s_aux, expand, indices)
+    # transformers calls the sinks `s_aux`, and the indexer's choice `indices`.
+    params = AttentionParams(
+        scale=scaling,
+        window=sliding_window or None,
+        softcap=softcap,
+        sinks=s_aux,
+        expand=expand,
+        chosen=indices,
+    )
+    # transformers expects a batch axis, and optional attention weights.
     return backend.attend(_kv_layer(module), query, params)[None], None
 
 
@@ -177,7 +193,8 @@ def visible(positions: torch.Tensor, begin: int, end: int, params: AttentionPara
     if params.window is not None:
         mask &= key_positions > positions[..., None] - params.window
     if params.chosen is not None:
-        # Positions outside the range go to a column on either side of it.
+        # Scatter the chosen positions into a mask with a spare column on either side. Those two
+        # catch the positions outside [begin, end), and are then dropped.
         columns = (params.chosen.long() - (begin - 1)).clamp_(0, end - begin + 1)
         chosen = mask.new_zeros(*mask.shape[:2], end - begin + 2).scatter_(-1, columns, True)
         mask &= chosen[..., 1:-1]
@@ -209,7 +226,8 @@ def _plain_attention(
         keys = keys.float()
         values = values.float()
     if keys.is_cuda and len(keys) == 1 and queries.shape[1] != keys.shape[1]:
-        # With `enable_gqa` and a mask, a GPU has only the math kernel. So KV heads pose as a batch.
+        # With `enable_gqa` and a mask, a GPU has only the unfused kernel. Avoid that by moving the
+        # KV heads to the batch axis, each with its group of query heads.
         grouped = queries[0].unflatten(0, (keys.shape[1], -1))
         group_size = grouped.shape[1]
         keys = keys[0, :, None].expand(-1, group_size, -1, -1)
@@ -239,6 +257,7 @@ def _masked_attention(
     only_sinks = params.sinks if params.softcap is None else None
     if only_sinks is not None and keys.device.type == "cpu" and keys.shape == values.shape:
         return _with_sinks_on_cpu(queries, keys, values, mask, only_sinks, params.scale)
+    # No fused kernel fits, so compute the scores. A sink joins the softmax as one more column.
     rows, heads, num_queries = queries.shape[:3]
     grouped_shape = rows, keys.shape[1], heads // keys.shape[1] * num_queries, -1
     scores = scores_of(queries, keys, params).masked_fill_(~mask[:, None], -torch.inf)
@@ -274,6 +293,7 @@ def _with_sinks_on_cpu(
     A sink only adds to the softmax's denominator, so it scales plain attention. The kernel returns
     the logarithm of that denominator.
     """
+    # Leave out the keys at both ends that no query sees.
     seen = mask.flatten(0, 1).any(dim=0).nonzero()
     span = slice(int(seen[0]), int(seen[-1]) + 1)
     keys = keys[:, :, span]
@@ -294,9 +314,11 @@ def flash_on_cpu(
     returns the logarithm of the softmax's denominator, float32 ``(rows, heads, n)``."""
     shape = queries.shape
     additive_mask = None
-    if shape[2] == 1:  # The heads pose as a sequence, so that each key is read once.
+    num_queries = shape[2]
+    if num_queries == 1:
+        # Treat the query heads of one KV head as a sequence, so that each key is read once.
         queries = queries.reshape(shape[0], keys.shape[1], -1, shape[3])
-    if is_slow(keys, shape[2]):
+    if is_slow(keys, num_queries):
         queries = queries.float()
         keys = keys.float()
         values = values.float()
@@ -348,7 +370,7 @@ class UncachedAttention(TransformersCacheShim):
         """See `AttentionBackend.index` for shapes and dtypes."""
 
         def store(keys: torch.Tensor) -> torch.Tensor:
-            self.shapes[extra_key(layer)] = 1, keys.shape[2], 0
+            self.shapes[extra_key(layer)] = 1, keys.shape[2], 0  # one head, and no values
             return keys
 
         return indexer(slice(0, count), count, store)

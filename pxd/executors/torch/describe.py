@@ -1,4 +1,8 @@
-"""Describes a model for planning, from its files and a dry run without weights."""
+"""Describes a model for planning, from its files and a dry run without weights.
+
+The planner learns the memory that each layer needs for KV and recurrent state, and the `splits`:
+the layers at which a stage may begin.
+"""
 
 from pathlib import Path
 
@@ -16,7 +20,7 @@ from pxd.executors.protocol import ModelDescription
 from pxd.executors.torch.kv_cache import elements_per_token
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes
-from pxd.executors.torch.repack import quantization_of, refuse_mlx_layout
+from pxd.executors.torch.repack import pop_quantization, refuse_mlx_layout
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
@@ -33,7 +37,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     """
     model_files = open_files(path, variant)
     config = read_config(path, model_files.yarn, tied=model_files.tied)
-    quantization_of(config)  # refuses what could not be loaded
+    pop_quantization(config)  # It also refuses formats that could not be loaded.
     skeleton = make_skeleton(config)
     plan = plan_stages(skeleton, model_files)
     refuse_mlx_layout(config, model_files.shards)
@@ -42,6 +46,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
     vision = vision_to_run(path, variant)
+    # Empty if images work, or if the model runs without them anyway.
     why_no_images = why_no_vision_encoder(path, model_files) if vision else ""
     description = describe_with(
         model_files,

@@ -25,9 +25,11 @@ def free_memory(device: torch.device) -> int:
     """Return how many bytes this process could still allocate on the device."""
     if device.type != "cuda":
         return host_memory()
+    # PyTorch's allocator can reuse this memory, though the driver counts it as taken.
     cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     free, total = torch.cuda.mem_get_info(device)
     if is_integrated(device):
+        # An AMD APU may have RAM set aside for it, which the host does not count. 0 if not.
         carve_out = hardware.carve_out(total) if torch.version.hip else 0
         if carve_out:
             free = min(free, hardware.memory_available() + carve_out)

@@ -1,4 +1,7 @@
-"""Runs encoders with transformers' code, in float32."""
+"""Runs encoders with transformers' code, in float32.
+
+An encoder is a BERT-like model for embeddings or reranking. It runs as a whole, without a KV cache.
+"""
 
 from inspect import signature
 from pathlib import Path
@@ -28,6 +31,7 @@ class TorchEncoder:
 
     @torch.inference_mode()
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
+        """Return a reranker's logits, or else the last hidden states. Inputs are ``(texts, n)``."""
         inputs = {"input_ids": tokens, "attention_mask": mask}
         if self._takes_types:
             inputs["token_type_ids"] = types
@@ -57,13 +61,13 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
     weights = read_weights(path, model_files, reranks=reranks)
     model_class = auto_class._model_mapping[type(config)]
     model, loading_info = model_class.from_pretrained(
-        None,
+        None,  # no path: the weights come from `state_dict`
         config=config,
         state_dict={name: torch.from_numpy(values) for name, values in weights},
         dtype=torch.float32,
         # A configuration may name an attention kernel to be fetched from the hub.
         attn_implementation="sdpa" if model_class._supports_sdpa else "eager",
-        ignore_mismatched_sizes=True,
+        ignore_mismatched_sizes=True,  # `check_tensors` refuses them below.
         output_loading_info=True,
     )
     check_tensors(

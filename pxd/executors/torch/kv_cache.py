@@ -1,4 +1,12 @@
-"""The KV cache on PyTorch: one pool of blocks for each layer, and the state of each request."""
+"""The KV cache on PyTorch: one pool of blocks for each layer, and the state of each request.
+
+A *block* has the KV of `BLOCK_TOKENS` tokens, and a *slot* that of one token. *State* is the
+fixed-size data that recurrent layers and small sliding windows keep instead of KV.
+
+The base class tracks which request has which blocks; this module owns the memory. It keeps three
+counts of blocks: `num_blocks` is the capacity, `num_allocated` the present size of the tensors, and
+`_num_used` the part of them that may have been written.
+"""
 
 import math
 import mmap
@@ -20,6 +28,7 @@ KVShapes = Mapping[int, tuple[int, int, int]]
 
 
 MIN_GPU_BLOCKS = 16
+"""The number of blocks with which a pool on a GPU starts."""
 
 
 def elements_per_token(shapes: KVShapes) -> int:
@@ -46,8 +55,8 @@ class TorchKVCache(PagedKVCache):
         self.dtype = dtype
         self.device = device
         self.states: dict[int, State] = {}  # by request, if there are recurrent layers or windows
-        self.quantized = False  # whether attention's rows are those of `quantized_kv.pack`
-        self.state_layout: State = {}  # on the meta device
+        self.quantized = False  # whether KV is stored in 8 bits; set by the loader
+        self.state_layout: State = {}  # the shapes and dtypes of a state; empty without state
         self.keys = {
             layer: self._empty(self.num_allocated, heads, head_dim)
             for layer, (heads, head_dim, _) in shapes.items()
@@ -62,11 +71,12 @@ class TorchKVCache(PagedKVCache):
         shape = (num_blocks + 1) * BLOCK_TOKENS, *token_shape
         if self.device.type != "cpu" or not math.prod(shape):
             return torch.empty(shape, dtype=self.dtype, device=self.device)
-        # An allocator might keep the pages when the tensor is freed.
+        # Anonymous pages return to the system with the tensor. An allocator might keep them.
         pages = mmap.mmap(-1, math.prod(shape) * self.dtype.itemsize, flags=mmap.MAP_PRIVATE)
         return torch.frombuffer(pages, dtype=self.dtype).view(shape)
 
     def reserve(self, num_blocks: int) -> None:
+        """Make sure that the first `num_blocks` blocks can be written."""
         if num_blocks > self.num_allocated:
             self._reallocate(min(max(num_blocks, 2 * self.num_allocated), self.num_blocks))
         self._num_used = max(self._num_used, num_blocks)
@@ -80,12 +90,12 @@ class TorchKVCache(PagedKVCache):
 
     def _reallocate(self, num_blocks: int) -> None:
         """Move the KV to tensors of a new size, one tensor at a time to limit peak memory."""
-        used = self._num_used * BLOCK_TOKENS
+        used_slots = self._num_used * BLOCK_TOKENS
         for tensors in (self.keys, self.values):
             for layer in tensors:
                 if len(tensors[layer]) != (num_blocks + 1) * BLOCK_TOKENS:
                     moved = self._empty(num_blocks, *tensors[layer].shape[1:])
-                    moved[:used] = tensors[layer][:used]
+                    moved[:used_slots] = tensors[layer][:used_slots]
                     tensors[layer] = moved
                     # PyTorch would keep the old one's memory, which fits nothing that comes next.
                     torch.cuda.empty_cache()
@@ -93,9 +103,9 @@ class TorchKVCache(PagedKVCache):
 
     def free_memory(self) -> int:
         """Return the free bytes, including allocated blocks that no longer hold any KV."""
-        taken = self._num_used if self.device.type == "cpu" else self.num_allocated
-        idle = max(0, taken - sum(self.usage()))
-        return free_memory(self.device) + idle * self.block_format().nbytes
+        resident_blocks = self._num_used if self.device.type == "cpu" else self.num_allocated
+        idle_blocks = max(0, resident_blocks - sum(self.usage()))
+        return free_memory(self.device) + idle_blocks * self.block_format().nbytes
 
     def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
         sources, targets = torch.tensor(pairs, device=self.device).unbind(1)
@@ -182,6 +192,7 @@ class StatefulTorchKVCache(TorchKVCache):
 
     @contextmanager
     def scratch(self) -> Iterator[int]:
+        """Hide all requests within the context, and yield the one block that may be used."""
         states = self.states
         self.states = {}
         try:
@@ -221,6 +232,7 @@ class StatefulTorchKVCache(TorchKVCache):
                 data = data[template.nbytes :]
 
     def snapshot(self, request: int) -> object:
+        # A shallow copy is enough: draft tokens replace a layer's tensors, never modify them.
         return dict(self.states[request])
 
     def restore(self, request: int, snapshot: object) -> None:

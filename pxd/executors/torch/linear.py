@@ -53,6 +53,7 @@ def _float32_is_faster(dtype: torch.dtype) -> bool:
     """Time a small product in `dtype` and in float32, and return whether float32 wins."""
     inputs = torch.ones(4 * MIN_POSITIONS, 1024, dtype=dtype)
     weight = torch.ones(1024, 1024, dtype=dtype)
+    # Take the best of three runs each.
     float32_s = min(seconds(partial(_in_float32, inputs, weight)) for _ in range(3))
     native_s = min(seconds(partial(F.linear, inputs, weight)) for _ in range(3))
     return float32_s < native_s

@@ -1,6 +1,14 @@
-"""Loads a stage with transformers' own loader, so that all safetensors formats it knows work.
+"""Loads a stage, that is layers [start, end) of a model, with transformers' own loader.
 
-The loader gets the tensors of all files present, unread, and reads only those of the stage.
+`from_pretrained` can only load whole models. So `load_stage` gives it a smaller model:
+
+1. It builds a *skeleton*: the whole model with shapes but no weights.
+2. A dry run of the skeleton shows at which layer boundaries the model can be split, and which
+   modules each stage needs.
+3. It derives a model class in which all other modules are stand-ins without weights.
+4. `from_pretrained` loads that class from lazy tensors, and reads only those that it uses.
+
+`load_runner`, the entry point, adds the vision encoder and the KV cache.
 """
 
 import copy
@@ -36,7 +44,7 @@ from pxd.executors.torch.kv_cache import (
 from pxd.executors.torch.linear import use_linear
 from pxd.executors.torch.quantized_kv import packed_shapes
 from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
-from pxd.executors.torch.repack import quantization_of, refuse_mlx_layout
+from pxd.executors.torch.repack import pop_quantization, refuse_mlx_layout
 from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
 from pxd.executors.torch.split import remembered_plan
@@ -63,23 +71,44 @@ def load_runner(
     limit_memory(device, spec.memory_limit)
     with wrap_library_errors():
         directory = Path(spec.path)
-        encoder = None
-        vision = vision_to_run(directory, spec.variant)
-        if vision is not None and spec.start == 0:
-            try:
-                encoder = TorchVisionEncoder(directory, model_files, device)
-            except ModelRefused as refusal:
-                record_fast_path(VISION_ENCODER, str(refusal))
-                vision = None
-        elif vision is not None and 0 < spec.start < vision.deepstack_layers:
-            vision = None  # Only a plan without images cuts there.
+        vision, encoder = _load_vision(spec, model_files, device)
         stage = load_stage(directory, model_files, spec.start, spec.end, device, progress, vision)
         kv_cache = _allocate_cache(stage, spec, model_files.context)
         return TorchRunner(stage, kv_cache, spec.scratch_bytes, vision, encoder)
 
 
+def _load_vision(
+    spec: LoadSpec, model_files: ModelFiles, device: torch.device
+) -> tuple[Vision | None, TorchVisionEncoder | None]:
+    """Return the model's vision settings, and its loaded encoder if this is the first stage.
+
+    Both are None if the stage serves text only.
+    """
+    directory = Path(spec.path)
+    vision = vision_to_run(directory, spec.variant)
+    if vision is None:
+        return None, None
+    if spec.start == 0:
+        try:
+            return vision, TorchVisionEncoder(directory, model_files, device)
+        except ModelRefused as refusal:
+            # Text still works. The stage's report says why images do not.
+            record_fast_path(VISION_ENCODER, reason=str(refusal))
+            return None, None
+    # Qwen3-VL adds image embeddings to its first layers (DeepStack), and only the first stage has
+    # them. If a stage begins among those layers, the pipeline was planned without images.
+    if spec.start < vision.deepstack_layers:
+        return None, None
+    return vision, None
+
+
 def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> TorchKVCache:
-    """Share the planned bytes between blocks and the state of running requests."""
+    """Allocate the KV cache within `spec.kv_bytes`, or within the free memory if that is less.
+
+    The memory is divided between blocks of KV and *state*: the fixed-size data that recurrent
+    layers and small sliding windows keep for each request. `context` is the model's max tokens, if
+    known.
+    """
     shapes: KVShapes = stage.shapes
     itemsize = stage.dtype.itemsize
     quantized = spec.variant.kv_bits == 8
@@ -89,25 +118,32 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
     sizes = CacheSizes(token_bytes, state_bytes(stage.state_layout), stage.hidden_size)
     free_bytes = free_memory(stage.device) - spec.min_working_bytes
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, context)
-    # Without attention, blocks only hold checkpoints.
-    shapes = shapes or {0: (1, sizes.block_bytes // BLOCK_TOKENS // itemsize, 0)}
-    if not max_requests:
+    if not shapes:
+        # No layer stores KV, but the prefix cache still needs blocks to save copies of the state
+        # in. Make up a layer 0 whose keys give a block the right size.
+        kv_heads = 1
+        key_dim = sizes.block_bytes // BLOCK_TOKENS // itemsize
+        value_dim = 0
+        shapes = {0: (kv_heads, key_dim, value_dim)}
+    is_stateless = max_requests == 0  # Only state limits the number of requests.
+    if is_stateless:
         cache = TorchKVCache(shapes, num_blocks, stage.dtype, stage.device)
     else:
         cache = StatefulTorchKVCache(
             shapes, num_blocks, stage.dtype, stage.device, stage.state_layout, max_requests
         )
+    # With `sizes`, the engine can resize the cache when its budget changes.
     cache.spec = cache.spec._replace(sizes=sizes)
     cache.quantized = quantized
     return cache
 
 
-def _is_elsewhere(unused: str, known: Collection[str]) -> bool:
-    """Whether an `unused` tensor belongs to another stage of a model with the `known` names.
+def _belongs_to_other_stage(name: str, whole_model_names: Collection[str]) -> bool:
+    """Whether a tensor that this stage has not used is one that the whole model has.
 
-    transformers adds the prefix `model.` only for modules that are present.
+    Some files omit the prefix `model.`, which transformers adds only for the stage's own modules.
     """
-    return unused in known or f"model.{unused}" in known
+    return name in whole_model_names or f"model.{name}" in whole_model_names
 
 
 def load_stage(
@@ -126,35 +162,41 @@ def load_stage(
             transformers' model, or fails validation.
     """
     config = read_config(directory, model_files.yarn, tied=model_files.tied)
-    quantization = quantization_of(config)
+    quantization = pop_quantization(config)
     refuse_mlx_layout(config, model_files.shards)
     skeleton = make_skeleton(config)
-    known_names = skeleton.state_dict().keys()
+    whole_model_names = skeleton.state_dict().keys()
     tensors = StageTensors(directory, model_files, start, end, quantization, progress)
-    tensors.named = language_model_names(tensors.named, known_names)
-    plan = remembered_plan(skeleton, model_files)
-    check_cuts(model_files, splits_with_images(plan.splits, vision), start, end)
-    if end < plan.layers:
+    tensors.named = language_model_names(tensors.named, whole_model_names)
+    # The dry run's result is reused if this stage was loaded before.
+    split_plan = remembered_plan(skeleton, model_files)
+    allowed_boundaries = splits_with_images(split_plan.splits, vision)
+    check_cuts(model_files, allowed_boundaries, start, end)
+    if end < split_plan.layers:
         # Without the last layer, there is no `lm_head` to share the embedding with.
         config = copy.deepcopy(config)
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-    stage_type: Any = stage_class(model_class(config), plan, start, end)
+    stage_model_class: Any = stage_class(model_class(config), split_plan, start, end)
     needed_bytes = stage_bytes(model_files, start, end)
     if quantization is not None:
         log.info("quantized weights are dequantized to %s", tensors.dtype)
+        # They then take more memory than in the files, so count the parameters instead.
         with torch.device("meta"):
-            model = stage_type._from_config(config, attn_implementation=NAME, dtype=tensors.dtype)
-        needed_bytes = sum(weight.nbytes for weight in model.parameters())
+            stage_skeleton = stage_model_class._from_config(
+                config, attn_implementation=NAME, dtype=tensors.dtype
+            )
+        needed_bytes = sum(weight.nbytes for weight in stage_skeleton.parameters())
     check_fits(needed_bytes, free_memory(device), ADVICE)
-    # Otherwise transformers reads all tensors before it joins the first ones, such as experts.
+    # Read tensors on demand, to limit peak memory. By default, transformers reads all of them
+    # before it merges any, such as a layer's experts.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
-    model, loading_info = stage_type.from_pretrained(
-        None,
+    model, loading_info = stage_model_class.from_pretrained(
+        None,  # no path: the weights come from `state_dict`
         config=config,
         state_dict=tensors.named,
         dtype=tensors.dtype,
         attn_implementation=NAME,
-        ignore_mismatched_sizes=True,
+        ignore_mismatched_sizes=True,  # `check_tensors` refuses them below.
         output_loading_info=True,
     )
     check_tensors(
@@ -163,16 +205,19 @@ def load_stage(
         misshapen=[name for name, *_ in loading_info["mismatched_keys"]],
         lacking=loading_info["missing_keys"],
         unused=[
-            name for name in loading_info["unexpected_keys"] if not _is_elsewhere(name, known_names)
+            name
+            for name in loading_info["unexpected_keys"]
+            if not _belongs_to_other_stage(name, whole_model_names)
         ],
     )
-    use_linear(model)
-    stage = TorchStage(model.requires_grad_(False).eval().to(device), plan, start, end)
+    use_linear(model)  # for CPUs that multiply 16-bit matrices slowly
+    stage = TorchStage(model.requires_grad_(False).eval().to(device), split_plan, start, end)
     if device.type == "cpu":
         for layer in stage.own_layers.values():
-            widen_convolutions(layer)
+            widen_convolutions(layer)  # to float32, which is faster there
     else:
-        # cuDNN's attention, which PyTorch prefers on an H100, makes a plan for every new length.
+        # PyTorch prefers cuDNN's attention on an H100, but that repeats its setup for every new
+        # sequence length.
         torch.backends.cuda.enable_cudnn_sdp(False)
     validate(stage)
     torch.cuda.empty_cache()  # Cached memory would not count as free.

@@ -28,10 +28,11 @@ def measure(executor: str = "torch") -> Device:
         integrated = is_integrated(device)
         memory = int(properties.total_memory)
         uuid = f"GPU-{properties.uuid}" if kind == "cuda" and not integrated else ""
-        # CUDA itself can only tell once it has made its context.
+        # Ask the system, not CUDA, which would first allocate the context that is measured below.
         free_before = memory_available() if integrated else gpu_memory_free(uuid, memory)
 
     def product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
+        """Return a function that runs one matrix product of these sizes, and waits for it."""
         torch_dtype = getattr(torch, dtype)
         x = torch.ones(rows, inputs, dtype=torch_dtype, device=device)
         weight = torch.ones(outputs, inputs, dtype=torch_dtype, device=device)
@@ -52,6 +53,7 @@ def measure(executor: str = "torch") -> Device:
         torch.set_num_threads(num_threads)
         tflops = max(tflops, single_tflops)
         bandwidth = max(bandwidth, single_bandwidth)
+    # The GPU memory that this process takes without any model.
     overhead_bytes = 0 if kind == "cpu" else context_bytes(free_before - free_memory(device))
     return Device(
         kind=kind,

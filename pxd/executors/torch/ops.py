@@ -22,6 +22,7 @@ class TorchOps:
         self.on_cpu = device.type == "cpu"
 
     def peak_bytes(self, run: Callable[[], None]) -> int:
+        """Call `run`, and return the peak of the temporary memory that it took."""
         if self.on_cpu:
             return memory.peak_bytes(run)
         torch.cuda.reset_peak_memory_stats()
@@ -49,7 +50,7 @@ class TorchOps:
         ]
 
     def float32(self, x: torch.Tensor) -> torch.Tensor:
-        """Convert any shape and type."""
+        """Convert an array of any shape and dtype to float32."""
         return x.float()
 
     def int32(self, x: torch.Tensor) -> torch.Tensor:

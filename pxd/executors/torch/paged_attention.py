@@ -7,6 +7,10 @@ A layer takes one of three paths:
 - Full attention reads the request's blocks. A slot is a token's index in the pool of blocks.
 - A small sliding window reads a ring buffer in the request's state; see `windows.py`.
 - Sparse attention sees only the positions that an indexer has chosen; see `sparse.py`.
+
+A *row* is a run of consecutive tokens of one request; its *sequence* is all of that request's
+tokens up to the row's end. A *decode* is a row of one token, and a *prefill* a longer one.
+*Scratch* is the temporary memory that attention may take.
 """
 
 from collections.abc import Iterator
@@ -38,7 +42,7 @@ Slots: TypeAlias = torch.Tensor | slice
 """The slots of whole sequences: int64 ``(rows, max_seq_len)``, or a slice for one whose blocks are
 consecutive."""
 
-_Part: TypeAlias = tuple[torch.Tensor | slice, torch.Tensor]
+_PartialOutput: TypeAlias = tuple[torch.Tensor | slice, torch.Tensor]
 """Some of a batch's tokens, and their output ``(tokens, heads, head_dim)``."""
 
 
@@ -55,6 +59,7 @@ class _Decodes:
     def __init__(self, positions: torch.Tensor, tokens: Indices) -> None:
         self._tokens = _index(tokens, positions.device)
         self._positions = positions[self._tokens, None]
+        # By (seq_len, window), so that layers can share them.
         self._masks: dict[tuple[int, int | None], torch.Tensor | None] = {}
 
     def attend(
@@ -63,7 +68,7 @@ class _Decodes:
         keys: torch.Tensor,
         values: torch.Tensor,
         params: AttentionParams,
-    ) -> _Part:
+    ) -> _PartialOutput:
         """Attend to keys and values ``(rows, kv_heads, seq_len, head_dim)``.
 
         `queries` ``(tokens, heads, head_dim)`` are those of the whole batch.
@@ -117,6 +122,7 @@ class PagedAttention(TransformersCacheShim):
         self.kv_cache = kv_cache
         self.batch = batch
         self._vision = vision
+        # For each token, how many later tokens of its image it sees; None if all are causal.
         self._ahead = None
         if batch.images is not None and batch.images.attention_ends is not None:
             self._ahead = batch.images.attention_ends - batch.positions
@@ -124,8 +130,9 @@ class PagedAttention(TransformersCacheShim):
         query_lens = np.diff(batch.query_start_loc)
         seq_lens = batch.seq_lens
         self._key_dim = 0  # The key head_dim of the window that was updated last.
-        self._prefills = np.flatnonzero(query_lens > 1).tolist()
-        self._decodes = np.flatnonzero(query_lens == 1)
+        self._prefill_rows = np.flatnonzero(query_lens > 1).tolist()
+        self._decode_rows = np.flatnonzero(query_lens == 1)
+        # The results of `_decode_groups` and `_slots_of`, which all layers share.
         self._groups: dict[int, list[tuple[Indices, _Decodes, Slots]]] = {}
         self._row_slots: dict[int, Slots] = {}
         arrays: list[NDArray[Any]] = [as_bytes(batch.body), batch.logits_indices, batch.positions]
@@ -149,6 +156,7 @@ class PagedAttention(TransformersCacheShim):
         return params._replace(ahead=upload([ahead], self.kv_cache.device)[0])
 
     def _tokens_of(self, row: int) -> slice:
+        """Return the indices of a row's tokens in the batch."""
         return slice(*self.batch.query_start_loc[row : row + 2].tolist())
 
     def _slots_of(self, row: int) -> Slots:
@@ -174,6 +182,7 @@ class PagedAttention(TransformersCacheShim):
         positions = torch.arange(int(self.batch.seq_lens[rows].max()), device=device)
         index = _index(rows, device)
         blocks = self._block_tables[index]
+        # Look up each position's block, and add its offset within that block.
         slots = blocks[:, positions // BLOCK_TOKENS] * BLOCK_TOKENS + positions % BLOCK_TOKENS
         if len(rows) == 1:
             return slots
@@ -203,20 +212,22 @@ class PagedAttention(TransformersCacheShim):
         queries = queries[0].transpose(0, 1)
         attend = self._attend_to_windows if self.is_window(layer) else self._attend_to_blocks
         parts = list(attend(layer, queries, params))
+        _, first_output = parts[0]
         if len(parts) == 1:
-            return parts[0][1]
-        joined = queries.new_empty(*queries.shape[:2], parts[0][1].shape[-1])
+            return first_output
+        joined = queries.new_empty(*queries.shape[:2], first_output.shape[-1])
         for tokens, output in parts:
             joined[tokens] = output
         return joined
 
     def _attend_to_blocks(
         self, layer: int, queries: torch.Tensor, params: AttentionParams
-    ) -> Iterator[_Part]:
+    ) -> Iterator[_PartialOutput]:
         """Attend with the decodes in groups, then with prefills and very long rows one by one."""
-        separate_rows = [*self._prefills]
-        key_limit = max_keys(self._scratch_bytes, queries[:1], self._sizes_of(layer), params)
+        separate_rows = [*self._prefill_rows]
+        key_limit = max_keys(self._scratch_bytes, queries[:1], self._kv_elements(layer), params)
         for rows, decodes, slots in self._decode_groups(key_limit):
+            # A row that exceeds the limit is always alone in its group.
             if self.batch.seq_lens[rows[0]] > key_limit:
                 separate_rows.append(int(rows[0]))
             else:
@@ -229,11 +240,14 @@ class PagedAttention(TransformersCacheShim):
             )
 
     def _decode_groups(self, limit: int) -> list[tuple[Indices, _Decodes, Slots]]:
-        """Divide the decodes by length into groups of one row, or of at most `limit` slots."""
+        """Divide the decodes by length into groups of one row, or of at most `limit` slots.
+
+        Returns for each group its row indices, its `_Decodes`, and the slots of its sequences.
+        """
         if limit not in self._groups:
             batch = self.batch
             groups = self._groups.setdefault(limit, [])
-            rest = self._decodes[np.argsort(-batch.seq_lens[self._decodes], kind="stable")]
+            rest = self._decode_rows[np.argsort(-batch.seq_lens[self._decode_rows], kind="stable")]
             while len(rest):
                 size = max(1, limit // int(batch.seq_lens[rest[0]]))
                 rows = np.sort(rest[:size])
@@ -254,7 +268,7 @@ class PagedAttention(TransformersCacheShim):
             return self._gather(layer, slots[:, begin:end], params)
 
         seq_len = int(self.batch.seq_lens[row])
-        return self._prefill(queries, read, seq_len, self._sizes_of(layer), params)
+        return self._prefill(queries, read, seq_len, self._kv_elements(layer), params)
 
     def _prefill(
         self,
@@ -269,6 +283,8 @@ class PagedAttention(TransformersCacheShim):
         key_limit = max_keys(self._scratch_bytes, queries, sizes, params)
         head_queries = queries.transpose(0, 1)[None]
         first_position = seq_len - len(queries)
+        # The causal kernel needs neither mask nor scores, so it is exempt from the limit. It only
+        # fits a row that begins its sequence.
         if seq_len > key_limit and (first_position > 0 or not params.is_causal(seq_len)):
             output = split_attention(head_queries, read, params, first_position, key_limit)
         elif first_position > 0:
@@ -278,16 +294,18 @@ class PagedAttention(TransformersCacheShim):
             output = causal(head_queries, *read(0, seq_len), params)
         return output[0].transpose(0, 1)
 
-    def _sizes_of(self, layer: int) -> tuple[int, int]:
+    def _kv_elements(self, layer: int) -> tuple[int, int]:
         """Count the elements of a token's keys and of its values, including any unpacked copy."""
         keys = self.kv_cache.keys[layer]
         values = self.kv_cache.values[layer]
+        # Each packed element holds `itemsize` 8-bit integers, and unpacks to as many floats.
         factor = 1 + keys.itemsize if self.kv_cache.quantized else 1
         return factor * keys.shape[1:].numel(), factor * values.shape[1:].numel()
 
     def _attend_to_windows(
         self, layer: int, queries: torch.Tensor, params: AttentionParams
-    ) -> Iterator[_Part]:
+    ) -> Iterator[_PartialOutput]:
+        """Attend to the sliding windows that `update` has just advanced: decodes, then the rest."""
         windows = self._windows
         key_dim = self._key_dim
         if layer != windows.layer:
@@ -301,10 +319,11 @@ class PagedAttention(TransformersCacheShim):
             windows.others.items(), windows.other_kv, strict=True
         ):
             tokens = slice(first_token, first_token + row.count)
-            sizes = row_kv.shape[1] * key_dim, row_kv.shape[1] * (row_kv.shape[3] - key_dim)
+            _, kv_heads, num_keys, key_and_value_dim = row_kv.shape
+            sizes = kv_heads * key_dim, kv_heads * (key_and_value_dim - key_dim)
             read = partial(_read_window, row_kv, key_dim, params)
             row_params = self._params_of(tokens, params)
-            yield tokens, self._prefill(queries[tokens], read, row_kv.shape[2], sizes, row_params)
+            yield tokens, self._prefill(queries[tokens], read, num_keys, sizes, row_params)
 
     def is_window(self, layer: int) -> bool:
         """Whether a layer keeps its KV in the request's state instead of in blocks."""
@@ -327,7 +346,7 @@ class PagedAttention(TransformersCacheShim):
         return RecurrentBatch(self.batch.rows, self.kv_cache.states)
 
     @cached_property
-    def _sequences(self) -> list[tuple[slice, torch.Tensor]]:
+    def _indexer_runs(self) -> list[tuple[slice, torch.Tensor]]:
         """The batch's tokens in runs that an indexer can process within the scratch memory.
 
         Each run comes with the slots of its sequence, up to the run's last token.
@@ -338,9 +357,9 @@ class PagedAttention(TransformersCacheShim):
             slots = self._slots_of(index)
             if isinstance(slots, slice):
                 slots = torch.arange(slots.start, slots.stop, device=self.kv_cache.device)[None]
-            size = max(1, self._scratch_bytes // INDEX_BYTES // (row.position + row.count))
-            for begin in range(tokens.start, tokens.stop, size):
-                end = min(begin + size, tokens.stop)
+            max_tokens = max(1, self._scratch_bytes // INDEX_BYTES // (row.position + row.count))
+            for begin in range(tokens.start, tokens.stop, max_tokens):
+                end = min(begin + max_tokens, tokens.stop)
                 runs.append((slice(begin, end), slots[0, : row.position + end - tokens.start]))
         return runs
 
@@ -354,7 +373,7 @@ class PagedAttention(TransformersCacheShim):
 
         parts = [
             indexer(tokens, len(slots), partial(store, tokens, slots))
-            for tokens, slots in self._sequences
+            for tokens, slots in self._indexer_runs
         ]
         # Padding with position 0 is safe: a part is narrower only if it chose all its positions.
         width = max(part.shape[2] for part in parts)
@@ -375,6 +394,7 @@ class PagedAttention(TransformersCacheShim):
                     self._attend_alone(layer, row_queries[0].transpose(0, 1), index, sparse)
                 )
                 continue
+            # A sequence shorter than k has chosen all its positions; drop the padding after them.
             picked = chosen[:, tokens.start, : row.position + 1].long()
             picked_slots = picked + slots.start if isinstance(slots, slice) else slots[0, picked]
             dense = params._replace(chosen=None)
@@ -401,6 +421,7 @@ def _read_window(
 
 
 def _select(cached: torch.Tensor, slots: Slots) -> torch.Tensor:
+    """Read `slots` from a layer's pool, as ``(rows, kv_heads, seq_len, head_dim)``."""
     if isinstance(slots, slice):
         return cached[slots].transpose(0, 1)[None]
     selected = cached.index_select(0, slots.flatten())

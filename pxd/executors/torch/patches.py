@@ -37,6 +37,7 @@ def without_compiler() -> None:
 
 
 def _decorate(function: Any = None, *_: object, **__: object) -> Any:
+    """Act as a decorator that does nothing, whether it is used with arguments or without."""
     return function or _decorate
 
 

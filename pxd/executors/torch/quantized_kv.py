@@ -11,24 +11,26 @@ from pxd.executors.torch.kv_cache import KVShapes
 
 
 def packed_shapes(shapes: KVShapes, dtype: torch.dtype, *, whole_model: bool) -> KVShapes:
-    """Return the KV shapes after `pack`. Entries under an `extra_key` are not packed.
+    """Return each layer's (kv_heads, key_dim, value_dim) after `pack`.
 
-    Raises `ExecutorError` if `check_kv_dims` refuses the head sizes.
+    A negative layer id stands for the keys of a sparse attention's indexer, which are not packed.
+    Raises `ExecutorError` if the head sizes cannot be quantized.
     """
     head_dims: list[int] = []
-    for key, (_, key_dim, value_dim) in shapes.items():
-        if key >= 0:
+    for layer_id, (_, key_dim, value_dim) in shapes.items():
+        if layer_id >= 0:
             head_dims += [key_dim, value_dim]
     check_kv_dims(head_dims, whole_model=whole_model)
+    # In elements of `dtype`: one byte for each of a group's values, plus one element for its scale.
     packed_group_size = KV_GROUP // dtype.itemsize + 1
     return dict(shapes) | {
-        key: (
+        layer_id: (
             heads,
             key_dim // KV_GROUP * packed_group_size,
             value_dim // KV_GROUP * packed_group_size,
         )
-        for key, (heads, key_dim, value_dim) in shapes.items()
-        if key >= 0
+        for layer_id, (heads, key_dim, value_dim) in shapes.items()
+        if layer_id >= 0
     }
 
 
@@ -36,6 +38,7 @@ def pack(floats: torch.Tensor) -> torch.Tensor:
     """Quantize ``(..., head_dim)`` to the bits of ``(..., n)``, which has the same dtype."""
     groups = floats.float().unflatten(-1, (-1, KV_GROUP))
     scales = (groups.abs().amax(-1) / 127).to(floats.dtype)
+    # A group of zeros has the scale 0, and so gives NaN here.
     integers = (groups / scales[..., None]).nan_to_num_().round_().clamp_(-127, 127)
     as_bytes = [integers.to(torch.int8).flatten(-2), scales.contiguous().view(torch.int8)]
     return torch.cat(as_bytes, dim=-1).view(floats.dtype)
@@ -43,6 +46,7 @@ def pack(floats: torch.Tensor) -> torch.Tensor:
 
 def unpack(packed: torch.Tensor) -> torch.Tensor:
     """Undo `pack`: floats ``(..., head_dim)`` of the same dtype."""
+    # A row has the integers of all groups, and then one scale for each group.
     num_groups = packed.shape[-1] // (KV_GROUP // packed.dtype.itemsize + 1)
     integers = packed[..., :-num_groups].view(torch.int8)
     scales = packed[..., -num_groups:]

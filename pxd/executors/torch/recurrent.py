@@ -3,6 +3,10 @@
 A batch has its rows one after the other, as one sequence. That suits every part of a layer but its
 mixer: the gated delta rule, Mamba or a short convolution. So a mixer is called for each row of
 several tokens, and once for all decodes.
+
+A *row* is a run of consecutive tokens of one request, and a *decode* a row of one token.
+`route_mixers` replaces each mixer's `forward`, so that its call reaches `RecurrentBatch.mix`. That
+calls the original with a `MixerCache`, which has just the states of that call's requests.
 """
 
 import inspect
@@ -47,12 +51,12 @@ class MixerCache:
         self.state = state
 
     def has_previous_state(self, *_args: int, **_kwargs: int) -> bool:
-        """Whether there is any state. SGLang needs transformers 5.19, which uses this and
-        `layers`."""
+        """Whether there is any state. Only for transformers 5.19, which SGLang requires."""
         return bool(self.state)
 
     @property
     def layers(self) -> Mapping[int, SimpleNamespace]:
+        """The state as transformers 5.19 reads it. Every layer index gives this mixer's."""
         conv = [self.get_conv_state(0)]
         recurrent = [self.get_recurrent_state(0)]
         layer = SimpleNamespace(record_past=False, conv_states=conv, recurrent_states=recurrent)
@@ -105,12 +109,13 @@ class RecurrentBatch:
 
     def __init__(self, rows: Sequence[Row], states: Mapping[int, State]) -> None:
         self._calls: list[_Call] = []
-        decodes: dict[int, State] = {}
+        decodes: dict[int, State] = {}  # by the token's index in the batch
         num_rows = Counter(row.request for row in rows)
         begin = 0
         for row in rows:
             state = states[row.request]
             end = begin + row.count
+            # To share a call, a decode needs an existing state that no other row advances.
             if row.count == 1 and row.position > 0 and num_rows[row.request] == 1:
                 decodes[begin] = state
             else:
@@ -175,6 +180,11 @@ def route_mixers(layer: nn.Module) -> None:
 
 
 def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+    """Replace a mixer's `forward`. pxd's backend arrives as the model's cache argument.
+
+    Without a cache, as in validation's reference pass, the original runs unchanged.
+    """
+    # Give the positional arguments their names.
     kwargs |= zip(_parameters(type(module).forward), args, strict=False)
     # The mixer needs no mask, as nothing is padded.
     hidden = kwargs["hidden_states"]
@@ -187,10 +197,12 @@ def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
 
 
 def _cache_argument(mixer: nn.Module) -> str:
+    """Return the name of the parameter in which a mixer takes its cache."""
     known = _parameters(type(mixer).forward)
     return "cache_params" if "cache_params" in known else "past_key_values"
 
 
 @cache
 def _parameters(forward: Any) -> list[str]:
+    """Return the names of a method's parameters, without `self`."""
     return [*inspect.signature(forward).parameters][1:]

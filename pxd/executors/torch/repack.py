@@ -1,4 +1,9 @@
-"""Reads quantized weights for PyTorch, which computes with their dequantized values."""
+"""Reads quantized weights for PyTorch, which computes with their dequantized values.
+
+A file stores a quantized weight as several tensors, its *parts*: codes, scales and so on.
+`with_quantized` hides them behind one lazy float tensor, and `pop_quantization` removes the
+settings from the configuration. transformers then loads what looks like an unquantized model.
+"""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -40,9 +45,12 @@ LazyTensors = Mapping[str, LazyTensor]
 
 
 @as_executor_error()
-def quantization_of(config: Any) -> QuantConfig | None:
-    """Read how a model is quantized, and take that out of transformers' `config`. Raises
-    `ExecutorError` for a format that pxd cannot read."""
+def pop_quantization(config: Any) -> QuantConfig | None:
+    """Remove the quantization settings from transformers' `config`, and return them.
+
+    Returns None for an unquantized model. Raises `ExecutorError` for an unreadable format.
+    """
+    # Only MLX's files have a setting of this name.
     if _pop_settings(config, "quantization") is not None:
         raise ModelRefused(MLX_ONLY)
     settings = _pop_settings(config, "quantization_config")
@@ -103,15 +111,17 @@ class QuantizedTensor:
         return _DTYPE_NAMES[self._dtype]
 
     def _has_first_axis(self, part: LazyTensor) -> bool:
+        """Whether a part is indexed by the weight's rows, unlike a scale for the whole weight."""
         return len(part.get_shape()) > 1 and part.get_shape()[0] == self._stored.shape[0]
 
     def __getitem__(self, index: Any) -> torch.Tensor:
         can_read_rows = self._stored.format in ("mxfp4", "nvfp4")
         if isinstance(index, torch.Tensor) and not can_read_rows:
-            return self[...][index]
+            return self[...][index]  # Dequantize everything, then pick the rows.
         parts = (part[index if self._has_first_axis(part) else ...] for part in self._parts)
         weight = self._stored.decode(*map(_to_numpy, parts))
         *leading_dims, rows, columns = weight.shape
+        # `as_stored` is a view of `values` in the file's layout, through which they are filled.
         if self._stored.transposed:
             values = torch.empty(*leading_dims, columns, rows, dtype=self._dtype)
             as_stored = values.mT

@@ -50,6 +50,7 @@ class TorchRunner:
         paged = PagedAttention(self.kv_cache, batch, self._scratch_bytes, self._vision)
         inputs = from_wire(batch.inputs, paged.body, stage.device)
         output = stage.forward(inputs, paged.positions, paged, paged.logits_indices, batch.images)
+        # Requests for embeddings (`pooled`) also need the hidden states after the final norm.
         if not batch.pooled or stage.normed is None:
             return ForwardOutput(output)
         by_row = stage.normed.split([row.count for row in batch.rows])
@@ -66,4 +67,5 @@ class TorchRunner:
         self.stage.skip_to(layer)
 
     def deterministic(self) -> AbstractContextManager[None]:
+        """Fix the number of threads within the context, so that results are reproducible."""
         return self.stage.threads.fixed()

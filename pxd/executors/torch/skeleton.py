@@ -1,4 +1,9 @@
-"""Builds models from a configuration with transformers' code, before any weight is read."""
+"""Builds models from a configuration with transformers' code, before any weight is read.
+
+Such a *skeleton* is on PyTorch's meta device, where tensors have shapes but no data. Throughout,
+`text` is the language model's part of a configuration; for a text-only model, that is the
+configuration itself.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -76,6 +81,7 @@ def _language_model(config: Any) -> Any:
     mapping = AutoModelForCausalLM._model_mapping
     if text is config or type(text) not in mapping:
         return config
+    # It runs alone if transformers has one class for both, or pxd's table of families says so.
     has_same_class = type(config) in mapping and mapping[type(config)] is mapping[type(text)]
     if not has_same_class and family_of(config.model_type).torch_runs != "language model":
         return config
@@ -92,6 +98,7 @@ def _settle_longrope(text: Any) -> None:
     other requests and on earlier KV.
     """
     rotary = getattr(text, "rope_parameters", None) or {}
+    # The settings are either at the top, or nested by layer type.
     for settings in (rotary, *rotary.values()):
         is_longrope = isinstance(settings, dict) and settings.get("rope_type") == "longrope"
         if (
@@ -121,8 +128,8 @@ def model_class(config: Any) -> type[nn.Module]:
     if type(config) not in mapping:
         raise ExecutorError(f"transformers has no language model for {config.model_type}")
     model_cls: type[nn.Module] = mapping[type(config)]
-    # Few hybrids declare that they allow custom attention. The dry run and validation check that
-    # instead, but they would miss a wrong sliding window.
+    # Few models with recurrent layers declare that they allow custom attention. The dry run and
+    # validation check that instead, but they would miss a wrong sliding window.
     hybrid = bool(kinds & _RECURRENT_LAYERS) and not getattr(text, "sliding_window", None)
     if not hybrid and not getattr(model_cls, "_supports_attention_backend", False):
         raise ExecutorError(f"transformers' {config.model_type} allows no other attention code")

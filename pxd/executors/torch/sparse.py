@@ -2,6 +2,10 @@
 
 An indexer chooses the positions that each token attends to. It has keys of its own, which are
 stored in the blocks like those of another layer.
+
+transformers' indexer knows only one sequence, but a batch joins the tokens of many requests. So
+`route_indexers` replaces its `forward` with `_forward`, which lets pxd's attention backend call the
+original for one request's tokens (a *row*) at a time.
 """
 
 from collections.abc import Callable
@@ -20,12 +24,14 @@ chosen positions, int32 ``(1, n, k)``. If there are too few, some lie after thei
 
 
 _PARTS_APART = 1 << 20
+"""More than any model has layers, so that the `extra_key`s of different parts never collide."""
 
 
 def extra_key(layer: int, part: int = 0) -> int:
-    """Return the key for a layer's extra data, such as its indexer's keys or its window.
+    """Return the dictionary key for a layer's extra data.
 
-    Extra keys are negative, so they can share a dictionary with plain layer numbers.
+    `part` is 0 for its indexer's cache, and 1 for its sliding window. The result is negative (`~x`
+    is -x - 1), so it can share a dictionary with plain layer numbers.
     """
     return ~(layer + part * _PARTS_APART)
 
@@ -36,6 +42,8 @@ def layer_of(key: int) -> int:
 
 
 class _IndexerCache(NamedTuple):
+    """The one method of transformers' `Cache` that an indexer calls."""
+
     store: Store
 
     def update_indexer(self, keys: torch.Tensor, _layer: int) -> torch.Tensor:
@@ -67,6 +75,10 @@ def _forward(
     positions: torch.Tensor,
     past_key_values: Any,
 ) -> torch.Tensor:
+    """Replace an indexer's `forward`, and return the chosen positions of all tokens.
+
+    `past_key_values` is pxd's attention backend, or None in a pass without a cache.
+    """
     original_forward: Callable[..., torch.Tensor] = partial(type(module).forward, module)
     if past_key_values is None:
         return original_forward(hidden, queries, rotation, mask, positions)

@@ -4,6 +4,11 @@ Tensors on PyTorch's meta device have shapes and gradients but no data, so a mod
 runs in a moment and without memory. The dry run replaces every layer's output with a fresh tensor
 before the next layer sees it. If a layer's output has a gradient to anything but its own input,
 that crosses a cut.
+
+*Cut* i is the boundary before layer i; `splits` are the allowed cuts. The dry run also records what
+each layer keeps of earlier tokens: KV, or *state* of a fixed size (recurrent layers and small
+sliding windows). Both are keyed by layer number. A negative key stands for a layer's window or
+sparse-attention indexer, and `layer_of` gives its layer.
 """
 
 import inspect
@@ -96,6 +101,8 @@ def plan_stages(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
     """Dry-run a model's skeleton. Raises `ExecutorError` if this executor cannot run it."""
     try:
         plan = plan_split(model, model_files.layers)
+        # Every layer must be accounted for: it stores KV or state, needs neither, or reads another
+        # layer's KV.
         kinds = getattr(model.config.get_text_config(), "layer_types", None) or ()
         feed_forward = {layer for layer, kind in enumerate(kinds) if kind in FEED_FORWARD}
         sharing = (m.layer_idx for m in model.modules() if getattr(m, "is_kv_shared_layer", False))
@@ -110,7 +117,10 @@ def plan_stages(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
 
 
 def remembered_plan(model: Any, model_files: ModelFiles) -> TorchSplitPlan:
-    """Like `plan_stages`, without a dry run if an earlier load has made one."""
+    """Like `plan_stages`, without a dry run if an earlier load has made one.
+
+    Tensors cannot be saved with the result, so states are saved as their dtypes and shapes.
+    """
 
     def dry_run() -> tuple[TorchSplitPlan, _StateShapes]:
         plan = plan_stages(model, model_files)
@@ -147,7 +157,8 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         # Stages send these inputs along, so they forbid no cut.
         project = base.project_per_layer_inputs
         base.project_per_layer_inputs = lambda *args: project(*args).detach()
-    weighted = [
+    # The modules with weights outside the decoder layers, such as the embedding and `lm_head`.
+    outer_modules = [
         (name, module)
         for name, module in model.named_modules()
         if name
@@ -155,7 +166,7 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         and next(module.parameters(recurse=False), None) is not None
     ]
     hooks = [layer.register_forward_hook(trace.after_layer) for layer in layers]
-    hooks += [module.register_forward_hook(trace.after_outer_module) for _, module in weighted]
+    hooks += [module.register_forward_hook(trace.after_outer_module) for _, module in outer_modules]
     try:
         logits = _dry_run(model, backend)
     finally:
@@ -171,10 +182,14 @@ def plan_split(model: nn.Module, count: int) -> TorchSplitPlan:
         splits=tuple(cut for cut in range(1, count) if cut not in forbidden),
         shapes=backend.shapes,
         front=[
-            name for name, module in weighted if trace.num_layers_before.get(module, count) < count
+            name
+            for name, module in outer_modules
+            if module in trace.num_layers_before and trace.num_layers_before[module] < count
         ],
-        back=[name for name, module in weighted if trace.num_layers_before.get(module) == count],
-        idle=[name for name, module in weighted if module not in trace.num_layers_before],
+        back=[
+            name for name, module in outer_modules if trace.num_layers_before.get(module) == count
+        ],
+        idle=[name for name, module in outer_modules if module not in trace.num_layers_before],
         tuples=trace.tuples,
         states=backend.states,
         per_layer_size=per_layer_size,
@@ -190,6 +205,7 @@ def _check_layers(layers: nn.ModuleList, trace: "_DryRunTrace", backend: Uncache
         output.shape != hidden.shape for output in trace.hidden
     ):
         raise ValueError("its layers do not all return the same kind of hidden state")
+    # Each layer that has stored KV must also have called pxd's attention function.
     if {layer for layer in backend.shapes if layer >= 0} != backend.params.keys():
         raise ValueError("its layers allow no other attention code")
 
@@ -246,11 +262,12 @@ class _DryRunTrace:
     def __init__(self) -> None:
         self.called: list[nn.Module] = []  # layers
         self.hidden: list[torch.Tensor] = []  # what each of them returned
-        self.tuples = 0
+        self.tuples = 0  # see `TorchSplitPlan.tuples`
         self.num_layers_before: dict[nn.Module, int] = {}  # at the first call of each module
         self._leaves: dict[torch.Tensor, int] = {}  # fresh tensors, and the layer that gets each
 
     def after_layer(self, layer: nn.Module, _args: Any, output: Any) -> Any:
+        """Record a layer's output, and pass a fresh tensor on in its place. A forward hook."""
         self.tuples = 0 if isinstance(output, torch.Tensor) else len(output)
         hidden = output[0] if self.tuples else output
         self.called.append(layer)
@@ -259,6 +276,10 @@ class _DryRunTrace:
         return (fresh, *output[1:]) if self.tuples else fresh
 
     def after_outer_module(self, module: nn.Module, _args: Any, output: Any) -> Any:
+        """Record when a module outside the layers runs. A forward hook.
+
+        An embedding's output counts as an input of layer 0. Returning None keeps the output.
+        """
         self.num_layers_before.setdefault(module, len(self.called))
         return self._new_leaf(output, 0) if isinstance(module, nn.Embedding) else None
 
@@ -270,6 +291,7 @@ class _DryRunTrace:
     def sources(self, result: torch.Tensor) -> set[int]:
         """Return the layers from whose fresh inputs `result`, of any shape, is computed."""
         source_layers: set[int] = set()
+        # Walk the autograd graph backward. The node of a leaf tensor has it as `variable`.
         open_nodes = [result.grad_fn]
         seen = set()
         while open_nodes:

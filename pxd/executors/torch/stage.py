@@ -3,6 +3,13 @@
 The model's `forward` still handles positions, masks, scales and layer order. Stand-ins that do
 nothing replace the layers of other stages, each at its own index. The one before `start` inserts
 the incoming hidden state; the output of the stage's last layer is captured.
+
+`stage_class` makes that reduced model, and `TorchStage` runs it. `plan` is the result of a dry run
+of the whole model (`split.py`).
+
+Two kinds of model send more than one vector per token between stages. Some have several residual
+*streams*, which travel side by side. Gemma 4 has *per-layer inputs*: an extra embedding for each
+layer, which the first stage computes. Those of the remaining layers follow the hidden state.
 """
 
 from contextlib import nullcontext
@@ -35,7 +42,11 @@ class _Boundary:
 
 
 class _OtherStageLayer(nn.Module):
-    """A layer of another stage: passes its input on, or inserts the hidden state."""
+    """A layer of another stage: passes its input on, or inserts the hidden state.
+
+    It inserts only if it has a `boundary`. `tuple_length` is the length of the tuple that the real
+    layer returns, or 0 for a bare tensor.
+    """
 
     def __init__(self, layer: nn.Module, boundary: _Boundary | None, tuple_length: int) -> None:
         super().__init__()
@@ -94,7 +105,9 @@ def _cut_model(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Bound
             input_boundary = boundary if number == start - 1 else None
             layers[number] = _OtherStageLayer(layers[number], input_boundary, plan.tuples)
     tied = model.config.get_text_config().tie_word_embeddings
-    # Remove a vision encoder as a whole, or transformers would initialize what is left of it.
+    # Outside the layers, `plan` lists the modules that never run (`idle`), that run before the last
+    # layer (`front`), and after it (`back`). Remove a vision encoder as a whole, or transformers
+    # would initialize what is left of it.
     removed = [
         _outermost(name, prefix) if is_vision_tensor(f"{name}.") else name for name in plan.idle
     ]
@@ -111,6 +124,7 @@ def _cut_model(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Bound
         removed += {_outermost(name, prefix) for name in plan.back}
         layers[end - 1].register_forward_hook(_capture_output(boundary))
     elif model.base_model is not model:
+        # On the last stage, capture the input of `lm_head` instead, for `TorchStage.normed`.
         model.base_model.register_forward_hook(_capture_output(boundary))
     for name in removed:
         model.set_submodule(name, _RemovedModule())
@@ -127,10 +141,10 @@ def _cut_model(model: Any, plan: TorchSplitPlan, start: int, end: int) -> _Bound
     return boundary
 
 
-def _outermost(name: str, layers: str) -> str:
-    """Return the largest module that contains the module `name`, but not the list of `layers`."""
-    parents = accumulate(name.split("."), "{}.{}".format)
-    return next((parent for parent in parents if not layers.startswith(f"{parent}.")), name)
+def _outermost(name: str, layers_name: str) -> str:
+    """Return the name of the largest module that contains `name`, but not the decoder layers."""
+    parents = accumulate(name.split("."), "{}.{}".format)  # "a", "a.b", "a.b.c"
+    return next((parent for parent in parents if not layers_name.startswith(f"{parent}.")), name)
 
 
 def _capture_output(boundary: _Boundary) -> Any:
@@ -199,14 +213,16 @@ class TorchStage:
             hidden = inputs[None].to(self.dtype)
             if size := self.per_layer_size:
                 hidden, later_inputs = hidden.tensor_split([self._stream_size], dim=2)
+                # The model expects inputs for all layers, so those of earlier stages get zeros.
                 all_inputs = F.pad(
                     later_inputs, (self._plan.layers * size - later_inputs.shape[2], 0)
                 )
                 kwargs["per_layer_inputs"] = all_inputs.unflatten(2, (-1, size))
             self._boundary.incoming = hidden.unflatten(2, self._plan.hidden_shape)
+            # This bypasses the embedding. The stage's first layer gets `incoming` instead.
             kwargs["inputs_embeds"] = hidden[..., : self._stream_size]
         if not self.last:
-            kwargs["logits_to_keep"] = 1
+            kwargs["logits_to_keep"] = 1  # They are unused, but 0 would mean all positions.
         use_cache = backend is not None
         image_hooks = (
             images_applied(images, self.model, self.own_layers, kwargs) if images else nullcontext()

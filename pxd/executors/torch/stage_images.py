@@ -27,6 +27,7 @@ def images_applied(
     device = kwargs["position_ids"].device
     text = model.config.get_text_config()
     if images.rope_positions is not None:
+        # M-RoPE has three positions per token (time, row, column): ``(3, 1, tokens)``.
         kwargs["position_ids"] = upload([images.rope_positions], device)[0][:, None]
     with ExitStack() as hooks:
         if images.embeddings is not None:
@@ -36,6 +37,7 @@ def images_applied(
                 kwargs["input_ids"] = kwargs["input_ids"].index_fill(1, indices, text.pad_token_id)
             changes = [(model.get_input_embeddings(), torch.Tensor.index_copy_)]
             changes += [(layer, torch.Tensor.index_add_) for layer in layers.values()]
+            # Not strict: only as many modules get a hook as there are sets of embeddings.
             for (module, change), rows in zip(changes, embeddings, strict=False):
                 hook = partial(_change_output, change, indices, rows)
                 hooks.enter_context(module.register_forward_hook(hook))

@@ -1,4 +1,8 @@
-"""Lists the tensors of a stage that the files on disk hold, without reading them."""
+"""Lists the tensors of a stage that the files on disk hold, without reading them.
+
+Each tensor is lazy, like safetensors' slices: `tensor[...]` reads it. transformers' loader thus
+reads only what the stage's model has a parameter for.
+"""
 
 import contextlib
 import os
@@ -67,6 +71,7 @@ class StageTensors:
         self._total_bytes = sum(model_files.layer_bytes[start:end]) or 1
         stored: dict[str, LazyTensor] = {}
         dtype_counts: Counter[str] = Counter()
+        # Skip files that are not downloaded, and the separate file of the multi-token predictor.
         for file_name in sorted({*model_files.shards.values()} - {*model_files.missing, MTP_HEAD}):
             file = _File(directory / file_name)
             for tensor_name in sorted(file.header):
@@ -75,11 +80,12 @@ class StageTensors:
                 layer = model_files.layer_of(tensor_name)
                 if layer is None or start <= layer < end:
                     stored[tensor_name] = lazy = _FileTensor(file, tensor_name, self._report_read)
-                    # A dtype from outside the layers is only a last resort.
+                    # Adding 0 lists the dtype of a tensor outside the layers, as a last resort.
                     dtype_counts[lazy.get_dtype()] += 0 if layer is None else 1
         common_dtype = next(
             (kind for kind, _ in dtype_counts.most_common() if kind in DTYPES), None
         )
+        # Compute in the layers' most common float type, unless their weights are converted.
         if common_dtype is None or model_files.upcast or quantization is not None:
             self.dtype: torch.dtype = getattr(torch, model_files.dtype)
         else:
@@ -104,7 +110,7 @@ def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[s
             re.sub(r"^backbone\.", "model.", name): tensor for name, tensor in tensors.items()
         }
     is_multimodal = any("language_model." in name for name in known)
-    body = "model.language_model." if is_multimodal else "model."
+    target_prefix = "model.language_model." if is_multimodal else "model."
 
     def renamed(name: str) -> str:
         pattern = _WHOLE_MODEL_PREFIX if is_multimodal else _TEXT_MODEL_PREFIX
@@ -112,7 +118,7 @@ def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[s
         if prefix is None:
             return name
         rest = name[prefix.end() :]
-        return rest if rest.startswith("lm_head.") else body + rest
+        return rest if rest.startswith("lm_head.") else target_prefix + rest
 
     return {renamed(name): tensor for name, tensor in tensors.items()}
 
@@ -147,7 +153,8 @@ class _File:
             now = self._path.stat()
             before = self._stat_at_open
             changed = now.st_ino == before.st_ino and now.st_mtime_ns != before.st_mtime_ns
-            # Into its own copies, pxd writes other layers and repaired chunks.
+            # A file with a download journal is pxd's own copy, into which pxd itself writes other
+            # layers and repaired chunks.
             if changed and not journal_path(self._path).exists():
                 raise self._changed_error()
 
@@ -168,7 +175,8 @@ class _FileTensor:
         if isinstance(index, torch.Tensor):  # rows of an embedding, while the stage serves
             self._file.check_unchanged()
             return self._read_rows(index)
-        data = self._file.read(self._info.data_offsets[:1], self._info.nbytes)
+        start, _ = self._info.data_offsets
+        data = self._file.read([start], self._info.nbytes)
         tensor = self._typed(data, self._info.shape)[index]
         self._report_read(tensor.nbytes)
         return tensor
@@ -176,7 +184,7 @@ class _FileTensor:
     def _read_rows(self, rows: torch.Tensor) -> torch.Tensor:
         """For int64 `rows` ``(...)``, return ``(..., *shape[1:])``."""
         num_rows, *shape = self._info.shape
-        start = self._info.data_offsets[0]
+        start, _ = self._info.data_offsets
         row_bytes = self._info.nbytes // num_rows
         # Indexing a range checks the bounds.
         offsets = [start + row_bytes * range(num_rows)[row] for row in rows.flatten().tolist()]

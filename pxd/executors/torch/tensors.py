@@ -1,4 +1,7 @@
-"""Converts tensors to frame bytes and back."""
+"""Converts tensors to frame bytes and back.
+
+A *frame* is a message between stages. `pxd.wire.Tensor` has only the dtype and shape of its body.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -21,6 +24,7 @@ _TO_TORCH: dict[DType, torch.dtype] = {
 }
 
 _ALIGNMENT = 16
+"""Arrays in a joint upload begin at multiples of this many bytes, so any dtype can view them."""
 
 
 def upload(arrays: Sequence[NDArray[Any]], device: torch.device) -> list[torch.Tensor]:

@@ -2,6 +2,11 @@
 
 Some models change attention outside the function that they call, and some mixers read their state
 only for a single token. Either would silently give wrong values here.
+
+One short prompt runs twice: at once with the model's eager attention, which is the reference, and
+in two chunks through pxd's cache. If the outputs differ too much, the layers are compared one by
+one. A layer's error is then weighed against its own sensitivity to rounding, which is measured by
+*nudging* its inputs by their last bit.
 """
 
 import logging
@@ -34,8 +39,8 @@ from pxd.executors.torch.tensors import from_wire
 log = logging.getLogger("pxd.executors.torch")
 
 OWN_CODE = "comparison with the model's own code"
-CHUNKS = (Span(0, 0, 9), Span(0, 9, 12))
-"""The prefill chunks. The second is short, as a lost state shows most right after a cut."""
+CHUNKS = (Span(prompt=0, start=0, end=9), Span(prompt=0, start=9, end=12))
+"""The prefill chunks. The second is short, as lost state shows most in a chunk's first tokens."""
 
 LayerOutputs = dict[int, torch.Tensor]
 """Each layer's output ``(tokens, hidden)`` on the host."""
@@ -43,7 +48,7 @@ LayerOutputs = dict[int, torch.Tensor]
 
 def validate(stage: TorchStage) -> None:
     """Compare a chunked prefill with the model's own code. Raises `Mismatch`."""
-    if has_passed(OWN_CODE):
+    if has_passed(OWN_CODE):  # in an earlier load of this stage
         return
     reference = _Reference(stage)
     if reference.is_finite:  # Else steps will report the error.
@@ -57,18 +62,19 @@ class _Reference:
         self._stage = stage
         stage.model.set_attn_implementation("eager")
         try:
-            with _recorded(stage) as self._layers:
-                whole = Span(0, 0, CHUNKS[-1].end)
+            with _recorded(stage) as self._layer_outputs:
+                whole = Span(prompt=0, start=0, end=CHUNKS[-1].end)
                 self._outputs = self._validator().run([[whole]], self._forward_uncached)
         finally:
             stage.model.set_attn_implementation(NAME)
+        # Outputs are keyed by prompt, and only prompt 0 runs.
         self.is_finite = bool(np.isfinite(self._outputs[0]).all())
 
     def _validator(self) -> Validator:
         """Make a validator with a fresh KV cache, which is never quantized."""
         stage = self._stage
         kv_cache = StatefulTorchKVCache(
-            stage.shapes, NUM_BLOCKS, stage.dtype, stage.device, stage.state_layout, 1
+            stage.shapes, NUM_BLOCKS, stage.dtype, stage.device, stage.state_layout, max_requests=1
         )
         tolerance = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
         return Validator(TorchRunner(stage, kv_cache, DEFAULT_SCRATCH), tolerance)
@@ -77,7 +83,9 @@ class _Reference:
         device = self._stage.device
         inputs = from_wire(batch.inputs, batch.body, device)
         positions = torch.arange(len(inputs), device=device)
-        return ForwardOutput(self._stage.forward(inputs, positions, None, positions))
+        return ForwardOutput(
+            self._stage.forward(inputs, positions, backend=None, logits_indices=positions)
+        )
 
     def compare(self) -> None:
         """Prefill the prompt in `CHUNKS`, and compare with the reference. Raises `Mismatch`."""
@@ -89,21 +97,24 @@ class _Reference:
             return
         # Trained layers can amplify a rounding error tenfold. So compare them one by one, each with
         # the input that it had in the model's own code.
-        with _recorded(stage, self._layers) as layers:
+        with _recorded(stage, self._layer_outputs) as layers:
             outputs = validator.run(steps)
 
         @cache
         def nudged_layers() -> LayerOutputs:
-            with _recorded(stage, self._layers) as nudged, _nudged_inputs(stage):
+            with _recorded(stage, self._layer_outputs) as nudged, _nudged_inputs(stage):
                 validator.run(steps)
             return nudged
 
         def rounding(number: int) -> float:
+            """Return how much rounding alone changes the output of a layer."""
             # Gemma 4's attention scores reach 50, which bfloat16 holds in steps of a quarter.
             return _distance(nudged_layers()[number], layers[number])
 
         message = f"on PyTorch, {{}} of {stage.model.config.model_type} differs from its own code"
-        errors = {number: _distance(layers[number], self._layers[number]) for number in layers}
+        errors = {
+            number: _distance(layers[number], self._layer_outputs[number]) for number in layers
+        }
         for number, layer_error in errors.items():
             part = message.format(f"layer {number}")
             check_tolerance(part, layer_error, validator.tolerance, partial(rounding, number))
@@ -132,6 +143,7 @@ def _recorded(
     def hook(number: int, _layer: Any, _args: Any, output: Any) -> Any:
         is_tensor = isinstance(output, torch.Tensor)
         hidden = output if is_tensor else output[0]
+        # Append this chunk's tokens to those of earlier chunks, starting from no tokens.
         before = outputs.get(number, hidden[0, :0].cpu())
         outputs[number] = torch.cat([before, hidden[0].cpu()])
         if replacements is not None:
@@ -153,6 +165,7 @@ def _nudged_inputs(stage: TorchStage) -> Iterator[None]:
     def hook(_layer: Any, args: Any) -> Any:
         if not args:
             return None
+        # A random +1 or -1 for each element of the hidden state, which is the first argument.
         signs = 2 * torch.randint(0, 2, args[0].shape, generator=generator).to(args[0]) - 1
         return args[0] * (1 + signs * torch.finfo(stage.dtype).eps), *args[1:]
 

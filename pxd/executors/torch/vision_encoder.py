@@ -3,6 +3,9 @@
 The model has its vision encoder and projector, but no decoder layers. Its `forward` runs until it
 calls the language model, whose arguments are the result. It shares nothing with a stage, so it can
 run in another thread.
+
+The token embedding is not loaded either: the few rows that an image's tokens need are read from the
+file for each image.
 """
 
 import re
@@ -27,13 +30,14 @@ from pxd.executors.loading.threads import ThreadCount, adapted
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.linear import is_slow, linear
-from pxd.executors.torch.repack import quantization_of
+from pxd.executors.torch.repack import pop_quantization
 from pxd.executors.torch.skeleton import read_whole_config
 from pxd.executors.torch.stage_tensors import StageTensors
 from pxd.models.describe import ModelFiles
 from pxd.models.image_inputs import ImageInputs
 from pxd.models.vision import is_vision_tensor
 
+# The prefixes under which files and models have the vision encoder (the "tower").
 _TOWER = re.compile(r"^(model\.)?(visual|vision_tower|vision_model)\.(vision_model\.)?")
 
 
@@ -51,8 +55,9 @@ class TorchVisionEncoder:
         other failures.
         """
         config = _read_config(directory)
+        # Layers [0, 1) are listed only to learn the dtype of the decoder layers; they are not read.
         tensors = StageTensors(
-            directory, model_files, 0, 1, quantization_of(config), lambda _: None, vision=True
+            directory, model_files, 0, 1, pop_quantization(config), lambda _: None, vision=True
         )
         self._device = device
         self._dtype = tensors.dtype
@@ -79,7 +84,7 @@ class TorchVisionEncoder:
         misshapen = [name for name, *_ in loading_info["mismatched_keys"]]
         lacking = loading_info["missing_keys"]
         check_tensors("transformers", model_files, misshapen=misshapen, lacking=lacking, unused=())
-        # `check_tensors` would take them for tensors that the language model leaves out.
+        # Checked here, because `check_tensors` lets all unused vision tensors pass.
         if unused := [name for name in loading_info["unexpected_keys"] if "inv_freq" not in name]:
             raise ModelRefused(f"transformers' vision encoder does not use {listed(unused)}")
         self.model.requires_grad_(False).eval().to(device)
@@ -111,6 +116,8 @@ class TorchVisionEncoder:
             except _ReachedDecoder as reached:
                 [decoder_kwargs] = reached.args
             embedded = decoder_kwargs["inputs_embeds"][0].float().cpu()
+            # Qwen3-VL has further embeddings to add to its first layers (DeepStack). They cover
+            # only the image's patches, so the other tokens get zeros.
             deepstack = decoder_kwargs.get("deepstack_visual_embeds") or ()
             result = torch.cat([embedded[None], torch.zeros(len(deepstack), *embedded.shape)])
             for added, rows in zip(result[1:], deepstack, strict=True):
@@ -126,7 +133,10 @@ class TorchVisionEncoder:
         return _OnCpu(self._threads) if self._stream is None else torch.cuda.stream(self._stream)
 
     def _read_rows(self, embedding: Any, args: tuple[torch.Tensor]) -> torch.Tensor:
-        """Give the token embedding just the rows that it is asked for, from the file."""
+        """Give the token embedding just the rows that it is asked for, from the file.
+
+        This pre-hook replaces the module's weight, and returns the token ids renumbered to match.
+        """
         tokens, rows = args[0].cpu().unique(return_inverse=True)
         embedding.weight = self._token_embedding[tokens].to(self._device, self._dtype)
         return rows.to(self._device)
@@ -151,6 +161,7 @@ def why_no_vision_encoder(directory: Path, model_files: ModelFiles) -> str:
 
 
 def _read_config(directory: Path) -> Any:
+    """Read the whole model's configuration, with all that images do not need turned off."""
     config = read_whole_config(directory)
     text = config.get_text_config()
     config.tie_word_embeddings = text.tie_word_embeddings = False
@@ -170,6 +181,7 @@ def _make_skeleton(config: Any, dtype: torch.dtype) -> Any:
         for name in dict(decoder.named_children()).keys() - {"embed_tokens"}:
             delattr(decoder, name)
         del self.lm_head, decoder.embed_tokens.weight
+        # A plain tensor is no parameter, so the loader skips it. `_read_rows` replaces it.
         decoder.embed_tokens.weight = torch.zeros(1, 1)
         decoder.embed_tokens.padding_idx = None
 

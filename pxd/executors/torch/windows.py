@@ -1,7 +1,11 @@
-"""Keeps sliding windows as a request's state, so that they take no memory for earlier positions.
+"""Keeps the KV of sliding-window layers in one ring buffer per request and layer.
 
-A window is a ring: position p lies at index p % size. Only a request's single decode writes into
-it. Other rows replace it, so a shallow copy of the state is a snapshot for draft tokens.
+Position p lies at index p % size, so positions that have left the window take no memory. The rings
+are part of the request's `State`, a dictionary of fixed-size data by layer.
+
+A *row* is a run of a request's tokens in a batch. A row that is its request's only token in the
+batch writes into the ring in place. Any other row replaces the ring with a new tensor. So a shallow
+copy of the state is enough to roll back draft tokens.
 """
 
 from collections import Counter
@@ -20,7 +24,7 @@ RING = "window"
 def window_key(layer: int) -> int:
     """Return the key in a `State` of a layer's ring, ``(window, kv_heads, key and value
     head_dim)``."""
-    return extra_key(layer, 1)
+    return extra_key(layer, part=1)
 
 
 def _slide(
@@ -33,10 +37,11 @@ def _slide(
     """
     size = len(template)
     end = start + len(values)
-    ring = state[key][RING] if start else values[:0]
+    ring = state[key][RING] if start else values[:0]  # A new request has no ring yet.
     oldest = start % size if start > size else 0
     joined = torch.cat([ring[oldest : min(start, size)], ring[:oldest], values]).to(template.dtype)
     newest = joined[-size:]
+    # Restore ring order: the last `end % size` positions go to the front.
     rotation = min(size, end) - end % size
     state[key] = {RING: torch.cat([newest[rotation:], newest[:rotation]])}
     return joined
@@ -68,8 +73,9 @@ class WindowBatch:
             else:
                 self.others[begin] = row
             begin += row.count
+        # The longest sequence among the decodes, in tokens.
         self._max_len = 1 + max((row.position for row in self.decodes.values()), default=0)
-        self.layer: int | None = None
+        self.layer: int | None = None  # of the latest `update`
         self.decode_kv = torch.empty(0)
         self.other_kv: list[torch.Tensor] = []
 
@@ -84,6 +90,7 @@ class WindowBatch:
         for token, row in self.decodes.items():
             state = self._states[row.request]
             ring = state[key][RING]
+            # To be stacked, all rings need `_max_len`. Grow them to twice that, up to the window.
             if len(ring) < min(self._max_len, len(template)):
                 num_missing = min(2 * self._max_len, len(template)) - len(ring)
                 ring = torch.cat([ring, ring.new_zeros(num_missing, *ring.shape[1:])])
