@@ -1,4 +1,10 @@
-"""Gives this node's services a view of the cluster, and lets them update its node record."""
+"""Gives this node's services a view of the cluster, and lets them update its node record.
+
+Each node publishes one *record* about itself (devices, stages, load and so on), which gossip
+carries to all others. A *member* is a node's record together with its liveness. The *plan* is the
+leader's decision on which node runs which layers. `Cluster.update` changes what other nodes see,
+and `Cluster.save` what this node keeps on disk across restarts.
+"""
 
 import contextlib
 import time
@@ -47,16 +53,17 @@ class StateFile:
     def __init__(self, files: DataFiles, state: NodeState, unsaved: str = "") -> None:
         self.state = state
         self._files = files
-        self._unsaved = unsaved
+        self._write_error = unsaved
         self._saving = trio.Lock()
+        """Held from reading `state` to replacing it, so that no concurrent change is lost."""
 
     @property
     def problem(self) -> str:
         """Why the state cannot be stored now; empty if it is."""
-        if not self._unsaved:
+        if not self._write_error:
             return ""
         return (
-            f"cannot write to {self._files.root}: {self._unsaved}; the node keeps serving, but "
+            f"cannot write to {self._files.root}: {self._write_error}; the node keeps serving, but "
             "cannot save settings or download models"
         )
 
@@ -64,15 +71,15 @@ class StateFile:
         """Change fields of the state. Raises `OSError`, and then nothing has changed."""
         async with self._saving:
             state = msgspec.structs.replace(self.state, **changes)
-            if state == self.state and not self._unsaved:
+            if state == self.state and not self._write_error:
                 return
             try:
                 await trio.to_thread.run_sync(identity.write_state, self._files.state, state)
             except OSError as error:
-                self._unsaved = error.strerror or str(error)
+                self._write_error = error.strerror or str(error)
                 raise
             self.state = state
-            self._unsaved = ""
+            self._write_error = ""
 
 
 class Cluster:
@@ -92,13 +99,13 @@ class Cluster:
         self.local_sources = dict(saved.state.local_sources)
         """The sources that people gave on this node, by the models' names."""
         self._gossip = gossip
-        self._saved = saved
+        self._state_file = saved
         self._clock = clock
         self._demands = DemandTracker()
         self._statuses: dict[str, ModelStatus] = {}
         self._status_inputs: Sequence[object] = []
         self._problems: dict[str, str] = {}
-        self._frame_at = float("-inf")
+        self._last_frame_at = float("-inf")
 
     @property
     def me(self) -> str:
@@ -135,6 +142,7 @@ class Cluster:
     def note_used(self, name: str) -> None:
         """Publish that this chat model is the most recently used one."""
         if (last := self.last_used).name != name:
+            # Unix time in ms, but above the last stamp even if this clock is behind.
             stamp = max(last.stamp + 1, int(self.now() * 1000))
             self.update(last_used=LastUsed(stamp, name))
 
@@ -152,6 +160,7 @@ class Cluster:
         """Return the planned models' statuses, cached until the plan or a member changes."""
         members = self.members
         inputs = [self.plan, *(part for m in members.values() for part in (m.record, m.state))]
+        # Plans and records are immutable, so comparing by identity finds every change.
         if len(inputs) != len(self._status_inputs) or any(map(is_not, inputs, self._status_inputs)):
             models = self.plan.models if self.plan else ()
             self._statuses = {model.name: model_status(model, members) for model in models}
@@ -184,7 +193,11 @@ class Cluster:
 
     @property
     def max_stamp(self) -> int:
-        """The greatest stamp accepted now; see `max_count`."""
+        """The greatest stamp accepted now; see `max_count`.
+
+        A stamp is a number that orders replicated changes: the higher one wins. The limit rises
+        with the clock, so that a malicious member cannot use up all stamps.
+        """
         return max_count(self.now())
 
     def node_names(self) -> dict[str, str]:
@@ -231,12 +244,12 @@ class Cluster:
 
     def frame_arrived(self) -> None:
         """Note that a frame of a request arrived, from any node."""
-        self._frame_at = trio.current_time()
+        self._last_frame_at = trio.current_time()
 
     @property
     def is_busy(self) -> bool:
         """Whether this node is busy with requests, so that transfers and measurements must wait."""
-        has_recent_frame = trio.current_time() < self._frame_at + QUIET_S
+        has_recent_frame = trio.current_time() < self._last_frame_at + QUIET_S
         return self.record.running > 0 or self.record.waiting > 0 or has_recent_frame
 
     @cached_property
@@ -245,7 +258,10 @@ class Cluster:
         return FaultLog()
 
     def report_problem(self, source: str, problem: str) -> None:
-        """Show in this node's record the problem that `source` finds now; empty for none."""
+        """Show in this node's record the problem that `source` finds now; empty for none.
+
+        `source` names a part of the daemon, such as "disk". Each has at most one problem.
+        """
         self._problems[source] = problem
         self.update(problem="; ".join(filter(None, self._problems.values()))[:2000])
 
@@ -255,19 +271,19 @@ class Cluster:
     @property
     def state(self) -> NodeState:
         """What this node remembers across restarts."""
-        return self._saved.state
+        return self._state_file.state
 
     async def save(self, **changes: Unpack[StateChanges]) -> None:
         """Change fields of the stored state. Raises `OSError`, which the record then shows."""
         try:
-            await self._saved.save(**changes)
+            await self._state_file.save(**changes)
         finally:
-            self.report_problem("disk", self._saved.problem)
+            self.report_problem("disk", self._state_file.problem)
 
     async def keep_state_saved(self) -> None:
         """Retry saving the state after a failure, until cancelled."""
         while True:
-            if self._saved.problem:
+            if self._state_file.problem:
                 with contextlib.suppress(OSError):  # the node's record says so
                     await self.save()
             await trio.sleep(SAVE_AGAIN_S)

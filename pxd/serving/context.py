@@ -1,4 +1,10 @@
-"""Says how long a model's requests may be, and why not longer."""
+"""Says how long a model's requests may be, and why not longer.
+
+A model may run on several pipelines. Each holds as many tokens as the smallest KV cache among its
+stages, and the model's context is that of its best pipeline. A cache can differ from the plan for a
+while as it is resized, or because it is *clipped*: the machine has less free memory than it
+offered.
+"""
 
 import logging
 from typing import NamedTuple
@@ -42,10 +48,12 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
         for pipeline in statuses
         if not statuses[pipeline].has_failed
     }
+    # Prefer pipelines that have all their nodes, and among them those that are not retiring.
     present = [pipeline for pipeline in capacities if not statuses[pipeline].lost] or [*capacities]
     staying = [pipeline for pipeline in present if pipeline in model.pipelines] or present
     planned = max((capacities[pipeline].planned for pipeline in staying), default=0)
     if planned and not _clipped_nodes(model, members, planned):
+        # A long request can wait for a plan that gives the model its `full_context`.
         planned = max(planned, min(model.full_context, model.max_context))
     available = max(
         (capacities[pipeline].now for pipeline in capacities if statuses[pipeline].ready), default=0
@@ -59,12 +67,14 @@ def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Ca
     for stage, planned in planned_tokens(model, pipeline):
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
+        # In tokens, rounded down to whole blocks; 0 until the stage has a cache.
         allocated = report.capabilities.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
         follows_plan = (
             report is not None
             and allocated > 0
             and (report.kv_bytes, report.context) == (stage.kv_bytes, stage.context)
         )
+        # A `stage.context` or an `allocated` of 0 sets no limit.
         eventual = min(eventual, allocated if follows_plan else planned, stage.context or eventual)
         now = min(now, eventual, allocated or eventual)
     return _Capacity(now, eventual)
@@ -93,6 +103,8 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
             why = f"`--context` limits the model's {native:,} tokens"
             return f"{why}; `{command} auto` removes the limit."
         return ""
+    # The context is below the model's max. Name the first cause that applies: a clipped cache,
+    # llama.cpp's default, a choice in favor of speed, or else the memory on offer.
     earlier_note = f" ({earlier:,} earlier)" if earlier > tokens else ""
     agent_note = f" Coding agents need {AGENT_CONTEXT:,}." if is_short(model, tokens) else ""
     if clipped := _clipped_nodes(model, members, tokens):
@@ -163,7 +175,10 @@ def _explain_memory_limit(
 
 
 def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
-    """Return the nodes whose KV caches hold only `tokens`, though the plan gives them more."""
+    """Return the nodes whose KV caches hold only `tokens`, though the plan gives them more.
+
+    The result is their names, joined with commas; empty if there are none.
+    """
     names = set()
     for pipeline in model.pipelines:
         for stage, planned in planned_tokens(model, pipeline):
@@ -182,6 +197,7 @@ class ContextWatcher:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._latest: dict[str, tuple[object, int]] = {}
+        """By model: its (fingerprint, options), and the context that it last had."""
         self.longest: dict[str, int] = {}
         """The longest context that each model has had with its present files and options."""
 
@@ -204,12 +220,12 @@ class ContextWatcher:
                 continue
             tokens = context_limits(model, members).advertised
             key = model.spec.fingerprint, model.options
-            old_key, before = self._latest.get(model.name, (None, 0))
+            old_key, previous_tokens = self._latest.get(model.name, (None, 0))
             self._latest[model.name] = key, tokens
-            earlier = self.longest[model.name] if key == old_key else 0
-            self.longest[model.name] = max(tokens, earlier)
-            if tokens != before:
+            longest_so_far = self.longest[model.name] if key == old_key else 0
+            self.longest[model.name] = max(tokens, longest_so_far)
+            if tokens != previous_tokens:
                 level = logging.WARNING if is_short(model, tokens) else logging.INFO
-                was = f", no longer {before}" if before else ""
+                was = f", no longer {previous_tokens}" if previous_tokens else ""
                 why = f". {explain_context(model, plan, members)}".removesuffix(". ")
                 log.log(level, "%s has a context of %d tokens%s%s", model.name, tokens, was, why)

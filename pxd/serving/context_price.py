@@ -1,4 +1,9 @@
-"""Estimates what a longer context would cost a model: speed, or memory that is missing."""
+"""Estimates what a longer context would cost a model: speed, or memory that is missing.
+
+It runs the planner for both contexts, on the current machines, and compares the estimated step
+times. Nothing is loaded or changed. Contexts are in tokens. `model.basis` holds the inputs from
+which the model was planned; without it there is nothing to compare.
+"""
 
 from functools import lru_cache
 
@@ -64,12 +69,14 @@ def _price(inputs: PlanInputs, tokens: int, before: int) -> ContextPrice | None:
     longer = for_tokens(inputs, tokens)
     if not holds_model(longer):
         return ContextPrice(missing_bytes=max(1, find_shortage(longer).missing_bytes))
+    # Time both plans on the same conversation, which fills half of the old context.
     new_times = _step_seconds(inputs, tokens, depth=before / 2)
     old_times = _step_seconds(inputs, before, depth=before / 2)
     if new_times is None or old_times is None:
         return None
     new_token_s, new_chunk_s = new_times
     old_token_s, old_chunk_s = old_times
+    # How many times longer decode and prefill would take.
     return ContextPrice(round(new_token_s / old_token_s, 2), round(new_chunk_s / old_chunk_s, 2))
 
 
@@ -82,7 +89,14 @@ def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> tuple[float
     if not plan.pipelines:
         return None
     problem = Problem(grouping.basis.inputs)
-    cut = as_cut(problem, plan.pipelines[0].placement)
-    token = problem.stage_seconds(problem.decode(1, depth), cut.order, cut.ends)
-    chunk = problem.stage_seconds(problem.prefill(PREFILL_CHUNK, depth), cut.order, cut.ends)
-    return float(token.sum()) + sum(problem.hops(cut.order)), float(chunk.sum())
+    # The planner's form of a pipeline: its nodes in `order`, and where each stage `ends`.
+    pipeline = as_cut(problem, plan.pipelines[0].placement)
+    decode_s_by_stage = problem.stage_seconds(
+        problem.decode(1, depth), pipeline.order, pipeline.ends
+    )
+    prefill_s_by_stage = problem.stage_seconds(
+        problem.prefill(PREFILL_CHUNK, depth), pipeline.order, pipeline.ends
+    )
+    return float(decode_s_by_stage.sum()) + sum(problem.hops(pipeline.order)), float(
+        prefill_s_by_stage.sum()
+    )

@@ -1,4 +1,9 @@
-"""Builds this node's stages, heads and ingress, and passes each the frames meant for it."""
+"""Builds this node's stages, heads and ingress, and passes each the frames meant for it.
+
+The *ingress* accepts a client's request and submits it to a *head*, which schedules the steps of
+one pipeline. Each *stage* of that pipeline runs a range of layers. The three may be on different
+nodes, and exchange messages called frames.
+"""
 
 import trio
 
@@ -36,7 +41,8 @@ class DataPlane:
         nursery: trio.Nursery,
     ) -> None:
         self._cluster = cluster
-        self._incarnations: dict[str, float] = {}
+        self._peer_start_times: dict[str, float] = {}
+        """When each live member's daemon started. A different value reveals a restart."""
         self.stages = StageHost(network, cluster, models, tokenizers, open_executor, settings)
         self._metrics = Metrics(log_requests=settings.log_requests)
         self.heads = HeadHost(network, self.stages, nursery, self._metrics)
@@ -83,20 +89,21 @@ class DataPlane:
         self.ingress.apply(plan)
         is_overcommitted = overcommitted(plan, self._cluster.record)
         problem = "the leader's plan needs more memory than this node offers"
+        # Report the problem, or clear an earlier report.
         if is_overcommitted or self._cluster.problem_of("plan"):
             self._cluster.report_problem("plan", problem if is_overcommitted else "")
 
     def on_change(self) -> None:
         """React to changes of members. Call it whenever a record or a state has changed."""
         members = self._cluster.members
-        incarnations = {
+        start_times = {
             peer: member.record.started for peer, member in members.items() if member.live
         }
-        for peer, incarnation in self._incarnations.items():
-            if incarnations.get(peer) != incarnation:
+        for peer, started_at in self._peer_start_times.items():
+            if start_times.get(peer) != started_at:
                 self.heads.peer_gone(peer)
                 self.ingress.dispatch.head_lost(peer, f"{self._cluster.name_of(peer)} went offline")
-        self._incarnations = incarnations
+        self._peer_start_times = start_times
         self.heads.on_change(members)
         self.ingress.loader.on_change()
 
@@ -105,6 +112,7 @@ class DataPlane:
             reason = f"lost the connection to {self._cluster.name_of(peer)}"
             self.ingress.dispatch.head_lost(peer, reason)
             self.heads.connection_lost(peer)
+            # This reopens the sessions just closed, if all their stages are still ready.
             self.heads.on_change(self._cluster.members)
 
     async def on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:

@@ -1,6 +1,10 @@
 """Fetches the model descriptions that `reconcile` asks for, while the leader keeps planning.
 
 This needs an executor, so a new plan may have to shrink the KV caches to free memory for it.
+
+A description (`ModelSpec`) tells the planner a model's sizes, and whether an executor supports it.
+Nodes with different software may differ in that, so each `SpecQuery` names a model and a kind of
+software. The leader runs one task per query, which asks nodes that have this software.
 """
 
 from collections.abc import Collection
@@ -48,7 +52,8 @@ class Describer:
         self._cluster = cluster
         self._models = models
         self.specs: dict[SpecQuery, ModelSpec] = {}
-        self._asking: dict[SpecQuery, trio.CancelScope] = {}
+        self._query_scopes: dict[SpecQuery, trio.CancelScope] = {}
+        """The cancel scope of each query's task. It stays here after the task has finished."""
         network.serve(DESCRIBE, self._serve)
 
     async def run(self, *, task_status: "trio.TaskStatus[None]") -> None:
@@ -57,22 +62,22 @@ class Describer:
             try:
                 await trio.sleep_forever()
             finally:
-                self._asking.clear()
+                self._query_scopes.clear()
 
     @property
     def awaits_answers(self) -> bool:
         """Whether some queries are answered, and others not yet."""
-        return bool(self.specs and self._asking.keys() - self.specs.keys())
+        return bool(self.specs and self._query_scopes.keys() - self.specs.keys())
 
     def keep_asking(self, queries: Collection[SpecQuery]) -> None:
         """Keep asking for answers to `queries`, and cancel and forget all other queries."""
         self.specs = {query: spec for query, spec in self.specs.items() if query in queries}
-        for query in self._asking.keys() - {*queries}:
-            self._asking.pop(query).cancel()
+        for query in self._query_scopes.keys() - {*queries}:
+            self._query_scopes.pop(query).cancel()
         settled = {query for query, spec in self.specs.items() if _is_final(spec)}
-        for query in {*queries} - self._asking.keys() - settled:
-            self._asking[query] = trio.CancelScope()
-            self._nursery.start_soon(self._ask, query, self._asking[query])
+        for query in {*queries} - self._query_scopes.keys() - settled:
+            self._query_scopes[query] = trio.CancelScope()
+            self._nursery.start_soon(self._ask, query, self._query_scopes[query])
 
     async def _ask(self, query: SpecQuery, scope: trio.CancelScope) -> None:
         """Ask until a node has described or refused the model. Try again after `RETRY_S`, or as
@@ -82,11 +87,12 @@ class Describer:
             return self._nodes_with(query.software), self._models.holders(query.model)
 
         with scope:
-            last: object = None
+            at_last_try: object = None
             while True:
-                before = circumstances()
-                spec = await self._ask_any(query, is_first_try=before != last)
-                last = before
+                at_this_try = circumstances()
+                spec = await self._ask_any(query, is_first_try=at_this_try != at_last_try)
+                at_last_try = at_this_try
+                # Do not store an answer if `keep_asking` has dropped the query meanwhile.
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if spec is not None:
                     self.specs[query] = spec
@@ -94,7 +100,7 @@ class Describer:
                     if _is_final(spec):
                         return
                 with trio.move_on_after(RETRY_S if spec else UNREACHABLE_S):
-                    while circumstances() == before:
+                    while circumstances() == at_this_try:
                         await self._cluster.changed.event.wait()
 
     def _nodes_with(self, software: str) -> list[str]:
@@ -132,7 +138,8 @@ class Describer:
     async def _ask_node(self, node: str, query: SpecQuery) -> ModelSpec:
         if node == self._cluster.me:
             return await self._describe(query)
-        request = _Describe(query, self._is_held(query.model))
+        request = _Describe(query, self._is_offered(query.model))
+        # Raised if `_wait_gone` cancels the call.
         failure: NetworkError = PeerUnreachable("it is gone")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._wait_gone, node, nursery.cancel_scope)
@@ -150,18 +157,20 @@ class Describer:
             await self._cluster.changed.event.wait()
         scope.cancel()
 
-    def _is_held(self, name: str) -> bool:
+    def _is_offered(self, name: str) -> bool:
         return any(member.record.offers(name) for member in self._cluster.members.values())
 
     async def _serve(self, _peer: str, request: _Describe) -> ModelSpec:
+        """Answer the leader's query, but only for a model that is pinned or that requests want."""
         name = request.query.model
         cluster = self._cluster
 
         def is_wanted() -> bool:
             return name in cluster.choice.names or cluster.is_on_demand(name)
 
+        # The query may have overtaken the gossip about the model and about who has its files.
         with trio.move_on_after(GOSSIP_S):
-            while not is_wanted() or (request.is_held and not self._is_held(name)):
+            while not is_wanted() or (request.is_held and not self._is_offered(name)):
                 await cluster.changed.event.wait()
         if not is_wanted():
             raise CallFailed("unknown-model", "it does not know about this model yet")
@@ -186,4 +195,6 @@ class Describer:
 
 
 def _is_final(spec: ModelSpec) -> bool:
+    """Whether a node has described or refused the model, so that a retry is of no use."""
+    # An answer has exactly one entry: that for the query's software.
     return spec.support[0].problem != "no-answer"

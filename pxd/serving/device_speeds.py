@@ -19,6 +19,7 @@ log = logging.getLogger("pxd.serving.devices")
 
 CHECK_S = 10.0
 MIN_RISE = 1.5
+"""A speed is corrected only if a stage has exceeded it by this factor."""
 MIN_BYTES = 32 << 20
 """Smaller stages may run from the processor's cache."""
 
@@ -29,6 +30,7 @@ def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
     Tensor-parallel stages are ignored: a group's speeds say nothing about one device.
     """
     layers = slice(report.start + report.skipped, report.end)
+    # A decode step reads all weights once, except for the experts that the token does not use.
     idle_expert_bytes = sum(
         (experts.total - experts.active) * experts.bytes_each
         for experts in cost.experts[layers]
@@ -40,6 +42,8 @@ def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
     if bytes_per_step < MIN_BYTES or report.shard is not None:
         return device
     flops = sum(cost.layer_flops[layers])
+    # In GB/s and TFLOP/s, capped at a million. The report has seconds per token, or 0 if
+    # unmeasured.
     bandwidth = min(bytes_per_step / report.decode_s / 1e9, 1e6) if report.decode_s else 0.0
     tflops = min(flops / report.prefill_s / 1e12, 1e6) if report.prefill_s else 0.0
     if bandwidth > MIN_RISE * device.bandwidth:

@@ -17,7 +17,9 @@ class FaultLog:
 
     def __init__(self) -> None:
         self._new: deque[Fault] = deque()
+        """Faults that `recent` has yet to count. Other threads touch only this deque."""
         self._known: dict[tuple[str, FaultKind], tuple[float, Fault]] = {}
+        """By model and kind: the time of the latest fault, and that fault. The oldest is first."""
 
     def add(self, model: str, kind: FaultKind, reason: str) -> None:
         """Record a fault. Safe to call from any thread."""
@@ -31,10 +33,10 @@ class FaultLog:
         while self._new:
             fault = self._new.popleft()
             key = fault.model, fault.kind
-            _, before = self._known.pop(key, (now, Fault(fault.model, fault.kind, 0, "")))
-            count = before.count
+            _, previous = self._known.pop(key, (now, Fault(fault.model, fault.kind, 0, "")))
+            count = previous.count
             # Everybody who looks for a model finds the same damaged file.
-            if fault.kind != "model-file" or fault.reason != before.reason:
+            if fault.kind != "model-file" or fault.reason != previous.reason:
                 log.error("%s: %s", fault.model, fault.reason)
                 count += 1
             self._known[key] = now, msgspec.structs.replace(fault, count=count)

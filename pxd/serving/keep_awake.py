@@ -24,7 +24,7 @@ async def keep_awake(is_busy: Callable[[], bool]) -> None:
             continue
         try:
             # With -w it ends with this process, even if that is killed.
-            assertion = await trio.lowlevel.open_process(
+            caffeinate = await trio.lowlevel.open_process(
                 ["caffeinate", "-i", "-w", str(os.getpid())], stdin=subprocess.DEVNULL
             )
         except OSError as error:
@@ -35,11 +35,11 @@ async def keep_awake(is_busy: Callable[[], bool]) -> None:
             continue
         try:
             busy_at = trio.current_time()
-            while trio.current_time() - busy_at < LINGER_S and assertion.poll() is None:
+            while trio.current_time() - busy_at < LINGER_S and caffeinate.poll() is None:
                 await trio.sleep(POLL_S)
                 if is_busy():
                     busy_at = trio.current_time()
         finally:
-            assertion.kill()
+            caffeinate.kill()
             with trio.move_on_after(POLL_S, shield=True):
-                await assertion.wait()
+                await caffeinate.wait()

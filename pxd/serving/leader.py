@@ -1,4 +1,10 @@
-"""Runs `reconcile` while this node leads the cluster, and publishes its plans."""
+"""Runs `reconcile` while this node leads the cluster, and publishes its plans.
+
+`reconcile` is a pure function from a snapshot of the cluster to a decision. This module decides
+when to call it. There are two kinds of change. Those of the *topology* (nodes and pinned models)
+come in bursts, so the leader waits for a quiet moment. Those of *demand* keep requests waiting, so
+it plans at once. The snapshots of both are opaque, and only compared for equality.
+"""
 
 import logging
 import math
@@ -38,8 +44,9 @@ class Leader:
         self._sync = sync
         self._describer = Describer(network, cluster, models)
         self._memory = Memory()
+        """The state that `reconcile` carries from one call to the next."""
         self._planned_for: tuple[object, object] = None, None
-        """The `_view` and the `_demand` of the last decision."""
+        """The `_topology` and the `_demand` of the last decision."""
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -63,7 +70,7 @@ class Leader:
         now = trio.current_time()
         if not cluster.leads:
             return now
-        self._planned_for = self._view(), self._demand()
+        self._planned_for = self._topology(), self._demand()
         snapshot = Snapshot(
             leader=cluster.me,
             term=cluster.leads,
@@ -76,6 +83,8 @@ class Leader:
             specs=dict(self._describer.specs),
         )
         decision = await trio.to_thread.run_sync(reconcile, snapshot, self._memory, now)
+        # `leads` is this node's term as the leader, or 0. If it or the plan has changed while the
+        # thread ran, the decision is stale.
         if (cluster.leads, cluster.plan) != (snapshot.term, snapshot.plan):
             return now
         self._memory = decision.memory
@@ -90,29 +99,32 @@ class Leader:
         is replaced before anything is loaded helps nobody. Without such changes, requests do not
         wait."""
         cluster = self._cluster
-        view = self._view()
+        topology = self._topology()
         quiet_since = trio.current_time()
         deadline = quiet_since + MAX_BURST_S
         while cluster.leads:
             now = trio.current_time()
-            before = view
-            view = self._view()
-            if view != before:
+            previous_topology = topology
+            topology = self._topology()
+            if topology != previous_topology:
                 quiet_since = now
             if any(status.state == "interrupted" for status in cluster.statuses().values()):
                 has_suspect = any(member.state == "suspect" for member in cluster.members.values())
                 deadline = min(deadline, now + INTERRUPTED_S if has_suspect else now)
             if now >= min(quiet_since + QUIET_S, deadline):
                 return
-            old_view, old_demand = self._planned_for
-            if view == old_view and (now >= wake_at or self._demand() != old_demand):
+            planned_topology, planned_demand = self._planned_for
+            # Without a change of topology there is no burst to wait out.
+            if topology == planned_topology and (
+                now >= wake_at or self._demand() != planned_demand
+            ):
                 if self._describer.awaits_answers:
                     await trio.sleep(POLL_S)  # Cached descriptions come together: plan them once.
                 return
             with trio.move_on_after(POLL_S):
                 await cluster.changed.event.wait()
 
-    def _view(self) -> object:
+    def _topology(self) -> object:
         """Return the inputs whose change may move layers, except for measurements."""
         return self._cluster.choice, taking_part(self._cluster.members)
 
@@ -128,6 +140,7 @@ class Leader:
         states = {name: status.state for name, status in cluster.statuses().items()}
         epochs = None
         if "stopping" in states.values():
+            # A stopping model is unloaded only once the nodes have the plan that stops it.
             epochs = [record.plan for record in cluster.live_records()]
         return uses, states, epochs, cluster.model_settings, [*self._describer.specs]
 

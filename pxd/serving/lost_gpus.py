@@ -35,6 +35,7 @@ def mark_working(cluster: Cluster, index: int) -> None:
 
 
 def _publish(cluster: Cluster, index: int, problem: str) -> None:
+    """Mark a device as lost because of `problem`, or as working if that is empty."""
     devices = list(cluster.record.devices)
     devices[index] = replace(devices[index], lost=bool(problem))
     cluster.update(devices=tuple(devices))
@@ -53,6 +54,7 @@ async def retry_lost_gpus(cluster: Cluster) -> None:
 async def _works(gpu: Device) -> bool:
     """Whether the GPU computes for both model formats, as far as it has executors for them."""
     try:
+        # Test llama.cpp, and the last of the executors for safetensors.
         for kind in (*gpu.executors_of(gguf=True), *gpu.executors_of(gguf=False)[-1:]):
             await measure_device(kind=kind, environment=environment_of(gpu))
     except (ExecutorError, ExecutorDied) as error:

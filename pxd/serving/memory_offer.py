@@ -1,4 +1,8 @@
-"""Lets a Mac's offer follow the memory that its other programs leave."""
+"""Lets a Mac's offer follow the memory that its other programs leave.
+
+The *offer* is the number of bytes that a node lets the planner use. On a Mac, models share the RAM
+with all other programs, so the offer is recomputed from what is free plus what pxd already holds.
+"""
 
 import logging
 from contextlib import suppress
@@ -52,23 +56,30 @@ async def follow_memory(cluster: Cluster) -> None:
         if any(stage.state != "ready" for stage in stages):
             continue  # What they hold changes too quickly.
         # A stage that has failed holds nothing, perhaps because the offer was too high.
-        failed = {stage.model for stage in record.stages if stage.state == "failed"}
-        reservations = all_reservations([model for model in models if model.name not in failed])
+        failed_models = {stage.model for stage in record.stages if stage.state == "failed"}
+        reservations = all_reservations(
+            [model for model in models if model.name not in failed_models]
+        )
         devices = record.devices
-        largest = max(reservations[offer_id(record.id, index)] for index in range(len(devices)))
-        reserved = largest * len(devices) + record.reserved
+        max_reservation = max(
+            reservations[offer_id(record.id, index)] for index in range(len(devices))
+        )
+        # The offer is split evenly, so each device's part must cover the largest reservation.
+        reserved = max_reservation * len(devices) + record.reserved
         # Metal's buffers may count as neither resident nor available.
-        weights = sum(_weights(cluster, stage.model, stage.start, stage.end) for stage in stages)
+        weights = sum(
+            _weight_bytes(cluster, stage.model, stage.start, stage.end) for stage in stages
+        )
         usable = hardware.memory_available() + max(resident, weights)
-        before = sum(device.offer for device in devices)
+        old_offer = sum(device.offer for device in devices)
         limit = devices[0].memory_limit
-        offer = next_offer(before, hardware.memory_total(), usable, reserved, limit)
-        if offer != before:
+        offer = next_offer(old_offer, hardware.memory_total(), usable, reserved, limit)
+        if offer != old_offer:
             log.info("this machine now offers %.1f GiB to models", offer / (1 << 30))
             per_device = cdiv(offer, len(devices))
             cluster.update(devices=tuple(replace(device, offer=per_device) for device in devices))
 
 
-def _weights(cluster: Cluster, name: str, start: int, end: int) -> int:
+def _weight_bytes(cluster: Cluster, name: str, start: int, end: int) -> int:
     model = cluster.planned(name)
     return sum(model.spec.cost.layer_bytes[start:end]) if model else 0

@@ -15,6 +15,7 @@ from pxd.wire import Finish
 
 log = logging.getLogger("pxd.requests")
 
+# Histogram buckets in a 1-2-5 series: from 1 ms to 5,000 s, and from 1 to 500,000 tokens.
 SECONDS = [float(f"{digit}e{power}") for power in range(-3, 4) for digit in (1, 2, 5)]
 TOKENS = [float(f"{digit}e{power}") for power in range(6) for digit in (1, 2, 5)]
 
@@ -119,6 +120,7 @@ class RequestTimes:
         self._num_output_tokens = self._num_first_tokens = self._num_cached_tokens = 0
         self._is_prompt_counted = False
         self._finish = ""
+        """The finish reason; empty while the output is incomplete."""
 
     def add(self, tokens: int, finish: Finish | None, cached: int, now: float) -> None:
         """Note a piece of the output. `cached` tokens of the prompt needed no computing."""
@@ -156,6 +158,7 @@ class RequestTimes:
             metrics.prompt_lengths.labels(model).observe(self._num_prompt_tokens)
             metrics.generation_lengths.labels(model).observe(self._num_output_tokens)
         if metrics.log_requests:
+            # The tokens of the first piece arrived before the timed interval, so they do not count.
             num_decoded = self._num_output_tokens - self._num_first_tokens
             seconds = self._last_token_at - self._first_token_at
             log.info(

@@ -1,4 +1,9 @@
-"""Says how far the download or the load of each model is, for waiting requests and the status."""
+"""Says how far the download or the load of each model is, for waiting requests and the status.
+
+The current phase (checking, downloading or loading) follows from what the nodes publish. A stage
+reports one number from 0 to 1: up to `FETCH_SHARE` it fetches files, and beyond that it loads them.
+A `ProgressEstimator` per model turns successive readings into what the user sees.
+"""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -16,7 +21,7 @@ from pxd.views.status_types import AddedView
 
 UNWATCHED_S = 10.0
 """A wait about which nobody has asked for so long may have ended and begun again."""
-_UNTROUBLED = {"planned", "loading", "testing", "ready"}
+_HEALTHY_STAGE_STATES = {"planned", "loading", "testing", "ready"}
 
 
 class _Phase(NamedTuple):
@@ -24,6 +29,7 @@ class _Phase(NamedTuple):
 
     verb: str
     done: float = 0.0
+    """The finished share of this phase, from 0 to 1."""
     amount: str = ""
     step: str = ""
 
@@ -34,14 +40,15 @@ class ModelProgress:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._fetching: dict[str, AddedView] = {}
-        self._waits: dict[str, tuple[ProgressEstimator, float]] = {}
+        self._estimators: dict[str, tuple[ProgressEstimator, float]] = {}
         """By model: its estimator, and when its progress was last asked for."""
 
     def on_change(self) -> None:
+        """Drop the estimators of phases that have ended, or that nobody watches."""
         since = trio.current_time() - UNWATCHED_S
-        self._waits = {
+        self._estimators = {
             name: (estimator, asked_at)
-            for name, (estimator, asked_at) in self._waits.items()
+            for name, (estimator, asked_at) in self._estimators.items()
             if asked_at > since and self._phase(name)
         }
 
@@ -64,12 +71,20 @@ class ModelProgress:
         phase = self._phase(name)
         if phase is None:
             return None
-        estimator = self._waits[name][0] if name in self._waits else ProgressEstimator(now)
-        self._waits[name] = estimator, now
+        estimator = (
+            self._estimators[name][0] if name in self._estimators else ProgressEstimator(now)
+        )
+        self._estimators[name] = estimator, now
+        # Leave out the owner in "owner/model".
         label = f"{phase.verb} {clean(name.rpartition('/')[2])}"
         return estimator.update(now, label, phase.done, amount=phase.amount, step=phase.step)
 
     def _phase(self, name: str) -> _Phase | None:
+        """Return what is being done to a model or file; None if nothing.
+
+        The first that applies counts: hashing, a starting pipeline, a download from Hugging Face, a
+        pull at this node, and planning.
+        """
         if (hashed := _hashed_files().get(name)) is not None:
             return _Phase(CHECKING, hashed)
         cluster = self._cluster
@@ -79,9 +94,12 @@ class ModelProgress:
         if model and status:
             for pipeline in model.pipelines:
                 pipeline_status = status.pipelines[pipeline.id]
-                if {*pipeline_status.states} <= _UNTROUBLED and pipeline_status.is_starting:
-                    loads.append(self._load(name, pipeline))
+                if {
+                    *pipeline_status.states
+                } <= _HEALTHY_STAGE_STATES and pipeline_status.is_starting:
+                    loads.append(self._load_phase(name, pipeline))
         if loads:
+            # One pipeline is enough to serve, so show the one that is furthest along.
             return max(loads, key=lambda phase: (phase.verb == "Loading", phase.done))
         if download := self._hub_download(name):
             return download
@@ -92,7 +110,7 @@ class ModelProgress:
             return _Phase("Loading")
         return None
 
-    def _load(self, name: str, pipeline: PipelinePlan) -> _Phase:
+    def _load_phase(self, name: str, pipeline: PipelinePlan) -> _Phase:
         """Return the phase of a pipeline's slowest stage, since stages load in parallel."""
         members = self._cluster.members
         ranks = (rank for stage in pipeline.stages for rank in stage.ranks)
@@ -106,6 +124,7 @@ class ModelProgress:
         return _Phase("Loading", (done - FETCH_SHARE) / (1 - FETCH_SHARE))
 
     def _hub_download(self, name: str) -> _Phase | None:
+        """Return the model's least advanced download from Hugging Face, on any node."""
         records = self._cluster.live_records()
         downloads = [
             download
@@ -124,4 +143,5 @@ class ModelProgress:
 
 
 def _hashed_files() -> dict[str, float]:
+    """Return the finished share of each file that is being hashed, by file name."""
     return {path.name: done for path, done in file_digests.progress.copy().items()}

@@ -1,4 +1,9 @@
-"""Gives every node the same plan: the leader pushes it, and nodes that missed it pull it."""
+"""Gives every node the same plan: the leader pushes it, and nodes that missed it pull it.
+
+Plans are ordered by their *epoch*. Each node publishes the epoch of its plan in its gossiped
+record, which is how others notice that they are behind. After a network partition, members may hold
+*diverged* plans from another leader. The leader fetches these, to merge them into its next plan.
+"""
 
 import logging
 from collections.abc import Callable
@@ -34,8 +39,11 @@ class PlanSync:
         self._taken = taken
         self._store = PlanStore()
         self._behind = trio.Event()
-        self._unreachable = ""
-        self._refused: Epoch | None = None
+        """Wakes `run` when a member may have a later plan."""
+        self._last_unreachable_peer = ""
+        """The peer of the last failed pull, if any. Others are preferred to it."""
+        self._refused_epoch: Epoch | None = None
+        """The epoch of the last plan that was refused, so that it is not pulled again."""
         network.serve(PUSH, self._serve_push)
         network.serve(PULL, self._serve_pull)
 
@@ -55,6 +63,7 @@ class PlanSync:
         return True
 
     async def _serve_push(self, peer: str, plan: Plan) -> Epoch | None:
+        """Consider a pushed plan, and reply with the epoch that is in force here afterwards."""
         if not may_push(peer, plan, self._cluster.members):
             log.warning("refused plan %s from %s, which is not its author", plan.epoch, peer)
         else:
@@ -67,10 +76,10 @@ class PlanSync:
             log.info("refused plan %s from %s: its epoch is impossible", plan.epoch, peer)
         elif problem := flaw(plan):
             log.warning("refused plan %s from %s: %s", plan.epoch, peer, problem)
-            self._refused = plan.epoch
+            self._refused_epoch = plan.epoch
         elif not applies_to(self._cluster.me, plan, self._store.epoch):
             log.debug("plan %s was made without this node; the leader will merge it", plan.epoch)
-            self._refused = plan.epoch
+            self._refused_epoch = plan.epoch
         else:
             self.offer(plan)
 
@@ -88,24 +97,24 @@ class PlanSync:
 
     async def _push(self, peer: str, plan: Plan) -> None:
         try:
-            held = await self._network.call(peer, PUSH, plan, timeout=PUSH_TIMEOUT_S)
+            peer_epoch = await self._network.call(peer, PUSH, plan, timeout=PUSH_TIMEOUT_S)
         except NetworkError as error:
             log.info("could not push plan %s to %s (it will pull it): %s", plan.epoch, peer, error)
             return
-        if held is not None and held > plan.epoch:
+        if peer_epoch is not None and peer_epoch > plan.epoch:
             self._behind.set()
 
     def on_change(self) -> None:
         """Check whether a member's record shows a later plan."""
-        if self._source() is not None:
+        if self._peer_with_later_plan() is not None:
             self._behind.set()
 
-    def _source(self) -> str | None:
+    def _peer_with_later_plan(self) -> str | None:
         """Return a member that holds a later plan, if there is one."""
         held = self._store.epoch
         members = self._cluster.members
-        refused = self._refused
-        return later_source(held, members, self._unreachable, refused, self._is_credible)
+        refused = self._refused_epoch
+        return later_source(held, members, self._last_unreachable_peer, refused, self._is_credible)
 
     def _is_credible(self, epoch: Epoch) -> bool:
         cluster = self._cluster
@@ -137,7 +146,7 @@ class PlanSync:
         """Return the member to ask for each diverged plan."""
         holders: dict[Epoch, str] = {}
         for peer, epoch in diverged_members(self._store.plan, self._cluster.members).items():
-            needs_holder = epoch not in holders or holders[epoch] == self._unreachable
+            needs_holder = epoch not in holders or holders[epoch] == self._last_unreachable_peer
             if self._may_exist(epoch) and needs_holder:
                 holders[epoch] = peer
         return holders
@@ -153,7 +162,7 @@ class PlanSync:
             return await self._network.call(peer, PULL, None, timeout=PULL_TIMEOUT_S)
         except NetworkError as error:
             log.info("could not pull a plan from %s: %s", peer, error)
-            self._unreachable = peer
+            self._last_unreachable_peer = peer
             return None
 
     async def run(self) -> None:
@@ -161,7 +170,7 @@ class PlanSync:
         while True:
             await self._behind.wait()
             self._behind = trio.Event()
-            source = self._source()
+            source = self._peer_with_later_plan()
             if source is None:
                 continue
             plan = await self._pull(source)

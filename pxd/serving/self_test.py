@@ -6,6 +6,10 @@ The requests are ordinary ones, so they also test all stages and the links betwe
 
 A pipeline takes over from another only after its test. But clients never wait for one: if nothing
 else serves them, they go first, and show by themselves whether the pipeline can answer at all.
+
+Each pipeline whose head is on this node has one task, `_keep_tested`. Results are stored, and
+published in the first stage's report. `passed` there means only that the pipeline takes requests: a
+model that answers badly passes with a warning.
 """
 
 import logging
@@ -38,7 +42,9 @@ TIMEOUT_S = 300.0
 IDLE_S, MAX_DELAY_S = 5.0, 1800.0
 """A serving pipeline is tested after `IDLE_S` without requests, or after `MAX_DELAY_S`."""
 LIKELIEST = 10
+"""A prediction is right if the expected token is among this many top tokens."""
 MIN_RIGHT = 0.75
+"""The share of the predictions that must be right."""
 
 LIKE_NOISE = (
     "its output looks like noise: it cannot complete simple sentences. The weights may be "
@@ -63,6 +69,7 @@ async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
     tokens after each prompt."""
     if not probes.sentences and not probes.answers:
         return ""  # An encoder writes nothing. Its executor has tried it when it loaded.
+    # A model that fails on plain sentences gets a second chance with chat answers.
     for group in (probes.sentences, probes.answers):
         predictions = await likeliest([probe.before for probe in group])
         num_right = sum(
@@ -71,9 +78,15 @@ async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
         if num_right >= MIN_RIGHT * len(group):
             if group is not probes.sentences:
                 return ""  # Chat-only models may rightly be very sure of these answers.
-            min_logprob_span = min(top[0][1] - top[-1][1] for top in predictions)
+            min_logprob_span = min(_logprob_span(top) for top in predictions)
             return TOO_SURE if min_logprob_span > SURE else ""
     return LIKE_NOISE
+
+
+def _logprob_span(top: Likeliest) -> float:
+    _, highest = top[0]
+    _, lowest = top[-1]
+    return highest - lowest
 
 
 class SelfTestResult(msgspec.Struct, frozen=True):
@@ -92,7 +105,7 @@ class SelfTest:
         self._tokenizers = tokenizers
         self._dispatch = plane.ingress.dispatch
         self._results = plane.stages.models.check_results
-        self._known: set[str] = set()
+        self._watched_pipeline_ids: set[str] = set()
         plane.stages.requires_self_test = True
 
     async def run(self) -> None:
@@ -101,27 +114,27 @@ class SelfTest:
             while True:
                 event = self._cluster.changed.event
                 pipeline_ids = self._heads.reports().keys()
-                for pipeline_id in pipeline_ids - self._known:
+                for pipeline_id in pipeline_ids - self._watched_pipeline_ids:
                     nursery.start_soon(self._keep_tested, pipeline_id)
-                self._known = set(pipeline_ids)
+                self._watched_pipeline_ids = set(pipeline_ids)
                 await event.wait()
 
     async def _keep_tested(self, pipeline_id: str) -> None:
         """Test a pipeline, and again whenever its first stage is replaced, as when experts move."""
         await self._test(pipeline_id)
-        while await self._until(pipeline_id, self._has_passed):
-            if await self._until(pipeline_id, self._is_untested):
+        while await self._wait_until(pipeline_id, self._has_passed):
+            if await self._wait_until(pipeline_id, self._is_untested):
                 await self._test(pipeline_id)
 
     async def _test(self, pipeline_id: str) -> None:
         """Publish any stored result, and run the test unless that result had no warning."""
         # Results are published in the first stage's report.
-        if not (planned := await self._until(pipeline_id, self._is_reported)):
+        if not (planned := await self._wait_until(pipeline_id, self._is_reported)):
             return
-        conditions = self._conditions(*planned)
-        if earlier := await self._results.get(conditions, SelfTestResult):
-            self._stages.publish_test(pipeline_id, passed=True, warning=earlier.warning)
-            if not earlier.warning:
+        key = self._result_key(*planned)
+        if stored := await self._results.get(key, SelfTestResult):
+            self._stages.publish_test(pipeline_id, passed=True, warning=stored.warning)
+            if not stored.warning:
                 return  # The cause of a warning may be gone, on any of the nodes.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._let_clients_in, pipeline_id)
@@ -129,10 +142,10 @@ class SelfTest:
             result = await self._run_test(pipeline_id)
             self._stages.publish_testing(pipeline_id, is_running=False)
             nursery.cancel_scope.cancel()
-        if result is not None and result != earlier:
-            await self._results.put(conditions, result)
+        if result is not None and result != stored:
+            await self._results.put(key, result)
 
-    def _conditions(self, model: ModelPlan, pipeline: PipelinePlan) -> str:
+    def _result_key(self, model: ModelPlan, pipeline: PipelinePlan) -> str:
         """Return the key of a stored result, from the model, the stages and their software."""
         members = self._cluster.members
         stages = []
@@ -143,7 +156,7 @@ class SelfTest:
                 stages.append((stage.start, stage.end, rank.node, rank.device, software))
         return key_of(model.spec.revision, model.variant_id, stages)
 
-    async def _until(
+    async def _wait_until(
         self, pipeline_id: str, condition: Callable[[ModelPlan, PipelinePlan], bool]
     ) -> tuple[ModelPlan, PipelinePlan] | None:
         """Wait until `condition` holds, and return its arguments; None if the pipeline ends."""
@@ -167,6 +180,7 @@ class SelfTest:
         return report is not None and report.untested
 
     def _is_loaded(self, _model: ModelPlan, pipeline: PipelinePlan) -> bool:
+        # A head reports its KV usage only while all its stages are ready.
         return self._heads.reports()[pipeline.id].kv is not None
 
     def _is_awaited(self, model: ModelPlan, pipeline: PipelinePlan) -> bool:
@@ -182,9 +196,9 @@ class SelfTest:
 
     async def _let_clients_in(self, pipeline_id: str) -> None:
         """Mark the pipeline as passed ahead of its test whenever requests wait for it."""
-        while await self._until(pipeline_id, self._is_awaited):
+        while await self._wait_until(pipeline_id, self._is_awaited):
             self._stages.publish_test(pipeline_id, passed=True, warning="")
-            await self._until(pipeline_id, self._has_passed)
+            await self._wait_until(pipeline_id, self._has_passed)
 
     async def _wait_for_pause(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Let requests go first, if the pipeline takes any."""
@@ -202,9 +216,10 @@ class SelfTest:
     async def _run_test(self, pipeline_id: str) -> SelfTestResult | None:
         """Run the test until it has a result, and publish that; None if the pipeline ends first."""
         failures = 0
-        while planned := await self._until(pipeline_id, self._is_loaded):
+        while planned := await self._wait_until(pipeline_id, self._is_loaded):
             await self._wait_for_pause(*planned)
-            if not await self._until(pipeline_id, self._is_loaded):
+            # A stage may have gone during the pause.
+            if not await self._wait_until(pipeline_id, self._is_loaded):
                 break
             model, pipeline = planned
             try:
@@ -239,6 +254,7 @@ class SelfTest:
         ]
         try:
             for attempt, prompt in zip(attempts, prompts, strict=True):
+                # The test is about this pipeline, so it must not fail over to another.
                 attempt.stays = True
                 submission = Submission(
                     pipeline=pipeline.id,
@@ -258,6 +274,7 @@ class SelfTest:
 
 
 async def _answer(attempt: RequestAttempt) -> Likeliest:
+    """Wait for the top tokens of an attempt, skipping heartbeats. Raises `NetworkError`."""
     while True:
         output = await attempt.get()
         if output.failure is not None:

@@ -3,6 +3,13 @@
 As with plans, the member that makes a change pushes it, and a member that sees a different digest
 in another one's record pulls. Bans always travel with the keys and take effect first, so that no
 member passes a new key to a node without having heard of its ban.
+
+The *cluster key* admits nodes, and *API keys* admit clients. The keyring (`ring`) holds the cluster
+key, its generation, and the previous key, which stays valid for a *grace* period. Each ban, API key
+and setting has a *stamp* that orders changes, so members can merge them in any order.
+
+If the disk cannot be written, a change that grants access (a new key, an unban) is refused. One
+that takes access away applies anyway, and is stored later.
 """
 
 import hashlib
@@ -76,6 +83,7 @@ PUSH: Method[AccessState, str] = Method("access.push", AccessState, str)
 PULL: Method[None, AccessState] = Method("access.pull", type(None), AccessState)
 
 Changed = Callable[[Keyring, frozenset[str]], Awaitable[None]]
+"""Puts a keyring and a set of banned peer ids in force."""
 
 
 class AccessControl:
@@ -101,10 +109,15 @@ class AccessControl:
         self.ring = ring
         self.bans = bans
         self.api_keys = api_keys
-        self._changed = changed
+        self._enforce = changed
         self._state_lock = trio.Lock()
+        """Held while state is changed, stored and put in force, but never during a push or pull.
+        The callers of `_adopt_*`, `_merge_bans_and_api_keys` and `_store` hold it."""
         self._command_lock = trio.Lock()
+        """Runs kicks, unbans and changes of the cluster key one at a time, including their pushes.
+        Take it before `_state_lock`."""
         self._behind = trio.Event()
+        """Wakes `_pull_when_behind`."""
         self._store_failed = trio.Event()
         self._compared: dict[str, tuple[str, str]] = {}
         """By peer: its digest and ours after the last complete pull from it."""
@@ -147,13 +160,14 @@ class AccessControl:
         async with self._command_lock, self._state_lock:
             before = self.ring.cluster
             try:
-                await self._use_keyring(await trio.to_thread.run_sync(read))
+                await self._adopt_keyring(await trio.to_thread.run_sync(read))
             except IdentityError as error:
                 raise AccessError("other_cluster", str(error)) from error
             except OSError as error:
                 raise AccessError("storage", nothing_changed(error)) from error
             if self.ring.cluster != before:
-                await self._use_settings(self._cluster.model_settings.as_newcomer())
+                # In a new cluster, its settings win over those that this node brings along.
+                await self._adopt_settings(self._cluster.model_settings.as_newcomer())
 
     async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
         """Ban the node that `wanted` names. Raises `AccessError`."""
@@ -167,7 +181,7 @@ class AccessControl:
                 raise AccessError("full", message)
             confirmations = await self._set_banned(node, banned=True)
             key_note = ", and the key was not replaced" if rotate else ""
-            self._check_stored(f"{node.name or node.id} is banned{key_note}")
+            self._raise_if_not_stored(f"{node.name or node.id} is banned{key_note}")
             rotation = await self._rotate_after(node) if rotate else None
         return KickResult(node=node, banned=True, confirmations=confirmations, rotation=rotation)
 
@@ -198,7 +212,7 @@ class AccessControl:
             await self._merge_bans_and_api_keys((), keys, self._network.peer_id)
         confirmations = await self._publish()
         if revokes:
-            self._check_stored(f"the key {keys[0].name} is revoked")
+            self._raise_if_not_stored(f"the key {keys[0].name} is revoked")
         return confirmations
 
     async def change_model_settings(
@@ -210,9 +224,9 @@ class AccessControl:
             AccessError: The result cannot be stored. It applies even then.
         """
         async with self._state_lock:
-            await self._use_settings(change(self._cluster.model_settings))
+            await self._adopt_settings(change(self._cluster.model_settings))
         confirmations = await self._publish()
-        self._check_stored("the model's settings were changed")
+        self._raise_if_not_stored("the model's settings were changed")
         return confirmations
 
     async def set_revision(
@@ -223,7 +237,7 @@ class AccessControl:
             async with self._state_lock:
                 table = self._cluster.model_settings
                 now = self._cluster.now()
-                await self._use_settings(table.with_revision(now, model, revision, offline))
+                await self._adopt_settings(table.with_revision(now, model, revision, offline))
             await self._publish()
 
     def on_change(self) -> None:
@@ -293,6 +307,7 @@ class AccessControl:
         if grace == 0:
             # Contact members while the old key is valid, so that they are connected when it ends.
             await self._publish()
+        # A ring holds only one previous key, so this cuts short an earlier grace period.
         superseded = self.ring.grace(self._cluster.now()) > 0
         ring = self.ring.rotated(
             secrets.token_bytes(identity.KEY_BYTES), self._cluster.now() + grace
@@ -302,7 +317,7 @@ class AccessControl:
         with trio.CancelScope(shield=True):
             try:
                 async with self._state_lock:
-                    await self._use_keyring(ring)
+                    await self._adopt_keyring(ring)
             except OSError as error:
                 message = f"cannot store the new key: {error.strerror or error}; the old one stays"
                 raise AccessError("storage", message) from error
@@ -353,6 +368,7 @@ class AccessControl:
             self._behind.set()
 
     async def _serve_push(self, peer: str, state: AccessState) -> str:
+        """Merge a pushed state, and return our digest. Only real changes use up the rate limit."""
         self._refuse_if_banned(peer)
         now = trio.current_time()
         old_digest = self.digest
@@ -413,11 +429,12 @@ class AccessControl:
         )
         async with self._state_lock:
             await self._merge_bans_and_api_keys(state.bans, state.api_keys, peer, max_stamp)
+            # The sender may be banned by now. Then take neither its settings nor its key.
             self._refuse_if_banned(peer)
             settings = self._cluster.model_settings
-            await self._use_settings(settings.merge(state.model_settings, max_stamp))
+            await self._adopt_settings(settings.merge(state.model_settings, max_stamp))
             if ring.generation <= max_stamp and self.ring.accepts(ring):
-                await self._use_keyring(ring)
+                await self._adopt_keyring(ring)
                 log.warning("the cluster key was replaced by %s", peer)
         entries = *state.api_keys, *state.model_settings.all_entries
         stamps = [ban.stamp for ban in state.bans] + [entry.stamp for entry in entries]
@@ -442,17 +459,18 @@ class AccessControl:
                 self.api_keys = merged_keys
                 await self._store()
                 self._log_change(banned_before, source)
-                await self._changed(self.ring, merged_bans.banned)
+                await self._enforce(self.ring, merged_bans.banned)
 
-    async def _use_settings(self, table: SettingsTable) -> None:
+    async def _adopt_settings(self, table: SettingsTable) -> None:
         if table != self._cluster.model_settings:
             with trio.CancelScope(shield=True):
                 self._cluster.model_settings = table
                 await self._store()
-                await self._changed(self.ring, self.bans.banned)
+                await self._enforce(self.ring, self.bans.banned)
                 self._cluster.changed.notify()
 
     async def _store(self) -> None:
+        """Write bans, API keys and settings. A failure sets `_store_error`, and is retried."""
         try:
             await trio.to_thread.run_sync(write_bans, self._files.bans, self.bans)
             await trio.to_thread.run_sync(write_api_keys, self._files.api_keys, self.api_keys)
@@ -469,7 +487,7 @@ class AccessControl:
             self._store_error = error.strerror or str(error)
             self._store_failed.set()
 
-    def _check_stored(self, change: str) -> None:
+    def _raise_if_not_stored(self, change: str) -> None:
         if self._store_error:
             raise AccessError("storage", not_stored(change, self._store_error))
 
@@ -486,12 +504,12 @@ class AccessControl:
         if self._network.peer_id in banned - before:
             log.warning("this node was kicked out of the cluster")
 
-    async def _use_keyring(self, ring: Keyring) -> None:
+    async def _adopt_keyring(self, ring: Keyring) -> None:
         write = partial(identity.write_keyring, self._files.cluster_key, ring)
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(write)
             self.ring = ring
-            await self._changed(self.ring, self.bans.banned)
+            await self._enforce(self.ring, self.bans.banned)
 
     def _next_pull_source(self) -> tuple[str, str] | None:
         """Return a member whose digest differs and was not compared yet, and that digest."""
@@ -552,6 +570,7 @@ def write_model_settings(path: Path, table: SettingsTable) -> None:
 
 
 def _read(path: Path, kind: Any, which: str) -> Any:
+    """Decode a JSON file as `kind`; () if it is missing. `which` completes the error message."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:

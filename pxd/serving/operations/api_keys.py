@@ -44,10 +44,13 @@ class ApiKeys:
         self._network = network
         self._cluster = cluster
         self._access = access
+        # Usage at this node, by the key's hash.
         self._requests: Counter[bytes] = Counter()
         self._tokens: Counter[bytes] = Counter()
         self._scopes: dict[trio.CancelScope, bytes] = {}
+        """The running `until_revoked` blocks, each with the hash of its key."""
         self._launch_lock = trio.Lock()
+        """Keeps concurrent calls of `launch_key` from each creating a key."""
         network.serve(USED, self._serve_used)
 
     def find(self, secret: str) -> ApiKey | None:
@@ -94,6 +97,9 @@ class ApiKeys:
     ) -> NewApiKey:
         """Create and publish a key. `expires_in` is in seconds, and None means never.
 
+        The key is limited to `models`, and to `parallel` sequences at once on each node. With ()
+        and 0, the key sets no limits of its own.
+
         Raises:
             AccessError: The name is taken, the table is full, or the key cannot be stored.
         """
@@ -103,9 +109,10 @@ class ApiKeys:
             raise AccessError(
                 "exists", f"a key named {name!r} already exists; revoke it, or choose another name"
             )
-        if last := table.ends_with_next(now):
+        # A full table drops its oldest entry, which must not be a valid key.
+        if would_be_evicted := table.ends_with_next(now):
             message = f"the cluster is at its limit of {MAX_API_KEYS} keys"
-            raise AccessError("full", f"{message}: revoke {last.name!r} first")
+            raise AccessError("full", f"{message}: revoke {would_be_evicted.name!r} first")
         secret = f"pxd-{secrets.token_urlsafe(32)}"
         key = ApiKey(
             revoked=False,
@@ -178,7 +185,7 @@ class ApiKeys:
         return [
             ApiKeyView(
                 name=key.name,
-                created=key.created // 1000,
+                created=key.created // 1000,  # From ms to seconds.
                 expires=key.expires or None,
                 models=key.models,
                 parallel=key.parallel or None,

@@ -1,4 +1,8 @@
-"""Drains and resumes nodes. Each node changes its own state, and remembers it across restarts."""
+"""Drains and resumes nodes. Each node changes its own state, and remembers it across restarts.
+
+A drained node stays a member, but plans give it no layers. `Drains.set` runs where the command was
+given, and calls `_serve` on the target node, which may be the same one.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -39,6 +43,7 @@ class Drain(msgspec.Struct, frozen=True):
 class DrainDone(msgspec.Struct, frozen=True):
     changed: bool
     until: Timestamp = 0.0
+    """The Unix time at which the drain ends by itself; 0 for never."""
 
 
 DRAIN: Method[Drain, DrainDone] = Method("node.drain", Drain, DrainDone)
@@ -59,8 +64,9 @@ class Drains:
         self._cluster = cluster
         self._stages = stages
         self._keep_executor_ready = keep_executor_ready
-        self._allowance = TokenBucket(CHANGES_PER_S, CHANGES_AT_ONCE)
+        self._rate_limit = TokenBucket(CHANGES_PER_S, CHANGES_AT_ONCE)
         self._changing = trio.Lock()
+        """Keeps a request and an expiry from interleaving, so that disk and record agree."""
         network.serve(DRAIN, self._serve)
 
     async def set(self, wanted: str | None, request: Drain) -> DrainResult:
@@ -100,6 +106,7 @@ class Drains:
             await trio.sleep(CHECK_S)
 
     async def _serve(self, peer: str, request: Drain) -> DrainDone:
+        """Drain or resume this node. If the change cannot be stored, it is not applied."""
         drained = request.drained
         force = drained and request.force
         until = self._cluster.now() + request.seconds if drained and request.seconds else 0.0
@@ -110,7 +117,7 @@ class Drains:
             gave_up = record.quarantined != () or self._stages.fallbacks.leaves_out
             changed = before != (drained, force, until) or (not drained and gave_up)
             if changed:
-                if not self._allowance.take(trio.current_time()):
+                if not self._rate_limit.take(trio.current_time()):
                     raise CallFailed(
                         "too-often", "too many drain and resume requests; try again shortly"
                     )

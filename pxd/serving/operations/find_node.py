@@ -5,6 +5,7 @@ import re
 from pxd.views.operation_types import NodeRef
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
+"""A complete libp2p peer id: the prefix of Ed25519 keys, and the rest in base58."""
 
 
 class NodeCallError(Exception):
@@ -44,6 +45,7 @@ def resolve(wanted: str, known: dict[str, str], *, known_only: bool = False) -> 
 
 
 def _matching_peers(wanted: str, known: dict[str, str]) -> list[str]:
+    """Return the peer ids that match: by full id, or else by name, or else by id prefix."""
     if wanted in known:
         return [wanted]
     if not wanted:

@@ -1,6 +1,10 @@
 """Remembers offline and stopped machines, until they return or are forgotten.
 
 The list is in this node's record and on disk. `pxd.cluster.former_members` says how nodes agree.
+
+A former member has "left" if it was stopped, is "dead" if it went silent, and is "unseen" if it was
+gone when this node started again. A "forgotten" one stays in the list as a tombstone, so that other
+nodes' lists do not bring it back.
 """
 
 import logging
@@ -38,11 +42,13 @@ class FormerMembers:
         self._access = access
         self._path = path
         self._stored = _read(path)
+        """What the file holds now."""
         self._cluster_id = self._stored.cluster
         self._former = self._stored.former
         self._awaited = self._stored.present
         """The members from before this node's start that have not been seen since."""
         self._saving = trio.Lock()
+        """Keeps `run` and `forget` from writing the file at the same time."""
 
     async def run(self) -> None:
         """Update and save the list at each change of the cluster, until cancelled."""
@@ -100,6 +106,7 @@ class FormerMembers:
         cluster = self._cluster
         now = cluster.now()
         if self._cluster_id != self._access.ring.cluster:
+            # This node is in another cluster now, so the old one's members do not matter.
             self._cluster_id = self._access.ring.cluster
             self._former = ()
             self._awaited = ()
@@ -109,6 +116,7 @@ class FormerMembers:
                 member.record,
                 "left" if member.state == "left" else "dead",
                 member.incarnation,
+                # When it went, converted from trio's clock to Unix time.
                 now - (trio.current_time() - member.since),
             )
             for member in others
@@ -126,6 +134,7 @@ class FormerMembers:
     async def _save(self) -> None:
         async with self._saving:
             present = [
+                # The time 0 is a placeholder, which `run` replaces after a restart.
                 former_member(member.record, "unseen", member.record.incarnation, 0.0)
                 for peer, member in sorted(self._cluster.members.items())
                 if member.live and peer != self._cluster.me

@@ -2,6 +2,10 @@
 
 The node's record says that it is leaving. The leader, by then another node, makes a plan without
 it, in which its pipelines retire like those of a drained node; see `pxd.control.rollout`.
+
+The node waits, in this order, for other nodes to take over, for its own clients' requests, and for
+its KV cache to reach the disk. Each `_pending_*` function returns a text that completes "waiting
+for ...", or an empty one if there is nothing to wait for.
 """
 
 import logging
@@ -32,7 +36,7 @@ class ActiveRequests:
         self.count = 0
         self._changed = changed
         self._refusing = False
-        self._over = trio.Event()
+        self._must_end = trio.Event()
 
     @contextmanager
     def request(self) -> Iterator[None]:
@@ -52,11 +56,11 @@ class ActiveRequests:
 
     def end(self) -> None:
         """End the requests that still run."""
-        self._over.set()
+        self._must_end.set()
 
     async def wait_over(self) -> NotReady:
         """Wait until running requests must end, and return the error for their clients."""
-        await self._over.wait()
+        await self._must_end.wait()
         return _leaving_error()
 
 
@@ -72,7 +76,7 @@ class GracefulShutdown:
 
     def __init__(self, cluster: Cluster, clients: ActiveRequests, limit: float) -> None:
         self.waits_for = ""
-        self._limit = limit
+        self._timeout_s = limit
         self._cluster = cluster
         self._clients = clients
         self._wait_scope = trio.CancelScope()
@@ -89,10 +93,10 @@ class GracefulShutdown:
         cluster = self._cluster
         cluster.update(leaving=True)
         started_at = trio.current_time()
-        self._wait_scope.deadline = started_at + self._limit
+        self._wait_scope.deadline = started_at + self._timeout_s
         with self._wait_scope:
             while True:
-                event = cluster.changed.event
+                changed = cluster.changed.event
                 pending = handing_over(cluster.me, cluster.plan, cluster.members)
                 if not pending:
                     self._clients.refuse()
@@ -103,9 +107,9 @@ class GracefulShutdown:
                 if not pending:
                     break
                 if not _another_node_stays(cluster.me, cluster.members):
-                    grace = started_at + CLIENTS_GRACE_S
-                    self._wait_scope.deadline = min(self._wait_scope.deadline, grace)
-                await event.wait()
+                    grace_ends_at = started_at + CLIENTS_GRACE_S
+                    self._wait_scope.deadline = min(self._wait_scope.deadline, grace_ends_at)
+                await changed.wait()
         if self._wait_scope.cancelled_caught:
             log.warning("stopped waiting for %s", self.waits_for or "others")
         self._report_waiting("")
@@ -114,7 +118,7 @@ class GracefulShutdown:
 
     def _report_waiting(self, pending: str) -> None:
         if pending and pending != self.waits_for:
-            log.info("leaving; waiting for %s, at most %g s in all", pending, self._limit)
+            log.info("leaving; waiting for %s, at most %g s in all", pending, self._timeout_s)
             notify(f"STATUS=leaving; waiting for {pending}")
         self.waits_for = pending
 

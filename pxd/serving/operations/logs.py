@@ -25,7 +25,7 @@ class NodeLogs:
         self._network = network
         self._cluster = cluster
         self._path = path
-        self._allowance = TokenBucket(READS_PER_S, READS_AT_ONCE)
+        self._rate_limit = TokenBucket(READS_PER_S, READS_AT_ONCE)
         self._one_thread = trio.CapacityLimiter(1)
         network.serve(READ_LOG, self._serve)
 
@@ -44,7 +44,7 @@ class NodeLogs:
             raise NodeCallError("unreachable", message) from error
 
     async def _serve(self, _peer: str, query: LogQuery) -> LogChunk:
-        if not self._allowance.take(trio.current_time()):
+        if not self._rate_limit.take(trio.current_time()):
             raise CallFailed("too-often", "too many requests; try again shortly")
         try:
             return await trio.to_thread.run_sync(

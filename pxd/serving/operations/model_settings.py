@@ -1,4 +1,8 @@
-"""Shows and changes the settings and aliases of models. `AccessControl` replicates them."""
+"""Shows and changes the settings and aliases of models. `AccessControl` replicates them.
+
+An alias is a second name for a model. Throughout, `asked` is what the user typed, which may be an
+alias or a short form, and `name` is the model's exact name.
+"""
 
 import re
 from collections.abc import Collection, Mapping
@@ -69,6 +73,7 @@ class SettingsManager:
     async def show_with_split_note(self, asked: str) -> SettingsView:
         """Like `show`, and say whether the model can be split, which may take seconds."""
         view = await self.show(asked)
+        # `unread` says why the model's files could not be read.
         if view.unread:
             return view
         note = "Whether it can be split is not known yet; `pxd pin` checks that."
@@ -108,14 +113,17 @@ class SettingsManager:
         """
         name = self._resolve_model(asked)
         values = checked_settings(values)
+        # The new model of each alias. An empty name removes the alias.
         targets = {self._find_alias_of(name, alias): "" for alias in removed}
         targets |= {self._check_new_alias(alias): name for alias in aliases}
+        # Not every model supports these options, so check them against its files.
         if values.get("context") or values.get("kv_bits") or values.get("vision") == "on":
             options = msgspec.structs.replace(self.table.of(name), **values).options
             try:
                 await self._model_manager.check_options(name, options)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 raise ChoiceError("bad_model", f"cannot change {name}: {error}") from error
+        # Tell the user which aliases are taken from other models. An unused one resolves to itself.
         moved = {}
         for alias in aliases:
             old_target = self.resolve(alias)
@@ -148,8 +156,8 @@ class SettingsManager:
         """Return a model's exact name. A removed model keeps its settings, so it is found too."""
         table = self.table
         known = known_sources(self._cluster)
-        gone = {name: name for name in (*table.models, *table.targets.values())}
-        name = asked_for(self.resolve(asked), gone | known)
+        with_settings = {name: name for name in (*table.models, *table.targets.values())}
+        name = asked_for(self.resolve(asked), with_settings | known)
         if name is None:
             advice = unknown_model_advice(asked, known)
             raise ChoiceError("unknown_model", f"there is no model {asked!r}; {advice}")

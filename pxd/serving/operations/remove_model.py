@@ -1,6 +1,10 @@
 """Removes a model from all nodes. Those that are offline follow when they return.
 
 A node is only told a model's name, and deletes only what pxd itself has stored for that name.
+
+The node that gets the command waits until the model is unloaded, asks all members whether they
+could delete it (`CHECK`), and only then has them do so (`DELETE`). Nodes that did not answer the
+check are listed in the replicated settings, where their own `run` finds the removal later.
 """
 
 import logging
@@ -49,6 +53,8 @@ class Removal(msgspec.Struct, frozen=True):
 
 
 class _Deleted(msgspec.Struct, frozen=True):
+    """A node's reply: the bytes `freed`, and the paths that it has `left` on disk."""
+
     freed: Count = 0
     left: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_LEFT)] = ()
 
@@ -83,9 +89,9 @@ class ModelRemover:
         self._cluster = cluster
         self._downloads = downloads
         self._served_models = choices
-        self._allowance = TokenBucket(CALLS_PER_S, CALLS_AT_ONCE)
-        network.serve(CHECK, self._check)
-        network.serve(DELETE, self._delete)
+        self._rate_limit = TokenBucket(CALLS_PER_S, CALLS_AT_ONCE)
+        network.serve(CHECK, self._serve_check)
+        network.serve(DELETE, self._serve_delete)
 
     async def remove(self, asked: str) -> Removed:
         """Remove a model from all nodes, once its running requests have ended.
@@ -94,7 +100,7 @@ class ModelRemover:
             ChoiceError: The model is unknown, built in, pinned or in use. Nothing is deleted.
         """
         cluster = self._cluster
-        name = self._name_of(asked)
+        name = self._resolve_model(asked)
         if name == DEMO_MODEL:
             raise ChoiceError("bad_model", f"{name} is built in and cannot be removed")
         self._refuse_if_pinned(name)
@@ -109,6 +115,7 @@ class ModelRemover:
         with trio.CancelScope(shield=True):
             replies = await self._ask_all(online, DELETE, removal, DELETE_TIMEOUT_S)
             self._served_models.forget_source(name)
+            # An empty revision marks the model as removed.
             await self._set_revision(name, Revision(), offline)
         done = {peer for peer, reply in replies.items() if isinstance(reply, _Deleted)}
         with trio.move_on_after(SHOWN_WITHIN_S):
@@ -119,6 +126,7 @@ class ModelRemover:
             copies=[
                 self._describe_removal(peer, replies[peer])
                 for peer in sorted(online, key=cluster.name_of)
+                # Leave out nodes that had no copy and nothing to report.
                 if peer in holders or replies[peer] != _Deleted()
             ],
             offline=sorted(cluster.node_names().get(peer, peer) for peer in offline),
@@ -134,7 +142,8 @@ class ModelRemover:
                 raise ChoiceError("in_use", message)
         return [peer for peer in live if isinstance(replies[peer], _Deleted)]
 
-    def _name_of(self, asked: str) -> str:
+    def _resolve_model(self, asked: str) -> str:
+        """Return the exact name of a stored, downloading or pinned model. Raises `ChoiceError`."""
         cluster = self._cluster
         known = {name: cluster.sources_of(name)[0] for name in self._downloads.names}
         for record in (member.record for member in cluster.members.values()):
@@ -207,6 +216,7 @@ class ModelRemover:
     async def _ask_all(
         self, peers: list[str], method: Method[Removal, _Deleted], removal: Removal, timeout: float
     ) -> dict[str, _Deleted | NetworkError]:
+        """Call all `peers` in parallel, and return the reply or the error of each."""
         replies: dict[str, _Deleted | NetworkError] = {}
 
         async def ask(peer: str) -> None:
@@ -221,15 +231,15 @@ class ModelRemover:
                 nursery.start_soon(ask, peer)
         return replies
 
-    async def _check(self, _peer: str, removal: Removal) -> _Deleted:
+    async def _serve_check(self, _peer: str, removal: Removal) -> _Deleted:
         try:
             self._downloads.refuse_in_use(removal.model)
         except ChoiceError as error:
             raise CallFailed(error.code, str(error)) from error
         return _Deleted()
 
-    async def _delete(self, peer: str, removal: Removal) -> _Deleted:
-        if not self._allowance.take(trio.current_time()):
+    async def _serve_delete(self, peer: str, removal: Removal) -> _Deleted:
+        if not self._rate_limit.take(trio.current_time()):
             raise CallFailed("too-often", "too many requests; try again shortly")
         try:
             freed, left = await self._delete_here(removal.model)

@@ -42,6 +42,7 @@ class Restarter:
         self._cluster = cluster
         self._leave = leave
         self._checking = trio.Lock()
+        """Allows one dry run at a time."""
         network.serve(RESTART, self._serve)
 
     async def restart(self, wanted: str | None, *, now: bool) -> Restarting:
@@ -60,17 +61,19 @@ class Restarter:
 
     async def _serve(self, peer: str, request: Restart) -> Restarting:
         async with self._checking:
-            overridden = await _check()
-        within = self._leave(request.now)
-        if within is None:
+            overridden = await _dry_run_start()
+        max_wait_s = self._leave(request.now)
+        if max_wait_s is None:
             raise CallFailed("stopping", "it is stopping; `pxd start` starts it afterwards")
         log.info("restarting (requested by %s)", peer)
         record = self._cluster.record
         node = NodeRef(id=record.id, name=record.name)
-        return Restarting(node=node, started=record.started, within=within, overridden=overridden)
+        return Restarting(
+            node=node, started=record.started, within=max_wait_s, overridden=overridden
+        )
 
 
-async def _check() -> list[str]:
+async def _dry_run_start() -> list[str]:
     """Dry-run the command that the restart will run, and return `Restarting.overridden`.
 
     Raises:
@@ -89,6 +92,7 @@ async def _check() -> list[str]:
         except OSError as error:
             reason = str(error)
         else:
+            # The last line lists the saved options that the command line overrides.
             output = process.stdout.decode(errors="replace").rstrip("\n")
             last_line = output.rpartition("\n")[2]
             return last_line.split()

@@ -3,6 +3,10 @@
 The set of pinned models is the *choice*. Every node's record carries one, and the latest wins.
 The *startup model* is the one named when this node started. It is pinned once the node has found
 its cluster, and the model's files are prepared.
+
+A pinned model stays loaded without requests. An *outgoing* one was unpinned, but serves until its
+replacement is ready. A model's *source* is where its files come from, such as a Hugging Face id or
+a path. `asked` is a name or a source, as the user typed it.
 """
 
 import logging
@@ -69,7 +73,9 @@ class ServedModels:
         self._startup_model = asked or cluster.state.asked
         """None once that model is pinned, or the user has chosen something else."""
         self._settled = trio.Event()
+        """Set once this node has found its cluster, if there is a startup model."""
         self._preparing = trio.CancelScope()
+        """Cancels `_pin_startup_model`."""
         self._num_replacing = 0
         """How many commands are preparing a model that is to be the only one."""
 
@@ -78,7 +84,8 @@ class ServedModels:
         record = self._cluster.record
         choice = self._cluster.choice
         asked = self._startup_model
-        if asked is not None and record.seniority > 0 and not self._settled.is_set():
+        has_found_cluster = record.seniority > 0
+        if asked is not None and has_found_cluster and not self._settled.is_set():
             self._settled.set()
             self._publish_preparing()
             name = known_name(self._cluster, asked)
@@ -88,6 +95,7 @@ class ServedModels:
                 self._cluster.update(choice=self._choice_with_startup_model(name, asked))
                 self._forget_startup_model()
                 return
+        # `by` is the node that made the choice. It is empty if nobody has chosen yet.
         if choice.by and choice != self._cluster.record.choice:
             self._cluster.update(choice=choice)
         last_used = self._cluster.last_used
@@ -103,6 +111,7 @@ class ServedModels:
             self._cluster.changed.notify()
 
     def _publish_preparing(self) -> None:
+        """Publish whether requests that name no model should wait for one being prepared."""
         self._cluster.update(
             prepares_model=self._startup_model is not None or self._num_replacing > 0
         )
@@ -179,6 +188,7 @@ class ServedModels:
             return msgspec.structs.replace(result, notes=tuple(notes))
 
     async def _trust(self, source: str, *, trust: bool) -> None:
+        """Store whether the code that comes with `source` may run on this node."""
         # A name can mean something else tomorrow, and other nodes have a say in that.
         if "/" not in source:
             raise ModelError("specify the Hugging Face ID or directory whose code you trust")
@@ -224,6 +234,7 @@ class ServedModels:
     async def _wait_until_settled(self) -> None:
         """Wait until this node knows its cluster, whose choice it would miss otherwise."""
         with trio.move_on_after(SETTLE_S):
+            # A node gets its seniority, its position in the join order, when it has settled.
             while self._cluster.record.seniority == 0:
                 await self._cluster.changed.event.wait()
         if self._cluster.record.seniority == 0:
@@ -320,10 +331,14 @@ class ServedModels:
 
 def _is_copied(asked: str) -> bool:
     """Whether this node builds the model's directory, from a GGUF file or with an adapter."""
-    return os.path.isfile(asked) or bool(split_adapter(asked)[1])
+    if os.path.isfile(asked):
+        return True
+    _, adapter = split_adapter(asked)
+    return bool(adapter)
 
 
 def to_state(choice: ModelChoice) -> identity.Models:
+    """Convert a choice for the state file. `from_state` relies on the order of the fields."""
     return choice.stamp, choice.by, choice.names, choice.outgoing
 
 

@@ -1,4 +1,8 @@
-"""Quarantines a model on a node for a while when it keeps failing there. Times are in seconds."""
+"""Quarantines a model on a node for a while when it keeps failing there. Times are in seconds.
+
+The node publishes its quarantines, and the leader then plans those models on other nodes. Each
+method that is named for an event (`failed`, `refused`, `planned`) records that event.
+"""
 
 import math
 from collections import deque
@@ -11,6 +15,7 @@ FAILED_LOADS = 3
 """How many executor deaths, or failed loads, within `WITHIN_S` lead to a quarantine."""
 WITHIN_S = 600.0
 PAUSES_S = (60.0, 300.0, 900.0, 3600.0)
+"""The lengths of successive quarantines. The last one repeats."""
 RESET_AFTER_S = 3600.0
 """After this time without a failure, the next pause is the shortest one again."""
 
@@ -20,6 +25,7 @@ class _History:
 
     def __init__(self) -> None:
         self.failures: deque[float] = deque(maxlen=FAILURES)
+        """The times of the latest failures, oldest first."""
         self.check_failed_at = -math.inf
         self.num_pauses = 0
         self.until = -math.inf
@@ -29,6 +35,7 @@ class _History:
         self.refused_files: str | None = None
         """The digest of the files that the executor has refused."""
         self.lacks_files = False
+        """Whether the latest failure was to get the model's files."""
 
 
 class CrashLoopBackoff:

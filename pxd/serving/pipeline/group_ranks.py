@@ -15,6 +15,9 @@ Invariants:
 - A rank has at most one link. The first `_break` records the cause; later calls do nothing.
 - Only an executor that dies or hangs counts against its node. The others keep their weights,
   unless they use the backend's own collective, which needs a new process.
+
+A *rank* holds a shard of every layer of the stage. The *collective* implements the all-reduce:
+"tls" is pxd's own, over the link's sockets, and the others are native to a backend.
 """
 
 import logging
@@ -151,6 +154,7 @@ class _Rank(Stage, ABC):
         self._cause = BreakCause("it has not been linked yet")
         """Why the latest link ended."""
         self._invited = ChangeSignal()
+        """Wakes an `OtherRank` when rank 0 has invited it."""
         self._has_joined = False
         """Whether the latest link was passed to the executor, which then has to leave it."""
         super().__init__(host, assignment)  # Last, because it calls `bind`.
@@ -191,6 +195,7 @@ class _Rank(Stage, ABC):
         link = self._link
         if link is not None:
             self._link = None
+            # Leave space for the prefixes that are added as the reason is passed on.
             self._cause = BreakCause(why[: MAX_REASON // 2], has_failed)
             link.scope.cancel()
 
@@ -245,6 +250,7 @@ class _Rank(Stage, ABC):
     async def _join_group(self, executor: WorkerExecutor, link: OpenLink) -> None:
         """Pass the link's sockets to the executor, and wait until it has joined the group."""
         self._check_path(link.spec)
+        # Set before the call: an executor that fails halfway must leave the group too.
         self._has_joined = True
         collective = self.assignment.stage.collective
         timeout_s = JOIN_TIMEOUT_S[collective]
@@ -252,7 +258,8 @@ class _Rank(Stage, ABC):
             await executor.join_group(JoinGroup(link.spec, collective), link.sockets)
         if scope.cancelled_caught:
             self._break(f"its engine did not join within {timeout_s:g} s")
-        if self._link is not None:
+        is_unbroken = self._link is not None
+        if is_unbroken:
             self._after_link()
 
     def _check_path(self, link: LinkSpec) -> None:
@@ -264,7 +271,8 @@ class _Rank(Stage, ABC):
         for peer in (*link.peers, *link.ring):
             if peer.here.wireless or peer.there.wireless:
                 raise NetworkError(f"the link to {peer.name} is Wi-Fi; connect them with a cable")
-            if self._has_native_collective and not peer.here.host:
+            is_trusted = bool(peer.here.host)  # Only a trusted link carries the IP address.
+            if self._has_native_collective and not is_trusted:
                 raise NetworkError(
                     f"{self.assignment.stage.collective} needs a trusted link to {peer.name}"
                 )
@@ -360,6 +368,7 @@ class FirstRank(_Rank):
             self.reporter.set(state="loading", reason=WAITING)
 
     async def _keep_linked(self, executor: WorkerExecutor) -> None:
+        """Link the group again after each break. Only links that never came up add backoff."""
         num_failures = 0
         failing_since = 0.0
         while True:
@@ -508,6 +517,7 @@ class OtherRank(_Rank):
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         self._invitation: bytes | None = None
+        """The id of the link that rank 0 has asked for, until this rank opens it."""
         super().bind(model, pipeline)
 
     def invite(self, link_id: bytes) -> None:

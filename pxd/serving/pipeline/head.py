@@ -6,11 +6,14 @@ stages forget a session when they see the next one. Resizing their KV caches doe
 rebuilding one does.
 
 One task runs the loop in `_run_steps`, and only that task sends steps. The other entry points
-(`submit`, `cancel`, `receive_frame`, `on_change`) are synchronous: they change the state and set `_wake`.
-So a session can end at any `await`, after which `_scheduler` is None or another object.
+(`submit`, `cancel`, `receive_frame`, `on_change`) are synchronous: they change the state and set
+`_wake`. So a session can end at any `await`, after which `_scheduler` is None or another object.
 
 A request has two identifiers. Its ingress gives it a name, and the head a small integer id, which
 the scheduler and the stages use. Every request leaves through `_remove_request`.
+
+A *step* is one forward pass of a batch through all stages. The *ingress* is the node that the
+client talks to, and a *tenant* is an API key. Times are seconds on trio's clock.
 """
 
 import logging
@@ -80,7 +83,7 @@ MIN_TOKENS = 1 << 10
 """The min tokens that a request counts for."""
 
 
-class _Client:
+class _ActiveRequest:
     """Where a request's tokens go, and how much of the head's quota it uses."""
 
     __slots__ = (
@@ -109,6 +112,7 @@ class _Client:
         """The number of prefilled tokens in the last heartbeat."""
         num_tokens = len(submission.tokens) + len(scored_tokens(submission.task))
         self.tokens = max(num_tokens, MIN_TOKENS)
+        """What the request takes from the quota."""
 
 
 class Head:
@@ -135,7 +139,8 @@ class Head:
         self._outbox = outbox
         self._images = images
         self._pacer = OffloadPacer(pipeline.id, stages)
-        self._state: PipelineStatus | None = None
+        self._pipeline_status: PipelineStatus | None = None
+        """What the stages last reported; None until the first `on_change`."""
         self._frames: deque[tuple[str, ToHead]] = deque()
         """Frames from the stages that `run` has yet to handle, each with its sender."""
         self._wake = trio.Event()
@@ -157,7 +162,7 @@ class Head:
 
         # The requests.
         self._next_request_id = 0
-        self._clients: dict[int, _Client] = {}
+        self._clients: dict[int, _ActiveRequest] = {}
         """By request id."""
         self._request_ids: dict[tuple[str, str], int] = {}
         """By ingress and request name."""
@@ -203,12 +208,13 @@ class Head:
             nursery.start_soon(self._encode_image, scheduler, job, client, self._encoding_scope)
 
     async def _encode_image(
-        self, scheduler: Scheduler, job: ImageJob, client: _Client, session: trio.CancelScope
+        self, scheduler: Scheduler, job: ImageJob, client: _ActiveRequest, session: trio.CancelScope
     ) -> None:
         """Encode an image while steps go on. `close_session` cancels the scope `session`."""
         with session:
             await trio.lowlevel.checkpoint_if_cancelled()
             timings = self._timings
+            # Steps are slower beside the encoder, so they are not timed until it is done.
             timings.encoding_until = math.inf
             try:
                 size = await self._images.encode(job, client.ingress, client.request, client.tenant)
@@ -264,12 +270,13 @@ class Head:
             # The stage has lost its KV cache. `on_change` opens the next session.
             self.close_session(Failure.of(frame.code, frame.reason))
         elif frame.code == "frames-lost" or not scheduler.survives_loss_of(frame.step):
+            # A reply may never come. That matters only if the head is waiting for one.
             awaits_frames = self._timings.in_flight or scheduler.kv_cache.offload.copying
             if awaits_frames:
                 self.close_session(Failure.of(frame.code, frame.reason))
                 # The stages are as ready as before, so no change of a record will open a session.
-                if self._state is not None:
-                    self._open_session(self._state)
+                if self._pipeline_status is not None:
+                    self._open_session(self._pipeline_status)
         else:
             self._step_failed(scheduler, frame)
 
@@ -292,6 +299,8 @@ class Head:
         now = trio.current_time()
         if scheduler is None:
             return None
+        # The first step goes out at once, as it announces the session to the stages. Later ones
+        # wait for the stages' lists of offloaded blocks; see `RESTORE_S`.
         if self._restores_until is None:
             self._restores_until = now + RESTORE_S
         elif now < self._restores_until and scheduler.kv_cache.offload.restoring:
@@ -348,7 +357,7 @@ class Head:
             output = Output(request=client.request, index=client.index, failure=failure)
             self._outbox.put(client.ingress, output)
 
-    def _remove_request(self, request_id: int) -> _Client | None:
+    def _remove_request(self, request_id: int) -> _ActiveRequest | None:
         """Remove a request and free its quota. The caller removes it from the scheduler."""
         client = self._clients.pop(request_id, None)
         if client is not None:
@@ -361,6 +370,7 @@ class Head:
     def _next_wakeup(self, began: float) -> float:
         """Return when the loop must wake up. Its last pass handled all timers up to `began`."""
         request_deadline = self._scheduler.next_deadline if self._scheduler else math.inf
+        # Poll a few times per deadline, so that a stuck step is noticed without any event.
         next_check = trio.current_time() + STEP_DEADLINE_S / 4
         timers = [self._restores_until or 0.0]
         if not self._clients:
@@ -380,6 +390,7 @@ class Head:
                 self._fail_request(
                     request_id, Failure.of("deadline", f"it timed out while {state}")
                 )
+        # Restart the copy timer unless the same copy is still the oldest.
         copy = scheduler.kv_cache.offload.oldest
         if copy is None or copy != self._oldest_copy:
             self._oldest_copy = copy
@@ -396,14 +407,14 @@ class Head:
         """
         scheduler = self._scheduler
         if scheduler is None:
-            if self._state is None:
+            if self._pipeline_status is None:
                 raise CallFailed("not-ready", "the pipeline is being set up")
-            raise CallFailed("not-ready", explain_stages(self._state.unready))
+            raise CallFailed("not-ready", explain_stages(self._pipeline_status.unready))
         self._check_submission(ingress, submission)
 
         request_id = self._next_request_id
         now = trio.current_time()
-        client = _Client(ingress, submission, now)
+        client = _ActiveRequest(ingress, submission, now)
         if not self._quota.acquire(client.source, client.tokens):
             raise CallFailed("overloaded", "this pipeline has too many requests")
         request = _engine_request(submission, request_id, client.source, now)
@@ -427,7 +438,9 @@ class Head:
 
     def _check_submission(self, ingress: str, submission: Submission) -> None:
         """Run the checks that need neither the quota nor the scheduler. Raises `CallFailed`."""
-        if submission.images and not (self._state and self._state.capabilities.takes_images):
+        if submission.images and not (
+            self._pipeline_status and self._pipeline_status.capabilities.takes_images
+        ):
             raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
         if (ingress, submission.request) in self._request_ids:
             raise CallFailed("duplicate", "the head already has a request with this ID")
@@ -462,7 +475,8 @@ class Head:
         self._pacer.is_leaving = has_leaving_node(self.pipeline, members)
         if self._pacer.is_leaving:
             self._wake.set()
-        self._state = state = pipeline_status(self.pipeline, members, tested=False)
+        # Do not wait for the self-test, which needs a session itself.
+        self._pipeline_status = state = pipeline_status(self.pipeline, members, tested=False)
         if state.ready and self._scheduler is None:
             self._open_session(state)
         elif not state.ready and self._scheduler is not None:
@@ -513,8 +527,9 @@ class Head:
         recent_deaths = [died_at for died_at in self._death_times if now - died_at < CAUTION_S]
         # Shrink twice per death, because the ingress gives up on a request at its second death.
         for _ in range(2 * len(recent_deaths)):
-            pressure.shrink(pressure.max_tokens, 1)
+            pressure.shrink(pressure.max_tokens, running=1)
         self._scheduler.announce_session()
+        # Random, so that it also differs from the sessions before a restart of this node.
         self._session_id = secrets.randbits(47)
         self._restores_until = None
         self._timings = PipelineTimings(len(self.pipeline.stages))

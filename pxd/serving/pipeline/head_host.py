@@ -1,4 +1,8 @@
-"""Starts and stops the heads of this node as plans change, and routes calls and frames to them."""
+"""Starts and stops the heads of this node as plans change, and routes calls and frames to them.
+
+A *head* schedules the requests of one pipeline, on the node of its first stage. Requests come from
+an *ingress*, the node that the client talks to, which resubmits them if heartbeats stop.
+"""
 
 from collections import Counter
 
@@ -34,6 +38,7 @@ class HeadHost:
         self._network = network
         self._stages = stages
         self._heads: dict[str, Head] = {}
+        """By pipeline id."""
         self._outbox = Outbox(network, nursery)
         self._nursery = nursery
         self._metrics = metrics
@@ -54,6 +59,7 @@ class HeadHost:
     async def run(self) -> None:
         """Send heartbeats to ingresses, until cancelled."""
         while True:
+            # Every tick reports prefills that have advanced. The last one reports all requests.
             for ticks_left in reversed(range(PROGRESS_PER_HEARTBEAT)):
                 await trio.sleep(HEARTBEAT_S / PROGRESS_PER_HEARTBEAT)
                 for head in list(self._heads.values()):
@@ -71,10 +77,10 @@ class HeadHost:
             self._heads.pop(pipeline_id).cancel_scope.cancel()
         for pipeline_id in wanted.keys() - self._heads.keys():
             pipeline, model = wanted[pipeline_id]
-            waited = self._metrics.queue.labels(model.name).observe
-            encoded = self._metrics.images_encoded.labels(model.name).inc
-            images = ImageRunner(model, pipeline, self._stages, encoded)
-            head = Head(pipeline, self._stages, self._outbox, waited, images)
+            record_queue_time = self._metrics.queue.labels(model.name).observe
+            count_encoded_image = self._metrics.images_encoded.labels(model.name).inc
+            images = ImageRunner(model, pipeline, self._stages, count_encoded_image)
+            head = Head(pipeline, self._stages, self._outbox, record_queue_time, images)
             self._heads[pipeline_id] = head
             self._nursery.start_soon(head.run)
         for pipeline_id, (_, model) in wanted.items():

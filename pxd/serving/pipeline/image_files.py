@@ -1,4 +1,8 @@
-"""Carries the file of an image from a request's ingress to its head, in pieces."""
+"""Carries the file of an image from a request's ingress to its head, in pieces.
+
+The ingress is the node that the client sent the image to. The head, the first node of the pipeline,
+fetches it only if it has to encode it.
+"""
 
 import hashlib
 from typing import Annotated
@@ -37,6 +41,7 @@ async def fetch_image(network: Network, ingress: str, request: str, digest: byte
     pieces = []
     hasher = hashlib.sha256()
     with trio.move_on_after(FILE_TIMEOUT_S) as scope:
+        # A file of exactly the max size ends with an empty piece, hence the + 1.
         for offset in range(0, MAX_FILE_BYTES + 1, PIECE_BYTES):
             read = ImageRead(request, digest, offset)
             piece = await network.call(ingress, READ_IMAGE, read, timeout=PIECE_TIMEOUT_S)

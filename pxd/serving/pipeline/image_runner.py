@@ -1,4 +1,9 @@
-"""Fetches, preprocesses and encodes the images that a head's scheduler asks for."""
+"""Fetches, preprocesses and encodes the images that a head's scheduler asks for.
+
+A request arrives with its images already replaced by placeholder tokens. The files stay at the
+ingress, the node that the client talks to. The tokenizer process turns a file into the encoder's
+inputs, and the first stage's executor encodes them and keeps the result.
+"""
 
 from collections.abc import Callable
 
@@ -36,7 +41,7 @@ class ImageRunner:
         self._model = model.name
         self._pipeline = pipeline
         self._stages = stages
-        self._encoded = encoded
+        self._on_encoded = encoded
         vision = model.cost.vision if model.cost else None
         self.cache_bytes = vision.cache_bytes if vision else MIN_CACHE_BYTES
         """The memory that the plan has for recent encodings."""
@@ -47,11 +52,11 @@ class ImageRunner:
         `request` is the request's name at `ingress`, which has the file. Raises `ImageFailed`.
         """
         name = f"image {job.index + 1}"
-        here = self._stages.settings.name
+        node_name = self._stages.settings.name
         try:
             executor = self._stages.executor(self._pipeline.id, self._pipeline.stages[0].device)
             if executor is None:
-                raise ImageFailed("not-ready", f"{here} has no layers loaded")
+                raise ImageFailed("not-ready", f"{node_name} has no layers loaded")
             # No variable holds the inputs, which may be large, while the encoder runs.
             result = await executor.encode_image(
                 job.key,
@@ -59,15 +64,17 @@ class ImageRunner:
                 job.keep,
             )
         except NetworkError as error:
-            raise ImageFailed("unreachable", f"{here} cannot fetch {name}: {error}") from error
+            raise ImageFailed("unreachable", f"{node_name} cannot fetch {name}: {error}") from error
         except TokenizerStopped as error:
-            raise ImageFailed("not-ready", f"{here} cannot read {name}: {error}") from error
+            raise ImageFailed("not-ready", f"{node_name} cannot read {name}: {error}") from error
         except ExecutorDied as error:
-            raise ImageFailed("executor-died", f"{here}: its engine died: {error}") from error
+            raise ImageFailed("executor-died", f"{node_name}: its engine died: {error}") from error
         except (ExecutorError, ModelError) as error:
-            raise ImageFailed("image-failed", f"{here} cannot encode {name}: {error}") from error
+            raise ImageFailed(
+                "image-failed", f"{node_name} cannot encode {name}: {error}"
+            ) from error
         if not result.reused:
-            self._encoded()
+            self._on_encoded()
         return result.nbytes
 
     async def _fetch_and_preprocess(
@@ -79,13 +86,13 @@ class ImageRunner:
         try:
             inputs = await tokenizer.preprocess_image(file, tenant=tenant)
         except TokenizerStopped:
-            raise
+            raise  # Unlike the errors below, this is not the image's fault.
         except ModelError as error:
             raise ImageFailed("invalid-image", f"{name}: {error}") from error
         if inputs.tokens != tuple(job.request.tokens[span.start : span.end]):
-            other = self._stages.cluster.name_of(ingress)
+            ingress_name = self._stages.cluster.name_of(ingress)
             raise ModelError(
-                f"its image processor produces different tokens than the one on {other}; install "
-                "the same version of pxd on both"
+                f"its image processor produces different tokens than the one on {ingress_name}; "
+                "install the same version of pxd on both"
             )
         return inputs

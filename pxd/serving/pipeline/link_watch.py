@@ -14,6 +14,7 @@ from pxd.p2p.transport.tcp import keep_alive
 
 PROBE_EVERY_S = 1
 PROBES = 4
+"""After this many unanswered probes or retransmissions, the link counts as cut."""
 _RXT_CONNDROPTIME = 0x80
 """From netinet/tcp.h of macOS: the seconds of retransmissions after which a connection ends."""
 _UNANSWERED = slice(2, 4)
@@ -38,6 +39,7 @@ def is_cut(connection: socket.socket) -> bool:
             if max(info[_UNANSWERED]) >= PROBES:
                 return True
         connection.getpeername()  # This fails after a reset, even while there is data to read.
+        # An empty read means EOF. An open connection without data raises `BlockingIOError`.
         return not connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except BlockingIOError:
         return False

@@ -1,4 +1,8 @@
-"""Decides when a head's KV offloading may write, so that it costs little speed and SSD wear."""
+"""Decides when a head's KV offloading may write, so that it costs little speed and SSD wear.
+
+Offloading copies KV blocks to disk, so that a conversation need not be prefilled again after they
+are evicted. The head, which schedules a pipeline's steps, calls `stores` before each step.
+"""
 
 import math
 
@@ -27,7 +31,7 @@ class OffloadPacer:
         """Whether one of the pipeline's nodes is leaving."""
         self.pause_at = -math.inf
         """When the pipeline will have been idle for `PAUSE_S`, unless a request comes."""
-        self._is_reported = False
+        self._published_is_pending = False
 
     def note_busy(self) -> None:
         self.pause_at = trio.current_time() + PAUSE_S
@@ -36,13 +40,14 @@ class OffloadPacer:
         """Charge the latest writes to the budget, and return what the next step may write."""
         offload = scheduler.kv_cache.offload
         now = trio.current_time()
-        if not offload.slots.capacity:
+        is_enabled = bool(offload.slots.capacity)
+        if not is_enabled:
             return "nothing"
-        written = offload.num_written
+        num_slots_written = offload.num_written
         offload.num_written = 0
-        budget = self._stages.offload_budget
-        budget.charge(now, written * scheduler.config.capabilities.slot_bytes)
-        if not budget.has(now):
+        byte_budget = self._stages.offload_budget
+        byte_budget.charge(now, num_slots_written * scheduler.config.capabilities.slot_bytes)
+        if not byte_budget.has(now):
             return "nothing"
         return "all" if self.is_stopped or self.is_leaving or now >= self.pause_at else "evicted"
 
@@ -50,6 +55,6 @@ class OffloadPacer:
         """Publish whether blocks have yet to be written, if that has changed."""
         is_pending = scheduler is not None and scheduler.kv_cache.offload.is_pending
         is_pending = is_pending and self._stages.offload_budget.has(trio.current_time())
-        if is_pending != self._is_reported:
-            self._is_reported = is_pending
+        if is_pending != self._published_is_pending:
+            self._published_is_pending = is_pending
             self._stages.publish_offloading(self._pipeline, is_pending=is_pending)

@@ -1,4 +1,8 @@
-"""Sends tokens from the heads of this node to the ingresses of their requests."""
+"""Sends tokens from the heads of this node to the ingresses of their requests.
+
+A head runs a pipeline, and an ingress is the node that a request's client talks to. An output's
+`index` is the position of its first token, from which the ingress detects duplicates and gaps.
+"""
 
 import logging
 
@@ -35,14 +39,14 @@ class Outbox:
         if waiting is None:
             waiting = self._waiting[ingress] = {}
             self._nursery.start_soon(self._send, ingress, waiting)
-        before = waiting.get(output.request)
-        if before is not None:
+        unsent = waiting.get(output.request)
+        if unsent is not None:
             output = replace(
                 output,
-                index=before.index,
-                tokens=before.tokens + output.tokens,
-                logprobs=before.logprobs + output.logprobs,
-                cached=before.cached or output.cached,
+                index=unsent.index,
+                tokens=unsent.tokens + output.tokens,
+                logprobs=unsent.logprobs + output.logprobs,
+                cached=unsent.cached or output.cached,
             )
         elif len(waiting) >= MAX_WAITING:
             # The ingress notices the missing tokens and submits the request again.
@@ -51,6 +55,7 @@ class Outbox:
 
     def forget(self, ingress: str) -> None:
         """Drop all outputs for an ingress that is gone or has restarted."""
+        # The `_send` task holds the same dict, and ends when that is empty.
         self._waiting.pop(ingress, {}).clear()
 
     async def _send(self, ingress: str, waiting: dict[str, Output]) -> None:

@@ -28,7 +28,7 @@ class TokenTime(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Block:
+class _PartialSample:
     """Sums up the decode steps of one sample."""
 
     steps: int = 0
@@ -40,23 +40,26 @@ class PipelineSpeed:
     """Keeps decode speeds by number of concurrent requests, and prefill speeds by prompt length."""
 
     def __init__(self) -> None:
-        self._blocks: defaultdict[int, _Block] = defaultdict(_Block)
+        # These two are keyed by the number of concurrent requests.
+        self._partial_samples: defaultdict[int, _PartialSample] = defaultdict(_PartialSample)
         self._decodes: dict[int, deque[TokenTime]] = {}
         self._prompts: dict[int, deque[TokenTime]] = {}
+        """By the bit length of the number of uncached tokens: one bucket per power of two."""
 
     def decoded(self, requests: int, tokens: int, seconds: float, context: int) -> None:
         """Record a decode step that returned `tokens`, `seconds` after the previous step.
 
         `requests` is how many were running, none in prefill. `context` is their mean length.
         """
-        block = self._blocks[requests]
-        block.steps += 1
-        block.seconds += seconds
-        block.tokens += tokens
-        if block.steps >= BLOCK_STEPS and block.tokens:
-            sample = TokenTime(requests * block.seconds / block.tokens, context)
+        totals = self._partial_samples[requests]
+        totals.steps += 1
+        totals.seconds += seconds
+        totals.tokens += tokens
+        if totals.steps >= BLOCK_STEPS and totals.tokens:
+            # The tokens are those of all requests together, and a sample is about one of them.
+            sample = TokenTime(requests * totals.seconds / totals.tokens, context)
             self._decodes.setdefault(requests, deque(maxlen=SAMPLES)).append(sample)
-            del self._blocks[requests]
+            del self._partial_samples[requests]
 
     def first_token(self, prompt: int, cached: int, seconds: float) -> None:
         """Note the TTFT of a request that was alone."""

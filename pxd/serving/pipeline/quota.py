@@ -15,11 +15,12 @@ class Quota:
 
     def acquire(self, holder: str, amount: int) -> bool:
         """Acquire `amount`. Returns False, and acquires nothing, if that exceeds the limits."""
-        held = self._held.get(holder, 0) + amount
-        if held > self._free - amount:
+        held_after = self._held.get(holder, 0) + amount
+        free_after = self._free - amount
+        if held_after > free_after:
             return False
         self._free -= amount
-        self._held[holder] = held
+        self._held[holder] = held_after
         return True
 
     def release(self, holder: str, amount: int) -> None:

@@ -17,7 +17,11 @@ class Slowdown:
         self._slow_stages: set[Hashable] = set()
 
     def update(self, factors: Mapping[Hashable, float], now: float) -> float:
-        """Return the node's slowdown factor, from the factors of its stages. 0 means normal."""
+        """Return the node's slowdown factor, from the factors of its stages. 0 means normal.
+
+        A factor says how many times longer than usual steps take. `factors` has an entry for each
+        stage that is loaded now. `now` is in seconds.
+        """
         slow = {stage for stage, factor in factors.items() if factor}
         if slow:
             self._factor = max(factors.values())

@@ -2,6 +2,10 @@
 
 `feed` submits a step, `_on_result` queues its result, and `_forward_results` sends that on. Steps
 stay in order. Each holds one of `_slots` while it is in `_running` or `_results`.
+
+A stage is a range of a model's layers, and its executor is the process that computes them. A step
+is one forward pass of a batch. Hidden states go to the next stage. Sampled tokens and failures
+(`Nack`) go to the head, which schedules the pipeline.
 """
 
 import contextlib
@@ -70,10 +74,12 @@ class Stage:
         assignment = self.assignment
         stages = pipeline.stages
         index = assignment.index
+        # In a tensor-parallel group, only rank 0 leads. Other ranks have no sender or next stage.
         leads = assignment.leads
         self.sender = stages[max(index - 1, 0)].node if leads else None
         """The only node whose steps this stage accepts. For the first stage, that is this node."""
         self._next_stage = stages[index + 1] if leads and index + 1 < len(stages) else None
+        # A model that resumes after an outage takes requests at once, and is tested meanwhile.
         untested = self._host.requires_self_test and assignment.is_first and not model.resumes
         self.reporter.bind(pipeline.id, untested=untested)
 
@@ -127,12 +133,14 @@ class Stage:
     def _on_result(self, result: StepResult) -> None:
         """Handle the result of the executor's oldest step."""
         if isinstance(result, ExecutorDied):
-            return
+            return  # The step stays in `_running`, for `abort_steps` to nack.
         step, arrived = self._running.popleft()
         now = trio.current_time()
         if isinstance(result, Nack):
             self.supervisor.step_failed(result.code, result.reason)
         elif not isinstance(result, ExecutorError) and not self._host.has_encoded_since(arrived):
+            # Time the step, as no vision encoder has slowed it down. Its wait for the previous step
+            # does not count.
             started = max(arrived, self.supervisor.replied_at)
             self.reporter.timings.add(step.rows, now - started)
         self.supervisor.replied_at = now
@@ -196,7 +204,8 @@ class Stage:
         lost = []
         with contextlib.suppress(trio.WouldBlock):
             while True:
-                lost.append(self._results.receive_nowait()[0])
+                finished_step, _ = self._results.receive_nowait()
+                lost.append(finished_step)
         lost += [step for step, _ in self._running]
         self._running.clear()
         for _ in lost:

@@ -1,4 +1,8 @@
-"""What a plan assigns to one stage, and what all stages of a node share."""
+"""What a plan assigns to one stage, and what all stages of a node share.
+
+A stage is a range of a model's layers on one device, or on a tensor-parallel (TP) group of devices.
+`StageContext` is the part of `StageHost` that stages use, so that they need not import it.
+"""
 
 import logging
 from abc import ABC, abstractmethod
@@ -54,6 +58,7 @@ class Assignment(msgspec.Struct, frozen=True):
     pipeline: PipelinePlan
     stage: StagePlan
     shard: Shard | None = None
+    """This rank's part of each layer; None outside a TP group."""
 
     @property
     def leads(self) -> bool:
@@ -71,7 +76,10 @@ class Assignment(msgspec.Struct, frozen=True):
 
     @property
     def skipped(self) -> int:
-        """How many of its first layers the stage skips, because the previous stage runs them."""
+        """How many of its first layers the stage skips, because the previous stage runs them.
+
+        Stages overlap when a pipeline was put together from layers that were already loaded.
+        """
         if self.index == 0:
             return 0
         return self.pipeline.stages[self.index - 1].end - self.stage.start
@@ -111,8 +119,10 @@ class StageContext(ABC):
             parse_fast_paths(settings.disable), speculates=settings.speculate != "off"
         )
         self.baselines: dict[tuple[LoadedKey, tuple[str, ...]], ProbeResult | None] = {}
-        """The baselines of stages that have failed a health check, by `Selection.code`. A new
-        process on a device that is still faulty would agree with itself."""
+        """The baselines of stages that have failed a health check, by what they had loaded and
+        by their executor and fast paths (`Selection.code`). A baseline is the result of a test
+        computation at load. It is kept because a new process on a faulty device would agree with
+        itself."""
 
     @abstractmethod
     def report_changed(self) -> None:

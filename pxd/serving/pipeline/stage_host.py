@@ -1,4 +1,8 @@
-"""Starts and stops the stages of this node as plans change, and routes steps to them."""
+"""Starts and stops the stages of this node as plans change, and routes steps to them.
+
+A stage runs a range of a model's layers on one device. A pipeline "begins here" if its first stage,
+and so its scheduler (the head), is on this node. Only the task in `run` adds or removes stages.
+"""
 
 import logging
 from collections.abc import Hashable, Iterator, Mapping
@@ -48,14 +52,16 @@ class StageHost(StageContext):
         settings: Settings,
     ) -> None:
         super().__init__(network, cluster, models, tokenizers, open_executor, settings)
-        daily = OFFLOADS_PER_DAY * max(settings.kv_offload_bytes, DEFAULT_KV_OFFLOAD << 30)
-        self.offload_budget = TokenBucket(daily / (24 * 3600), daily)
+        # `DEFAULT_KV_OFFLOAD` is in GiB.
+        bytes_per_day = OFFLOADS_PER_DAY * max(settings.kv_offload_bytes, DEFAULT_KV_OFFLOAD << 30)
+        self.offload_budget = TokenBucket(bytes_per_day / (24 * 3600), bytes_per_day)
         """The bytes that the pipelines which begin here may write on each of their stages."""
         self._slowdown = Slowdown()
         self._stages: dict[tuple[str, int], Stage] = {}
         """By pipeline and device."""
         self._plan: Plan | None = None
-        self._reconciled: Plan | None = None
+        self._reconciled_plan: Plan | None = None
+        """The last plan that `run` has carried out. `_progressed` announces each one."""
         self._progressed = ChangeSignal()
         self._plan_changed = trio.Event()
         serve_group_calls(network, self._stages)
@@ -91,7 +97,9 @@ class StageHost(StageContext):
 
     def _first_stage(self, pipeline: str) -> list[Stage]:
         """Return a list with the pipeline's first stage; empty if that is not set up here."""
-        stages = (stage for (key, _), stage in self._stages.items() if key == pipeline)
+        stages = (
+            stage for (pipeline_id, _), stage in self._stages.items() if pipeline_id == pipeline
+        )
         return [stage for stage in stages if stage.assignment.is_first]
 
     async def files_damaged(self, model: str) -> None:
@@ -106,10 +114,12 @@ class StageHost(StageContext):
         it about once a second."""
         models = self._plan.models if self._plan else ()
         retiring = {pipeline.id for model in models for pipeline in model.retiring}
-        for (key, _), stage in self._stages.items():
+        for (pipeline_id, _), stage in self._stages.items():
             is_first = stage.assignment.is_first
-            head = heads.get(key) if is_first else None
-            stage.reporter.publish(head or HeadReport(), retires=is_first and key in retiring)
+            head = heads.get(pipeline_id) if is_first else None
+            stage.reporter.publish(
+                head or HeadReport(), retires=is_first and pipeline_id in retiring
+            )
             stage.supervisor.poll()
         now = trio.current_time()
         faults = self.cluster.faults.recent(now)
@@ -163,12 +173,12 @@ class StageHost(StageContext):
                 self._plan_changed = trio.Event()
                 if (plan := self._plan) is not None:
                     await self._reconcile(plan, nursery)
-                    self._reconciled = plan
+                    self._reconciled_plan = plan
                     self._progressed.notify()
 
     async def wait_until_shrunk(self) -> None:
         """Wait until no stage holds more memory than the plan in force gives it."""
-        while self._reconciled is not self.cluster.plan:
+        while self._reconciled_plan is not self.cluster.plan:
             await self._progressed.event.wait()
         for stage in list(self._stages.values()):
             await stage.supervisor.within_budget.wait()
@@ -180,6 +190,7 @@ class StageHost(StageContext):
             return {}
         assignments = {}
         for model in plan.models:
+            # Spares are layers that stay loaded although no pipeline uses them now.
             for pipeline in (*model.all_pipelines, *spare_stages(model)):
                 for assignment in self._assignments_in(model, pipeline):
                     assignments[pipeline.id, assignment.stage.device] = assignment
@@ -196,6 +207,7 @@ class StageHost(StageContext):
         wanted = self._assignments(plan)
         unused = self._reassign_stages(wanted)
         missing = {key: assignment for key, assignment in wanted.items() if key not in self._stages}
+        # For each stage that stays: its supervisor, and what the new plan gives it.
         kept = {stage.supervisor: wanted[key].stage for key, stage in self._stages.items()}
 
         # First free memory, because the plan gives it to other stages.

@@ -1,4 +1,9 @@
-"""Keeps the report of one stage, which travels to all nodes in this node's record."""
+"""Keeps the report of one stage, which travels to all nodes in this node's record.
+
+Other nodes learn from it whether the stage is ready, how far it has loaded, and how fast it is. The
+report of a pipeline's first stage also carries the load and speed of the whole pipeline
+(`HeadReport`). Changes of state are published at once, and measurements at intervals.
+"""
 
 import math
 from collections import Counter
@@ -48,7 +53,7 @@ class StageReporter:
             state="loading",
         )
         self.timings = StageTimings()
-        self._changed = changed
+        self._on_change = changed
         self._failed_steps = Counter[NackCode]()
         self._measured_at = -math.inf
         self._progress_at = trio.current_time()
@@ -58,7 +63,7 @@ class StageReporter:
         report = msgspec.structs.replace(self.report, **changes)
         if report != self.report:
             self.report = report
-            self._changed()
+            self._on_change()
 
     def bind(self, pipeline: str, *, untested: bool) -> None:
         """Switch to another pipeline, and clear the metrics of the old one."""
@@ -108,6 +113,7 @@ class StageReporter:
             kv_pressure=head.kv.pressure if head.kv else 0,
             queued=head.queued,
             stalled=head.stalled,
+            # A retiring pipeline is being replaced, and the leader waits for its requests to end.
             requests=head.running + head.waiting if retires else None,
         )
         now = trio.current_time()

@@ -1,5 +1,10 @@
 """Sets the limits of a head's next step from its timings: prefill budget, and whether to
-speculate."""
+speculate.
+
+Long prefill chunks are efficient, but every decoding request waits for them. So a step's prefill is
+limited to a time, which measured speeds convert into *work*. One unit of work is the cost of a
+prompt's first token; a later token costs `work_at(position)`. A *tenant* is an API key.
+"""
 
 from collections import Counter
 
@@ -29,10 +34,12 @@ class ActiveTenants:
         self._requests[tenant] += 1
 
     def ended(self, tenant: str, now: float) -> None:
+        # Subtracting a `Counter` also removes the entry when it reaches 0.
         self._requests -= Counter([tenant])
         self._last_ended[tenant] = now
 
     def count(self, now: float) -> int:
+        """Forget the tenants that have been idle for `SHARED_S`, and count the others."""
         self._last_ended = {
             name: at for name, at in self._last_ended.items() if now < at + SHARED_S
         }
@@ -55,24 +62,26 @@ def step_limits(
         stores: Which KV blocks the step may offload.
     """
     config = scheduler.config
-    total, position = scheduler.prefill_progress
-    stages = config.stages
+    # Both are 0 if any running request is decoding.
+    prefill_tokens, position = scheduler.prefill_progress
+    num_stages = config.stages
     alone = scheduler.running <= 1
     # In a batch, draft tokens would slow down the other requests, and nothing measures that cost.
     speculates = config.capabilities.can_rollback and speculate != "off" and alone
     # With several tenants, prefill gets as much time as a decode, and at most halves its speed.
     prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
-    work = timings.work_within(prefill_s / stages) or FIRST_PREFILL
-    if total and not shared:
-        tokens = timings.chunk_sizer.best(total, position, timings.token.value)
+    work = timings.work_within(prefill_s / num_stages) or FIRST_PREFILL
+    if prefill_tokens and not shared:
+        # No decode and no other tenant is waiting, so use the chunk size that is fastest.
+        chunk_tokens = timings.chunk_sizer.best(prefill_tokens, position, timings.token.value)
         # The scheduler runs at least a block, however slow the pipeline is.
-        work = max(work, max(tokens, BLOCK_TOKENS) * work_at(position))
-        if total * work_at(position) <= 1.5 * work:
-            work *= 2  # The short rest would cost a whole step.
+        work = max(work, max(chunk_tokens, BLOCK_TOKENS) * work_at(position))
+        if prefill_tokens * work_at(position) <= 1.5 * work:
+            work *= 2  # Finish in one step, or a rest of under half a step would cost a whole one.
     return StepLimits(
         work_budget=work,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
-        spare_steps=1 if stages > 1 and total > 0 else 0,
+        spare_steps=1 if num_stages > 1 and prefill_tokens > 0 else 0,
         shared=shared,
         max_draft_tokens=MAX_DRAFT_TOKENS if speculates else 0,
         speculation=timings.speculation,

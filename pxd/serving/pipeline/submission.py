@@ -1,4 +1,8 @@
-"""Defines the call with which an ingress submits a request to a head."""
+"""Defines the call with which an ingress submits a request to a head.
+
+The ingress is the node that the client talks to, and the head schedules a pipeline. After a
+failure, the ingress submits the prompt and the output so far as one sequence of `tokens`.
+"""
 
 from typing import Annotated
 

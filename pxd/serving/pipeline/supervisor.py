@@ -15,6 +15,13 @@ Invariants:
 - `executor` is set only while the layers are loaded and validated.
 - `Workload.abort_steps` is called between any two cycles, so the head learns of all lost steps.
 - `within_budget` is set whenever there is no process. Other stages wait for it before they load.
+
+Terms:
+- A *fast path* is an optional optimization of an executor. A `Selection` names the executor to use,
+  and the fast paths to leave out.
+- A *baseline* is the result of a test computation at load. A *health check* repeats it.
+- `Findings` are the stored results of a load's validations, including the baseline.
+- The *head* schedules the pipeline. Its *session* is the lifetime of the KV cache's contents.
 """
 
 import contextlib
@@ -124,6 +131,7 @@ class _Attempt(msgspec.Struct):
         """The names of the fast paths that the executor uses."""
         if self.info is None:
             return ()
+        # A path has a `reason` only if it is disabled.
         return tuple(path.name for path in self.info.fast_paths if not path.reason)
 
 
@@ -154,8 +162,10 @@ class Supervisor:
         self._may_be_corrupt = False
         """Whether results may have been wrong. The next load then repeats all checks."""
         self._step_arrived = trio.Event()
+        """Wakes `_watch_files`."""
         self._budget_changed = trio.Event()
-        self._memory_changed = False
+        """Wakes the task that resizes or rebuilds the KV cache."""
+        self._memory_report_is_stale = False
         self._checked_at = math.inf
         """When the last health check ended; infinite while one runs."""
         self._check_interval_s = math.inf
@@ -179,6 +189,7 @@ class Supervisor:
         """Adopt a new plan's `kv_bytes`. The KV cache is resized in the background."""
         before = self.assignment.stage
         if stage.kv_bytes < before.kv_bytes and self.executor and self.within_budget.is_set():
+            # A trio event cannot be cleared. Replace it only if set, or its waiters would hang.
             self.within_budget = trio.Event()
         if stage != before:
             self.assignment = msgspec.structs.replace(self.assignment, stage=stage)
@@ -197,7 +208,7 @@ class Supervisor:
 
     def step_begins(self, *, has_tokens: bool) -> None:
         """Record a step. Call this before submitting it, so that a due health check runs first."""
-        self._memory_changed = True
+        self._memory_report_is_stale = True
         if has_tokens:
             self.used_at = trio.current_time()
             self._step_arrived.set()
@@ -299,6 +310,7 @@ class Supervisor:
                 self._reporter.set(state="loading", progress=0.0, reason="")
 
     def _report_failure(self, reason: str, *, died: bool) -> None:
+        """Publish "restarting" if the process `died`, and "failed" after any other error."""
         num_restarts = self._reporter.report.restarts
         if died:
             num_restarts += 1
@@ -365,6 +377,8 @@ class Supervisor:
         """
         model = self.assignment.model
         stage = self.assignment.stage
+        # A cut is a layer boundary between two stages. Blame the stage's end or, for the last
+        # stage, its start. That is 0 only if the stage has the whole model.
         layer = stage.end if stage.end < model.layers else stage.start
         cut = RejectedCut(model.spec.files_digest, layer)
         rejected = {*self._host.cluster.record.rejected_cuts, cut}
@@ -395,6 +409,7 @@ class Supervisor:
         # The executor failed while it loaded.
         if process is None or self.fault or isinstance(error, NoMemory | GpuUnusable):
             return ExecutorFailure("load", detail)
+        # A trial is the validation of a fast path during the load.
         suspects = process.suspects
         return ExecutorFailure("trial" if suspects.by_trial else "load", detail, suspects.paths)
 
@@ -511,6 +526,8 @@ class Supervisor:
             for index, device in enumerate(record.devices)
             if not device.has_own_memory
         ]
+        # Plans account for host memory only on devices that use it. With discrete GPUs alone, it is
+        # what their offers leave of `--memory`.
         if host_ids:
             unplanned = usable_bytes([record]) - all_reservations(plan.models if plan else ())
             return sum(unplanned[host_id] for host_id in host_ids)
@@ -539,11 +556,11 @@ class Supervisor:
         working_bytes, memory_limit = self._memory_limits()
         model = self.assignment.model
         stage = self.assignment.stage
-        results = self._host.models.check_results
+        findings_store = self._host.models.check_results
         key = self._findings_key(selection, weights, working_bytes)
-        earlier = Findings()
+        stored_findings = Findings()
         if not self._may_be_corrupt:
-            earlier = await results.get(key, Findings) or earlier
+            stored_findings = await findings_store.get(key, Findings) or stored_findings
 
         target = self._cache_target(stage)
         spec = LoadSpec(
@@ -565,7 +582,7 @@ class Supervisor:
             offload_owner=(model.name, stage.device),
             shard=self.assignment.shard,
             collective=stage.collective,
-            findings=earlier,
+            findings=stored_findings,
             left_out=selection.left_out,
             is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
         )
@@ -575,13 +592,13 @@ class Supervisor:
 
         await self._check_files_unchanged(model, model_dir)
         self._check_fault_is_gone(selection, info)
-        if not agrees(info.findings.baseline, earlier.baseline):
+        if not agrees(info.findings.baseline, stored_findings.baseline):
             # Something has changed that the key does not cover: a driver, or data on a bad disk.
             log.warning("stage %s computes different values than at its last load", self.assignment)
             self.reload("with all checks, because its results changed", corrupt=True)
             return None
-        if info.findings.outcomes != earlier.outcomes or earlier == Findings():
-            await results.put(key, info.findings)
+        if info.findings.outcomes != stored_findings.outcomes or stored_findings == Findings():
+            await findings_store.put(key, info.findings)
 
         self.executor = executor
         self._reload_reason = ""
@@ -641,6 +658,8 @@ class Supervisor:
                 nursery.start_soon(self._resize_as_needed, executor, info.clipped)
             else:
                 nursery.start_soon(self._rebuild_as_needed, executor, info)
+            # If `_serving_scope` is cancelled, `death` stays unbound. It is not read then, because
+            # `fault` or `_reload_reason` is set.
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.fault:
@@ -658,6 +677,7 @@ class Supervisor:
         kv_bytes = self._reporter.report.kv_bytes
         shrinking = False
         while True:
+            # `kv_bytes` is the budget that the executor was last given. If it is current, wait.
             if kv_bytes == self.assignment.stage.kv_bytes:
                 if shrinking:
                     pause = SHRINK_POLL_S
@@ -682,7 +702,7 @@ class Supervisor:
                 self.reload("with a smaller KV cache")
                 return
             self.replied_at = trio.current_time()
-            self._memory_changed = True
+            self._memory_report_is_stale = True
             clipped = size.clipped
             shrinking = size.shrinking
             capabilities = msgspec.structs.replace(
@@ -705,7 +725,8 @@ class Supervisor:
                 )
                 info = await executor.rebuild(target)
                 self.replied_at = trio.current_time()
-                self._memory_changed = True
+                self._memory_report_is_stale = True
+                # Keep the step limits that were measured at load.
                 before = self._reporter.report.capabilities
                 capabilities = msgspec.structs.replace(
                     info.capabilities,
@@ -770,9 +791,9 @@ class Supervisor:
             await trio.sleep(MEASURED_EVERY_S)
             # The daemons of a group's other ranks do not see the steps that release blocks.
             may_be_stale = not self.assignment.leads and self._reporter.report.kv_held
-            if not (self._memory_changed or may_be_stale):
+            if not (self._memory_report_is_stale or may_be_stale):
                 continue
-            self._memory_changed = False
+            self._memory_report_is_stale = False
             try:
                 memory = await executor.memory()
             except ExecutorDied:
@@ -789,7 +810,7 @@ class Supervisor:
             step = Step(
                 pipeline=self.assignment.pipeline.id, session=0, step=0, rows=(), tensor=tensor
             )
-            self._memory_changed = True
+            self._memory_report_is_stale = True
             with contextlib.suppress(ExecutorDied):
                 self.executor.submit(step, b"", lambda _: None)
 

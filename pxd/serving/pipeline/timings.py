@@ -1,6 +1,13 @@
 """Measures how fast this node's stages and pipelines are.
 
 It reads no clock: callers pass the times, in seconds. A value of 0 means "not measured yet".
+
+`StageTimings` measures one stage's compute time, for the planner. `PipelineTimings` measures whole
+round trips at the head, to size steps and to show speeds.
+
+A step has one `Row` per request: `count` tokens from `position` on, of which `num_samples` are
+sampled. A decode row samples all its tokens, and has several only with draft tokens. *Depth* is the
+context length at which a time was measured. *Work* is cost in units of a prompt's first token.
 """
 
 import math
@@ -102,7 +109,8 @@ class StageTimings:
         self.prefill_depth = _prefill_median()
         self.prefill_chunk = _prefill_median()
         # The keys are powers of two: a step's positions, and the positions that they attend to.
-        self._usual: dict[tuple[int, int], RunningMedian] = {}
+        self._usual_s_by_size: dict[tuple[int, int], RunningMedian] = {}
+        # Since `slow` was last updated: each step's time relative to the usual, and the total time.
         self._ratios: list[float] = []
         self._worked_s = 0.0
 
@@ -123,11 +131,13 @@ class StageTimings:
             return
         attended = sum(row.count * row.position for row in rows)
         size = num_tokens.bit_length(), attended.bit_length()
-        similar = self._usual.setdefault(size, RunningMedian(warm_up=1, needed=8, window=64))
+        similar = self._usual_s_by_size.setdefault(
+            size, RunningMedian(warm_up=1, needed=8, window=64)
+        )
         usual = similar.value
         ratio = seconds / usual if usual else 0.0
         if ratio:
-            self._compare(ratio, seconds)
+            self._update_slowdown(ratio, seconds)
         if self.slow or ratio >= SLOW:
             # Keep the statistics of normal operation.
             return
@@ -141,7 +151,7 @@ class StageTimings:
             self.prefill_depth.add(longest.position + longest.count / 2)
             self.prefill_chunk.add(num_tokens)
 
-    def _compare(self, ratio: float, seconds: float) -> None:
+    def _update_slowdown(self, ratio: float, seconds: float) -> None:
         """Compare a step that took `ratio` times as long as steps of its size usually do."""
         self._ratios.append(ratio)
         self._worked_s += seconds
@@ -203,7 +213,7 @@ class PipelineTimings:
         self._decoding: dict[int, int] = {}
         self._num_decoding = 0
         """How many requests ran when the last step returned; 0 unless all steps only decoded."""
-        self._prefill_s = RunningMedian(warm_up=1, needed=3, window=5)
+        self._seconds_per_work = RunningMedian(warm_up=1, needed=3, window=5)
         self.chunk_sizer = ChunkSizer(stages)
         self._recent_steps: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
         """The seconds and the output tokens of each of the latest steps."""
@@ -254,6 +264,7 @@ class PipelineTimings:
             self._lone_prompt = None
             return
 
+        # The time between two returns measures decode speed only if the load stayed the same.
         if num_decoding and num_decoding == self._num_decoding:
             self._speed.decoded(running, num_tokens, now - self._returned_at, context)
         self._num_decoding = num_decoding
@@ -268,7 +279,7 @@ class PipelineTimings:
         if step == self._lone_step:
             self._record_lone_step(results, now - sent.sent_at)
         if sent.prefill_tokens:
-            self._prefill_s.add(seconds / sent.work)
+            self._seconds_per_work.add(seconds / sent.work)
             self.chunk_sizer.add(sent.prefill_tokens, sent.work, seconds, was_idle=was_idle)
         if self._lone_prompt is not None:
             self._record_first_token(self._lone_prompt, results, now)
@@ -280,6 +291,7 @@ class PipelineTimings:
             if result.finish == "stop":
                 num_tokens += 1  # The EOS token was sampled too.
             drafts = result.drafts
+            # How many draft tokens the model's MTP head proposed, and how long that took.
             mtp = (len(drafts.tokens), drafts.seconds) if drafts else (0, 0)
             self.speculation.step_done(
                 result.request, self._lone_draft_tokens, num_tokens, seconds, mtp
@@ -303,6 +315,7 @@ class PipelineTimings:
         """Whether a step takes far longer than earlier ones did."""
         if not self._sent:
             return False
+        # Steps compare by their first field, `sent_at`.
         oldest = min(self._sent.values())
         started = max(oldest.sent_at, self._returned_at, self.encoding_until)
         return now - started > self._watchdog.limit(oldest.work)
@@ -310,7 +323,7 @@ class PipelineTimings:
     def work_within(self, seconds: float) -> float | None:
         """How much prefill a stage can do in `seconds`, in the unit of `work_of`; None if not known
         yet."""
-        return seconds / self._prefill_s.value if self._prefill_s.value else None
+        return seconds / self._seconds_per_work.value if self._seconds_per_work.value else None
 
     @property
     def metrics(self) -> HeadMetrics:

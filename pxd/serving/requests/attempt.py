@@ -1,4 +1,10 @@
-"""Buffers the outputs of one submission of a request, until its client reads them."""
+"""Buffers the outputs of one submission of a request, until its client reads them.
+
+The head, which schedules the pipeline, sends outputs at its own pace. `put` queues them and `get`
+takes them out. Each queued output holds bytes of a quota until it is read or dropped. Failures hold
+none, so they always get through. An output without tokens may be a heartbeat, whose progress goes
+to the client through `notice`.
+"""
 
 import contextlib
 import logging
@@ -75,8 +81,8 @@ class RequestAttempt:
         self._encoding_text = ""
         self._text_before_encoding = ""
         self._prefill = ProgressEstimator(self.began)
-        self._unread = unread
-        self._holder = holder or name
+        self._unread_quota = unread
+        self._quota_holder = holder or name
         self.arrived = self.began
         """When the output that was taken last arrived."""
         self._send, self._outputs = trio.open_memory_channel[tuple[float, Output]](math.inf)
@@ -89,7 +95,9 @@ class RequestAttempt:
         self._report_encoding(output.awaited_image)
         if output.prefilled and not output.awaited_image:
             self._report_prefill(output.prefilled)
-        if output.failure is not None or self._unread.acquire(self._holder, size_of(output)):
+        if output.failure is not None or self._unread_quota.acquire(
+            self._quota_holder, size_of(output)
+        ):
             self._send.send_nowait((trio.current_time(), output))
             if output.finish is not None or output.failure is not None:
                 self.on_end()
@@ -121,7 +129,10 @@ class RequestAttempt:
             self.notice.set(self.notice.text, progress)
 
     def _report_encoding(self, image: int) -> None:
-        """Tell the client which image the request waits for; 0 restores the earlier notice."""
+        """Tell the client which image the request waits for; 0 restores the earlier notice.
+
+        Images are numbered from 1.
+        """
         is_shown = bool(self._encoding_text) and self.notice.text == self._encoding_text
         if image and not is_shown:
             self._text_before_encoding = self.notice.text
@@ -137,12 +148,14 @@ class RequestAttempt:
         return self._mark_read(*await self._outputs.receive())
 
     def _mark_read(self, arrived: float, output: Output) -> Output:
+        """Release the quota of an output that has left the queue, and note when it arrived."""
         self.arrived = arrived
         if output.failure is None:
-            self._unread.release(self._holder, size_of(output))
+            self._unread_quota.release(self._quota_holder, size_of(output))
         return output
 
     def close(self) -> None:
+        """Drop all queued and future outputs, and release their quota."""
         self.lost = True
         self._drop_outputs()
 

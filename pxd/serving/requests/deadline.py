@@ -24,6 +24,7 @@ class RequestContext:
         tenant: Tenant,
         notice: WaitNotice,
     ) -> None:
+        """Start the clock. `limit` is the daemon's max seconds, which a client can only lower."""
         self.priority = generation.priority
         self.client = client
         self.session = session

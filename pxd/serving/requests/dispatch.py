@@ -1,4 +1,9 @@
-"""Submits each request to the head of a pipeline, and collects the tokens that come back."""
+"""Submits each request to the head of a pipeline, and collects the tokens that come back.
+
+The *head* is the node that schedules a pipeline. An *attempt* is one submission of a request;
+retries are up to `recovery.py`. An *orphan* is a request that a head still runs, although its
+attempt here is closed.
+"""
 
 import logging
 
@@ -42,20 +47,24 @@ class Dispatch:
         self.metrics = metrics
         self._network = network
         self._nursery = nursery
+        # These two are keyed by model name.
         self._routers: dict[str, Router] = {}
-        self._suspects: dict[str, trio.Semaphore] = {}
+        self._crash_suspect_locks: dict[str, trio.Semaphore] = {}
         self.attempts: dict[str, RequestAttempt] = {}
+        """The open attempts, by the name that their head knows them by."""
         self.unread = Quota(MAX_UNREAD)
         self.throttle = Throttle()
         self.lost_answers = LostAnswerLog(cluster)
-        self._num_orphans = 0
+        self._num_orphan_cancellations = 0
         network.serve(READ_IMAGE, self._read_image)
 
     def apply(self, plan: Plan) -> None:
         """Forget all state about models that the plan no longer has."""
         names = {model.name for model in plan.models}
         self._routers = {name: router for name, router in self._routers.items() if name in names}
-        self._suspects = {name: lock for name, lock in self._suspects.items() if name in names}
+        self._crash_suspect_locks = {
+            name: lock for name, lock in self._crash_suspect_locks.items() if name in names
+        }
 
     def router(self, model: str) -> Router:
         return self._routers.setdefault(model, Router())
@@ -65,13 +74,16 @@ class Dispatch:
 
         A head accepts only one such request at a time.
         """
-        return self._suspects.setdefault(model, trio.Semaphore(1))
+        return self._crash_suspect_locks.setdefault(model, trio.Semaphore(1))
 
     def choose(
         self, name: str, model: ModelPlan, hints: RoutingHints, tokens: int, holder: str
     ) -> tuple[RequestAttempt, PipelinePlan]:
         """Open an attempt at the best pipeline for a request that needs `tokens` positions.
-        Raises `NotReady`."""
+        Raises `NotReady`.
+
+        `name` identifies the attempt, and `holder` says whose share of `unread` buffers its output.
+        """
         members = self.cluster.members
         now = trio.current_time()
         router = self.router(model.name)
@@ -112,12 +124,13 @@ class Dispatch:
         elif attempt is None and not (frame.tokens or frame.finish or frame.failure):
             # A heartbeat for an orphan: its cancellation was lost, or overtook the submission. If
             # too many cancellations are being sent, wait for the next heartbeat.
-            if self._num_orphans >= MAX_REFUSING:
+            if self._num_orphan_cancellations >= MAX_REFUSING:
                 return
-            self._num_orphans += 1
+            self._num_orphan_cancellations += 1
             self._nursery.start_soon(self._cancel_orphan, peer, frame.request)
 
     async def _read_image(self, peer: str, read: ImageRead) -> ImagePiece:
+        """Serve a piece of a request's image, but only to the head that runs the request."""
         attempt = self.attempts.get(read.request)
         if attempt is None or attempt.head != peer or read.digest not in attempt.files:
             raise CallFailed("unknown-image", "no request that it runs has this image")
@@ -127,7 +140,7 @@ class Dispatch:
         try:
             await self._cancel(head, request)
         finally:
-            self._num_orphans -= 1
+            self._num_orphan_cancellations -= 1
 
     async def _cancel(self, head: str, request: str) -> None:
         try:

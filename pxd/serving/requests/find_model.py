@@ -1,4 +1,9 @@
-"""Resolves a request's model name, among the loaded models and those on disk."""
+"""Resolves a request's model name, among the loaded models and those on disk.
+
+A client may use a model's full name, a short form, or its *source*, such as a Hugging Face id.
+`asked_for` matches these. A request may cause a model on disk to be loaded, but never a download. A
+*capability* is a kind of request, such as "completion" or "embedding".
+"""
 
 from collections.abc import Collection
 
@@ -96,21 +101,24 @@ def default_model(
         usable.add(DEMO_MODEL)
         on_disk = {name for name, model in stored.items() if model.complete}
 
-    preferred = [cluster.model_settings.targets.get(DEFAULT_ALIAS, ""), *pinned]
+    names_by_preference = [cluster.model_settings.targets.get(DEFAULT_ALIAS, ""), *pinned]
+    # While the owner's model is being prepared, requests wait for it instead of taking another.
     if not _is_preparing(cluster):
         if capability == "completion" and may_load:
-            preferred += [cluster.last_used.name, DEMO_MODEL]
+            names_by_preference += [cluster.last_used.name, DEMO_MODEL]
         else:
-            preferred += sorted(
+            # The most recently used first.
+            names_by_preference += sorted(
                 usable | on_disk, key=lambda name: (-uses.get(name, ModelUse()).used_at, name)
             )
 
     def is_suitable(name: str) -> bool:
+        # A model with unknown capabilities is taken for a chat model.
         if capability not in (capabilities.get(name) or ["completion"]):
             return False
         return name in usable or (name in on_disk and not rival_sources(name, records))
 
-    default = next(filter(is_suitable, preferred), "")
+    default = next(filter(is_suitable, names_by_preference), "")
     if not default and capability == "embedding":
         return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.
     return default
@@ -122,6 +130,7 @@ def not_served(name: str, served: Collection[str]) -> UnknownModel:
 
 
 def _is_preparing(cluster: Cluster) -> bool:
+    """Whether a node is getting the files of a model that it is about to pin."""
     return any(record.prepares_model for record in cluster.live_records())
 
 

@@ -128,6 +128,7 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     """Without any limit, the output ends when the context is full."""
     sampling: Sampling = Sampling()
     logprobs: int | None = None
+    """How many top alternatives to report per token; None for no log probabilities at all."""
     min_tokens: int = 0
     """Until then, no EOS or stop token can be sampled. A stop string still ends the output."""
     stop: tuple[str, ...] | None = None
@@ -171,6 +172,7 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     one_call: bool = False
     """Whether the output ends after its first call."""
     constraint: Constraint | None = None
+    """The form of a structured output, such as a JSON schema."""
 
 
 class Tenant(msgspec.Struct, frozen=True):

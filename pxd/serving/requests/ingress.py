@@ -9,6 +9,10 @@
 5. Submit the `PreparedRequest`. From here on a `RequestStream` owns it (`recovery.py`).
 
 These steps run once. A resubmission after a failure reuses the `PreparedRequest`.
+
+A *head* is the scheduler of a pipeline, perhaps on another node. A *hold* keeps a model loaded for
+one prompt. A *tenant* is the API key that the work is charged to. The `Vocabulary` holds what the
+model's files say about its tokens and defaults.
 """
 
 import logging
@@ -168,6 +172,7 @@ class ChatIngress:
                     tokenizer, planned, prompt, generation, tenant.id
                 )
                 return await self._open_stream(tokenizer, hold, prepared, request)
+            # Reached only if the deadline has cancelled the block above.
             raise request.exceeded(request.notice.text or "no pipeline accepted it")
         except BaseException:
             hold.release()  # On success, the stream releases it.
@@ -176,6 +181,7 @@ class ChatIngress:
     async def _wait_for_model(
         self, hold: ModelHold, notice: WaitNotice, deadline: float
     ) -> ModelPlan:
+        # The prompt is not tokenized yet, so it asks for a context of 0 tokens.
         await self.loader.wait(hold, 0, notice.set, deadline)
         model = self.cluster.planned(hold.model)
         assert model is not None, "a model that serves is in the plan"
@@ -287,14 +293,15 @@ class ChatIngress:
         tenant: str,
     ) -> tuple[EncodedPrompt, Task]:
         """Tokenize a prompt within the context that the cluster has. Raises `RequestError`."""
+        # Nothing is advertised while the model has no pipeline.
         context = context_limits(model, self.cluster.members).advertised or model.max_context
         explain_limit = partial(explain_context, model, self.cluster.plan, self.cluster.members)
-        limit = context
+        limit_in_errors = context
         if generation.embeds:
-            limit = min(tokenizer.vocabulary.embedding.max_tokens or context, context)
+            limit_in_errors = min(tokenizer.vocabulary.embedding.max_tokens or context, context)
 
         encode = partial(_encode, tokenizer, model, generation, tenant)
-        with _prompt_errors(_prompt_field(prompt, generation), limit, explain_limit):
+        with _prompt_errors(_prompt_field(prompt, generation), limit_in_errors, explain_limit):
             if generation.drops_oldest:
                 encoded, task = await encode_newest(encode, generation.max_tokens, prompt, context)
             else:
@@ -347,16 +354,17 @@ class ChatIngress:
         """
         constraint = generation.constraint
         tools = generation.tools
-        calls = None
+        tool_constraint = None
         is_restricted = any(tool.strict or not tool.is_allowed for tool in tools)
+        # Ordinary, optional tool calls need no grammar: they are parsed from free text.
         if generation.must_call or (tools and constraint) or is_restricted:
             allowed = tuple(tool for tool in tools if tool.is_allowed)
-            calls = ToolConstraint(allowed, generation.must_call, generation.one_call)
+            tool_constraint = ToolConstraint(allowed, generation.must_call, generation.one_call)
         elif constraint is None:
             return b""
         try:
             written = await tokenizer.write_grammar(
-                constraint, calls, prompt, is_chat=is_chat, tenant=tenant
+                constraint, tool_constraint, prompt, is_chat=is_chat, tenant=tenant
             )
         except ModelError as error:
             field = "response_format" if constraint else "tools"
@@ -486,11 +494,12 @@ async def _encode(
         raise PromptTooLong(len(ids))
     else:
         tokens = ids
-    if ids:
+    if ids:  # The client sent token ids, which may be out of range.
         _check_tokens(model.name, tokenizer.vocabulary, field, tokens)
     if not tokens:
         raise InvalidRequest(f"{field}: it is empty", param=field)
     if generation.score_prompt:
+        # Nothing predicts the first token, so it has no log probability.
         task = Score(tuple(tokens[1:]))
     return encoded or EncodedPrompt(tokens), task
 
@@ -511,7 +520,7 @@ async def _retry_without_refused_images(
 
 
 @contextmanager
-def _prompt_errors(field: str, context: int, why: Callable[[], str] = str) -> Iterator[None]:
+def _prompt_errors(field: str, context: int, why: Callable[[], str] = lambda: "") -> Iterator[None]:
     """Convert the tokenizer's errors to those of a request. `why` explains the `context`."""
     try:
         yield

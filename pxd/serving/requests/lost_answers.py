@@ -18,6 +18,7 @@ class LostAnswerLog:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._expiry = trio.CancelScope()
+        """A timer: `run` sleeps in this scope, and `add` moves its deadline."""
         self._counted = WeakSet[WaitNotice]()
 
     def add(self, reason: str, notice: WaitNotice) -> None:
@@ -29,6 +30,7 @@ class LostAnswerLog:
         before = self._cluster.record.lost_answers
         count = 1 + (before.count if before else 0)
         if len(reason) > MAX_FAULT_REASON:
+            # Cut between words, and leave two characters for the ellipsis.
             reason = reason[: MAX_FAULT_REASON - 2].rpartition(" ")[0] + " …"
         self._cluster.update(lost_answers=LostAnswers(count, reason))
         self._expiry.deadline = trio.current_time() + SHOWN_S

@@ -11,6 +11,10 @@ Two objects track a request:
 `ModelLoader.on_change` sums up each model's holds in a `ModelDemand`, and publishes it. Each change
 of the record is gossiped to all nodes, so demands are rounded and delayed to change rarely. The
 demands of all nodes together are a model's `ModelUse`.
+
+A *pinned* model stays loaded. Any other is loaded *on demand*, and unloaded once it has been idle
+for its *keep-alive* time, in seconds: 0 means at once, and infinity never. Points in time are on
+trio's clock.
 """
 
 import math
@@ -108,7 +112,7 @@ class _ModelRequests:
     held_until: float = -math.inf
     """Until when the model counts as running without a hold; see `HOLD_S`."""
     serial: int = 0
-    """See `ModelDemand.serial`."""
+    """Changes to tell other nodes of a request that would change no other field of the demand."""
     keep_alive: float | None = None
     """A new keep-alive time in seconds that has yet to be published."""
     stop: int = 0
@@ -189,7 +193,7 @@ class ModelLoader:
 
         lease = ModelLease(name)
         hold = self.hold(name)
-        requests = self._touch(name, None if is_pinned else keep_alive)
+        requests = self._mark_used(name, None if is_pinned else keep_alive)
         requests.leases.add(lease)
         try:
             with lease.scope:
@@ -204,6 +208,7 @@ class ModelLoader:
                 yield lease
         finally:
             requests.leases.remove(lease)
+            # No further prompt will come under this lease, so cut `TOKENIZE_S` short.
             requests.held_until = min(requests.held_until, trio.current_time() + HOLD_S)
             self._timers_changed.notify()
         if lease.scope.cancelled_caught:
@@ -292,6 +297,7 @@ class ModelLoader:
                 hold.set("running", tokens)
                 return
 
+            # Three limits end the wait: the obstacle's own, the deadline, and a lack of progress.
             give_up_at = math.inf if has_deadline and obstacle.is_temporary else obstacle.until
             if now >= give_up_at:
                 raise obstacle.error
@@ -314,7 +320,7 @@ class ModelLoader:
 
     def stop(self, name: str) -> None:
         """End the requests for a model at all nodes, and have it unloaded unless it is pinned."""
-        requests = self._touch(name, keep_alive=0.0)
+        requests = self._mark_used(name, keep_alive=0.0)
         requests.stop = self._next_serial()
         requests.stop_until = trio.current_time() + UNLOAD_TIMEOUT_S
         self.on_change()
@@ -323,7 +329,7 @@ class ModelLoader:
     def keep(self, name: str) -> None:
         """Keep a loaded model for the usual idle time, as if a request had just used it."""
         if self._is_planned(name):
-            self._touch(name, keep_alive=None)
+            self._mark_used(name, keep_alive=None)
             self.on_change()
 
     async def unload(self, asked: str | None) -> None:
@@ -339,9 +345,10 @@ class ModelLoader:
                 code="model_pinned",
             )
         if self._is_planned(name):
-            self._touch(name, keep_alive=0.0)
+            self._mark_used(name, keep_alive=0.0)
             self.on_change()
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
+            # Stop waiting if a new request renews the keep-alive.
             while self._is_planned(name) and not self._cluster_use(name).keep_alive:
                 await self._cluster.changed.event.wait()
 
@@ -368,12 +375,13 @@ class ModelLoader:
         model = self._cluster.planned(name)
         return model is not None and bool(model.encoder)
 
-    def _touch(self, name: str, keep_alive: float | None) -> _ModelRequests:
+    def _mark_used(self, name: str, keep_alive: float | None) -> _ModelRequests:
         """Mark a model as most recently used, and return this node's requests for it.
 
         If `keep_alive` is None, a model in use keeps its value, and any other gets the default.
         """
         use = self._cluster_use(name)
+        # Reinsert it as the last entry. A new entry counts earlier stop commands as handled.
         requests = self._requests.pop(name, None) or _ModelRequests(stops=use.stops)
         self._requests[name] = requests
         if keep_alive is None:
@@ -389,7 +397,8 @@ class ModelLoader:
         return requests
 
     def _hold_changed(self, hold: ModelHold) -> None:
-        requests = self._requests.get(hold.model) or self._touch(hold.model, keep_alive=None)
+        """Track a hold's new state, and publish the model's demand if that changes it."""
+        requests = self._requests.get(hold.model) or self._mark_used(hold.model, keep_alive=None)
         if hold.state == "released":
             requests.holds.remove(hold)
             # A hold without tokens has only waited for the model. The prompt is yet to come.
@@ -471,6 +480,7 @@ class ModelLoader:
         if seconds is None:
             # Not `old.keep_alive`: a later request at another node may have changed the value.
             seconds = self._cluster_use(name).keep_alive
+        # In a published demand, unlike elsewhere in this file, None means "forever".
         return msgspec.structs.replace(demand, keep_alive=None if seconds == math.inf else seconds)
 
     def _is_running(self, name: str, requests: _ModelRequests) -> bool:

@@ -4,6 +4,7 @@ from pxd.serving.cluster import ChangeSignal
 from pxd.views.progress import Progress
 
 MAX_NOTICE = 400
+"""In characters."""
 
 
 class WaitNotice:

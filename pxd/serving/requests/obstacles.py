@@ -1,6 +1,10 @@
 """Says what keeps a request from running, and for how long it is worth waiting.
 
 The same rules apply to a new request and to one that is resubmitted after a failure.
+
+A request waits as long as its model is on its way, such as while it loads. If a model has served
+and then stopped (an *outage*), requests wait up to `OUTAGE_S` for it to return. If it cannot be
+loaded and never served, they fail at once. `ModelLoader.wait` does the waiting.
 """
 
 import math
@@ -22,12 +26,17 @@ OUTAGE_S = 120.0
 """How long requests wait for a model that has stopped serving. Loading does not count."""
 
 
+_FAIL_AT_ONCE = -math.inf
+_KEEP_WAITING = math.inf
+"""The two special values of `Obstacle.until`."""
+
+
 class Obstacle(NamedTuple):
     """A reason why a request has to wait."""
 
     error: RequestError
-    until: float = math.inf
-    """When the request fails with `error`, on trio's clock: -inf is at once, and inf never."""
+    until: float = _KEEP_WAITING
+    """When the request fails with `error`, on trio's clock."""
     awaits_turn: bool = False
     """Whether other requests have to end first, which may take any time."""
     is_temporary: bool = False
@@ -53,6 +62,7 @@ class _Outage:
         """Run or pause the timer."""
         if self.began is None:
             self.began = now
+        # After a pause `ends` is infinite, so the paused time is not deducted.
         self.seconds_left = min(self.seconds_left, self.ends - now)
         self.ends = min(self.ends, now + self.seconds_left) if runs else math.inf
 
@@ -63,7 +73,9 @@ class Obstacles:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._outages: dict[str, _Outage] = {}
+        """By model. One that serves has a timer that has not begun."""
         self._describing: set[str] = set()
+        """The models that a node was inspecting for the planner at the last `on_change`."""
 
     def on_change(self) -> None:
         """Update the outage timers. Call this whenever the plan or a record has changed."""
@@ -72,6 +84,7 @@ class Obstacles:
         statuses = self._cluster.statuses()
         codes = {name: status.cause.code for name, status in statuses.items() if status.cause}
         for name, status in statuses.items():
+            # Losing the last node that could inspect a model counts as an outage too.
             lost_describer = name in self._describing and codes.get(name) == "no-executor"
             is_interrupted = status.state == "interrupted" or lost_describer
             if status.state == "serving":
@@ -92,6 +105,7 @@ class Obstacles:
         model = cluster.planned(name)
         status = cluster.status(name)
         revision = cluster.model_settings.revision_of(name)
+        # First, the cases with a ready pipeline: its files may be outdated, or its cache too small.
         if model and status.ready and not (has_begun or revision.matches(model.spec.revision)):
             return _waiting(f"{name} is being updated", awaits_turn=False)
         if model and status.ready and (status.state == "serving" or has_begun):
@@ -102,6 +116,8 @@ class Obstacles:
             if not fits_only_later:
                 return None
             return _waiting(f"{name} is waiting for memory for {tokens:,} tokens", awaits_turn=True)
+        # No pipeline takes the request. Offline machines are checked before loads, because a load
+        # cannot succeed without their files.
         if status.state == "stopping":
             return _waiting(f"{name} is waiting for its next turn", awaits_turn=True)
         if missing := missing_machines(cluster, name):
@@ -110,21 +126,23 @@ class Obstacles:
         if status.is_coming:
             awaits_turn = status.cause is not None and status.cause.code in ("turn", "unload")
             return _waiting(f"{name} is being loaded: {why}", awaits_turn=awaits_turn)
+        # The model is not on its way either, so the request waits at most for an outage to end.
         if model is None:
             refusal = CannotLoad(f"{name} cannot be loaded: {why}")
             return Obstacle(refusal, self._outage_ends(name, status))
         error = NotReady(f"model {name} is not ready: {why}", retry_after=10)
         if is_stopped_by_drain(model, cluster.members):
-            return Obstacle(error, -math.inf)
+            return Obstacle(error, _FAIL_AT_ONCE)
         ends = self._outage_ends(name, status)
-        if model.on_demand and ends == -math.inf:
+        if model.on_demand and ends == _FAIL_AT_ONCE:
             # The leader gives up on an on-demand model in a moment, unless a node has just gone.
-            ends = math.inf
+            ends = _KEEP_WAITING
         return Obstacle(error, ends, is_temporary=status.state != "failed")
 
     def _missing_machines_obstacle(self, name: str, missing: MissingMachines) -> Obstacle:
         """Return an obstacle at which requests wait until `OUTAGE_S` after a machine was lost."""
         cluster = self._cluster
+        # Convert from Unix time to trio's clock.
         lost_at = trio.current_time() - (cluster.now() - missing.lost_at)
         outage = self._outages.get(name)
         if outage and outage.began is not None:
@@ -141,10 +159,10 @@ class Obstacles:
     def _outage_ends(self, name: str, status: ModelStatus) -> float:
         """Return `Obstacle.until` for a model that is neither serving nor being loaded."""
         if status.cause and status.cause.code == "crowded" and not status.cause.shortage:
-            return -math.inf  # The model does not fit beside the pinned ones.
+            return _FAIL_AT_ONCE  # The model does not fit beside the pinned ones.
         outage = self._outages.get(name)
         if outage is None:
-            return math.inf if status.state == "interrupted" else -math.inf
+            return _KEEP_WAITING if status.state == "interrupted" else _FAIL_AT_ONCE
         return outage.ends
 
 

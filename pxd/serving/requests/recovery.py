@@ -22,6 +22,12 @@ Invariants:
 - Every output carries the index of its first token, which reveals duplicates and gaps.
 - Every attempt ends in `_drop_attempt`, which keeps the router's loads right.
 - The limits on retries count from the last new token (`_Failures`).
+
+Terms:
+- The *ingress* is this node, and the *head* is the node that schedules the chosen pipeline.
+- The *hold* keeps the model loaded while the request runs.
+- *Scored* tokens are prompt tokens whose log probabilities the client wants. The head sends them as
+  if it had generated them, so they are recovered like any output.
 """
 
 import contextlib
@@ -142,7 +148,8 @@ class _Failures(msgspec.Struct):
     num_moves: int = 0
     """How often the request has moved away from a silent node."""
     deaths: set[tuple[str, Incarnations]] = set()
-    """The executor deaths before an attempt's first token. The request may have caused them."""
+    """The executor deaths before an attempt's first token. The request may have caused them.
+    Each is a pipeline id with its executors' restart counts, so that one death counts once."""
 
 
 class RequestStream:
@@ -219,6 +226,7 @@ class RequestStream:
         self._pipeline_id = ""
         """The pipeline of the latest attempt; empty if the latest try found none."""
         self._pipeline_failures: Counter[str] = Counter()
+        """By pipeline id, for the router. Unlike `_failures`, a new token does not reset it."""
         self._failures = _Failures()
 
     @property
@@ -248,6 +256,7 @@ class RequestStream:
         return self
 
     async def __aexit__(self, _: object, error: object, __: object) -> None:
+        """Cancel what still runs, release the hold and the quota, and record the outcome."""
         left_between_attempts = error is not None and self._attempt is None
         self._drop_attempt(cancel=True)
         self._hold.release()
@@ -302,6 +311,7 @@ class RequestStream:
                 request.notice.set(REPLAYING if self._failures.is_interrupted else "")
                 return
             except NotReady as error:
+                # A head has refused for the first time: try any other pipeline without a pause.
                 if self._pipeline_id and self._pipeline_id not in tried_ids:
                     tried_ids.add(self._pipeline_id)
                     untried_ids = set(cluster.status(self.model).ready) - tried_ids
@@ -326,6 +336,7 @@ class RequestStream:
     @property
     def _context_needed(self) -> int:
         """The context that the request needs for its next token."""
+        # `_tokens` is shorter than the prompt while scored tokens are still to come.
         return max(len(self._tokens), self.prompt_tokens) + 1 - self._prepared.free_tokens
 
     def _open_attempt(self) -> RequestAttempt:
@@ -521,6 +532,7 @@ class RequestStream:
         return Output(request=attempt.name, index=0, failure=failure)
 
     async def __aiter__(self) -> AsyncIterator[Delta]:
+        """Yield the output's deltas, across as many attempts as it takes."""
         while True:
             attempt = self._attempt
             if attempt is None:
@@ -528,18 +540,18 @@ class RequestStream:
             output = await self._next_output(attempt)
             has_gap = output.index > self._num_generated
             if output.failure is None and not has_gap:
-                delta, is_cut = await self._process_and_check(attempt, output)
+                delta, reasoning_was_cut = await self._process_and_check(attempt, output)
                 head_finished = output.finish is not None
                 if delta.finish is not None:
                     self._drop_attempt(cancel=not head_finished)
                     yield delta
                     return
                 # Drop the attempt before yielding, because the client may read slowly.
-                if is_cut or head_finished:
+                if reasoning_was_cut or head_finished:
                     self._drop_attempt(cancel=not head_finished)
                 if delta.tokens:
                     yield delta
-                if is_cut:
+                if reasoning_was_cut:
                     await self._resume("its reasoning budget was spent")
                 elif head_finished:
                     await self._resume("the KV cache of its pipeline is full")
@@ -560,13 +572,13 @@ class RequestStream:
     ) -> tuple[Delta, bool]:
         """Call `_process_output`, charge its CPU time to the tenant, and validate the delta."""
         began = time.thread_time()
-        delta, is_cut = self._process_output(attempt, output)
+        delta, reasoning_was_cut = self._process_output(attempt, output)
         # With a grammar, a client can dictate tool calls that take long to parse.
         cpu_s = time.thread_time() - began
         await self._dispatch.throttle.spend(self._request.tenant.id, cpu_s)
         if self.check is not None:
             await self.check(delta)
-        return delta, is_cut
+        return delta, reasoning_was_cut
 
     def _process_output(self, attempt: RequestAttempt, output: Output) -> tuple[Delta, bool]:
         """Append the new tokens of `output` to the request.
@@ -598,6 +610,8 @@ class RequestStream:
             closing = closing[: self._max_generated - self._num_generated - num_kept]
             forced = tuple(takewhile(lambda token: token not in self._prepared.eos, closing))
             tokens = (*tokens[:num_kept], *forced)
+            # "stop" if a stop token cut the closing short. "length" is cleared below if tokens
+            # remain.
             finish = "length" if forced == closing else "stop"
             if num_top is not None:
                 logprobs = (*logprobs[:num_kept], *_forced_logprobs(forced, num_top))

@@ -1,4 +1,8 @@
-"""Slows down a tenant whose requests keep others waiting, in a step or in the event loop."""
+"""Slows down a tenant whose requests keep others waiting, in a step or in the event loop.
+
+A tenant is an API key. Each has a token bucket of seconds, which work such as compiling grammars or
+parsing tool calls uses up. Work is charged afterwards, so a bucket can go into debt.
+"""
 
 from collections import defaultdict
 
@@ -21,6 +25,7 @@ class Throttle:
         )
 
     def charge(self, tenant: str, seconds: float) -> None:
+        """Charge `seconds` without waiting. A later `spend` waits for the debt."""
         self._budgets[tenant].charge(trio.current_time(), seconds)
 
     async def spend(self, tenant: str, seconds: float) -> None:

@@ -3,6 +3,10 @@
 Two nodes open a link just as the ranks of a group would, so they time the path that it would take.
 The one with the lesser id begins, and publishes the result. A path is timed once; again if the
 nodes were busy then, or if their addresses change.
+
+A *group* runs a stage with tensor parallelism, and the planner needs these times to judge one. A
+`GroupPath` describes the network path between two nodes. Its `p90` is the 90th percentile of an
+all-reduce's seconds, or 0 if it was never timed.
 """
 
 import logging
@@ -29,6 +33,7 @@ log = logging.getLogger("pxd.serving.prober")
 MAX_PEERS = 8
 """How many of the nearest nodes one node times."""
 CHECK_EVERY_S = (0.3, 0.7)
+"""The range of the random pause between two checks for paths to time."""
 SILENCE_S = 5.0
 TIMEOUT_S = 30.0
 SOON_S, BLOCKED_S = 2.0, 30.0
@@ -57,6 +62,7 @@ class _Timing:
     """The addresses of both nodes at the last timing: a new one may be a better cable."""
     was_idle: bool = False
     not_before: float = -math.inf
+    """The earliest time for a retry, on trio's clock."""
 
 
 class AllReduceProber:
@@ -77,7 +83,8 @@ class AllReduceProber:
         self._has_work = is_busy
         self._publish = publish
         self._timings: dict[str, _Timing] = {}
-        self._turn = trio.Lock()
+        self._timing_lock = trio.Lock()
+        """Held during a timing on either side, since two at once would disturb each other."""
         network.serve(TIME, self._serve_time)
 
     def path_to(self, peer: str) -> GroupPath:
@@ -101,6 +108,7 @@ class AllReduceProber:
     async def time_due_links(self) -> None:
         """Time the paths that are new, or that were timed while a node was busy."""
         for peer, timing in self._current_timings().items():
+            # A new path is timed even under load. One timed under load is repeated when idle.
             urgent = timing.addresses != self._addresses(peer)
             is_due = urgent or not (timing.was_idle or self._is_busy())
             if is_due and trio.current_time() >= timing.not_before:
@@ -115,9 +123,9 @@ class AllReduceProber:
 
     def _is_busy(self) -> bool:
         # The daemons of a group's other ranks see no requests, but their executors compute.
-        heads = {record.id for record in self._cluster.live_records() if record.running}
-        loads = any(stage.state == "loading" for stage in self._cluster.record.stages)
-        return loads or self._has_work() or not heads.isdisjoint(self._cluster.partners)
+        busy_heads = {record.id for record in self._cluster.live_records() if record.running}
+        is_loading = any(stage.state == "loading" for stage in self._cluster.record.stages)
+        return is_loading or self._has_work() or not busy_heads.isdisjoint(self._cluster.partners)
 
     def _addresses(self, peer: str) -> object:
         member = self._cluster.members.get(peer)
@@ -135,6 +143,7 @@ class AllReduceProber:
         cluster = self._cluster
         network = self._network
         current: dict[str, _Timing] = {}
+        # The peers that report Wi-Fi on their side of the path to this node.
         wireless = {
             record.id
             for record in cluster.live_records()
@@ -147,6 +156,7 @@ class AllReduceProber:
             peer = record.id
             hosts = network.hosts_of(peer)
             path = network.group_path(peer)
+            # The lesser id begins. Both nodes must be connected, and have devices to compute on.
             if not (peer > cluster.me and hosts and record.devices and cluster.record.devices):
                 continue
             if not path.direct or path.wireless or peer in wireless or len(current) == MAX_PEERS:
@@ -161,29 +171,31 @@ class AllReduceProber:
         """Time the path to a peer, and store the result, or when to retry, in `timing`."""
         addresses = self._addresses(peer)
         request = TimingRequest(new_link_id(), urgent)
+        # The two tasks below return their results through these lists. `paths` gets one entry.
         paths: list[GroupPath] = []
         busy = [self._is_busy()]
         errors: list[Exception] = []
 
         async def run_here() -> None:
-            paths.append(await self._take_part(request.link_id, (self._cluster.me, peer), 0))
+            paths.append(await self._take_part(request.link_id, (self._cluster.me, peer), rank=0))
 
         async def run_on_peer() -> None:
             busy.append(await self._network.call(peer, TIME, request, timeout=TIMEOUT_S))
 
         try:
-            async with self._turn, trio.open_nursery() as nursery:
+            async with self._timing_lock, trio.open_nursery() as nursery:
                 nursery.start_soon(run_here)
                 nursery.start_soon(run_on_peer)
         except* (NetworkError, GroupBroken) as group:
             errors += group.exceptions
         timing.not_before = trio.current_time() + (SOON_S if errors else 0.0)
         if not errors:
-            log.debug("timed all-reduces with %s: %s", peer, paths[0])
+            [measured] = paths
+            log.debug("timed all-reduces with %s: %s", peer, measured)
             is_idle = not (any(busy) or self._is_busy())
             # Other work can only make a path seem slower.
-            if is_idle or addresses != timing.addresses or paths[0].p90 < timing.path.p90:
-                timing.path = paths[0]
+            if is_idle or addresses != timing.addresses or measured.p90 < timing.path.p90:
+                timing.path = measured
                 timing.addresses = addresses
                 timing.was_idle = is_idle
             return
@@ -198,11 +210,11 @@ class AllReduceProber:
 
     async def _serve_time(self, peer: str, request: TimingRequest) -> bool:
         busy = self._is_busy()
-        if self._turn.locked() or (busy and not request.urgent):
+        if self._timing_lock.locked() or (busy and not request.urgent):
             raise CallFailed("busy", "it has other work")
-        async with self._turn:
+        async with self._timing_lock:
             try:
-                await self._take_part(request.link_id, (peer, self._cluster.me), 1)
+                await self._take_part(request.link_id, (peer, self._cluster.me), rank=1)
             except (NetworkError, GroupBroken) as error:
                 raise CallFailed("broken", str(error)) from error
         return busy or self._is_busy()
@@ -210,6 +222,7 @@ class AllReduceProber:
     async def _take_part(self, link_id: bytes, nodes: tuple[str, str], rank: int) -> GroupPath:
         """Open the link as `rank` and time all-reduces. Raises `NetworkError` or `GroupBroken`."""
         link = await open_link(self._network, link_id, nodes, rank)
+        # The two ends of the link's only connection. They have a `host` only if it is trusted.
         here, there = link.spec.peers[0].here, link.spec.peers[0].there
         collective = SocketCollective(*link, timeout=SILENCE_S)
         try:
@@ -228,4 +241,5 @@ class AllReduceProber:
                 )
             raise GroupBroken(f"it took more than {TIMEOUT_S:g} s")
         finally:
+            # This also ends a thread that was abandoned.
             collective.abort()

@@ -2,6 +2,9 @@
 
 The file's modification time is renewed while the node runs. After a crash or a power cut, it says
 how long the node has run.
+
+An event is a change that users care about, such as a machine going offline. `events.py` derives
+them by comparing statuses; this module supplies the clock, the loop and the file.
 """
 
 import contextlib
@@ -58,21 +61,23 @@ class EventLog:
         self._on_event = on_event
         self.history, self._alive_at = read_history(path)
         self._observation: Observation | None = None
-        self._saved = self.history
+        """What the next status is compared with; None before `run` and after `close`."""
+        self._saved_history = self.history
         self._saved_at = -TOUCH_EVERY_S
         self._saving = trio.Lock()
-        self._failing = False
+        """Keeps `run` and `close` from writing the file at the same time."""
+        self._last_save_failed = False
 
     async def run(self, *, expects_peers: bool) -> None:
         """Record and save events until cancelled or closed."""
         status = self._status()
         now = self._cluster.now()
-        self._take(events.begin(self.history, status, now, self._alive_at, joins=expects_peers))
+        self._adopt(events.begin(self.history, status, now, self._alive_at, joins=expects_peers))
         while self._observation:
             changed = self._cluster.changed.event
             self._observe()
             is_due = trio.current_time() >= self._saved_at + TOUCH_EVERY_S
-            if is_due or (self.history != self._saved and not self._failing):
+            if is_due or (self.history != self._saved_history and not self._last_save_failed):
                 await self._save()
             await trio.sleep(MIN_INTERVAL_S)
             with trio.move_on_after(MAX_INTERVAL_S):
@@ -99,16 +104,17 @@ class EventLog:
     def _observe(self) -> None:
         if self._observation:
             try:
-                self._take(events.observe(self._observation, self._status(), self._cluster.now()))
+                self._adopt(events.observe(self._observation, self._status(), self._cluster.now()))
             except Exception:
                 log.exception("events are not recorded; this is a bug in pxd")
 
-    def _take(self, observation: Observation) -> None:
+    def _adopt(self, observation: Observation) -> None:
         """Adopt a new observation, and pass its new events to `on_event`."""
         before = self.history.events
         self._observation = observation
         self.history = observation.history
         if self.history.events is not before:
+            # Old events are dropped and repeats merged, so find the new ones by identity.
             known = set(map(id, before))
             for event in self.history.events:
                 if id(event) not in known:
@@ -121,17 +127,18 @@ class EventLog:
             try:
                 await trio.to_thread.run_sync(self._write, history)
             except OSError as error:
-                if not self._failing:
+                if not self._last_save_failed:
                     log.warning("cannot store events in %s: %s", self._path, error.strerror)
-                self._failing = True
+                self._last_save_failed = True
             else:
-                self._saved = history
-                self._failing = False
+                self._saved_history = history
+                self._last_save_failed = False
 
     def _write(self, history: EventHistory) -> None:
+        """Renew the file's modification time, and rewrite it if it is outdated or missing."""
         # A full disk still allows this.
         with contextlib.suppress(FileNotFoundError):
             os.utime(self._path)
-            if history == self._saved:
+            if history == self._saved_history:
                 return
         write_private(self._path, msgspec.json.encode(history))

@@ -2,6 +2,11 @@
 
 A node that has just started, joined or woken up first has to learn the state of the cluster. It
 waits for that, and then reports only what differs from what it remembers.
+
+The caller gets an `Observation` from `begin`, and passes it through `observe` with each new status.
+Machines or models are *watched* if the previous observation of them is from a moment ago. Only then
+is it known when and how a change happened: a watched machine has "died" or "joined", while any
+other is just "missing" or "met". An *answer* is the response to one client's request.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -31,6 +36,7 @@ BRIEF_S = 2.0
 """A shorter interruption is no event: plans and the records of nodes arrive one by one."""
 MERGE_S = 60.0
 """Answers that are resumed or lost within this time make one event."""
+# How many events of each class the history keeps.
 MAX_NOTABLE = 300
 MAX_ROUTINE = 100
 MAX_MACHINES = 1024
@@ -60,6 +66,7 @@ class SeenModel(msgspec.Struct, frozen=True):
     nodes: tuple[str, ...] = ()
     down_at: Timestamp | None = None
     group: bool = False
+    """Whether it runs on a tensor-parallel group."""
 
 
 class EventHistory(msgspec.Struct, frozen=True):
@@ -156,6 +163,7 @@ def _append_events(history: EventHistory, new_events: Iterable[Event]) -> EventH
 
 
 def _can_merge(last: Event, event: Event) -> bool:
+    """Whether `event` repeats `last`. Only events that count answers are merged."""
     if not event.count or (last.kind, last.nodes) != (event.kind, event.nodes):
         return False
     return event.at - last.at < MERGE_S
@@ -199,6 +207,7 @@ def _observe_machines(
             )
         elif known and known.online:
             seen[node.id] = replace(known, online=False, offline_at=now if watched else None)
+    # Beyond `MAX_MACHINES`, forget the earliest machines that the status no longer lists.
     surplus = [peer for peer in seen if peer not in listed][: max(0, len(seen) - MAX_MACHINES)]
     return {peer: seen[peer] for peer in seen if peer not in surplus}, events
 
@@ -231,6 +240,7 @@ def _answer_events(before: Observation, status: ClusterStatus, now: float) -> It
             continue
         old = before.history.machines.get(node.id)
         who = {node.id: node.name}
+        # A node's counters start at 0 when it restarts.
         resumed, lost = (old.resumed, old.lost) if old and old.started == node.started else (0, 0)
         if node.resumed_answers > resumed:
             yield Event(at=now, kind="resumed", nodes=who, count=node.resumed_answers - resumed)
@@ -249,7 +259,8 @@ def _observe_models(
     """Return the models as they are now, and the events that lead there."""
     known = before.history.models
     watched = before.models_known
-    if status.epoch is None:
+    has_plan = status.epoch is not None
+    if not has_plan:
         return known, []
     seen = {}
     events = []
@@ -258,6 +269,8 @@ def _observe_models(
     for model in (*status.models, *blocked):
         old = known.get(model.name)
         if old and old.state == "loaded" and not watched:
+            # It was loaded before this node started or joined, so loading it now is no
+            # interruption.
             old = None
         new = _model_now(old, model, now)
         if new is None:
@@ -289,6 +302,8 @@ def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel
         return SeenModel("loaded", _ready_nodes(model) or (old.nodes if old else ()))
     if model.state == "stopping":
         return old
+    # The model does not serve. If it is blocked, it has failed. Otherwise a loaded model stays
+    # "loaded" for `BRIEF_S`, and then becomes "interrupted".
     down_at = old.down_at if old else None
     if old and old.state == "loaded" and down_at is None:
         down_at = now

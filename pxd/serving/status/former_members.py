@@ -1,4 +1,8 @@
-"""Adds to the status the machines that have gone, and leaves out those that were forgotten."""
+"""Adds to the status the machines that have gone, and leaves out those that were forgotten.
+
+Membership soon drops a machine that is offline. A `FormerMember` is what is remembered of it, until
+a user has it forgotten.
+"""
 
 from collections.abc import Iterable
 
@@ -28,10 +32,11 @@ def with_former_members(
             device=former.device,
             memory_gib=round(former.memory / GIB, 6),
             stages=[],
+            # An endpoint only takes requests, and has no device to run layers on.
             endpoint=not former.device,
         )
-        since = round(max(0.0, now - former.at), 3)
+        seconds_gone = round(max(0.0, now - former.at), 3)
         views[former.id] = msgspec.structs.replace(
-            view, since=since, unseen=former.state == "unseen"
+            view, since=seconds_gone, unseen=former.state == "unseen"
         )
     return sorted(views.values(), key=lambda node: (node.name, node.id))

@@ -1,4 +1,7 @@
-"""Says why this node sees no other one, and what to do about it."""
+"""Says why this node sees no other one, and what to do about it.
+
+A `Refusal` is a connection that was rejected, by the other side (`by_peer`) or by this node.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -9,6 +12,7 @@ from pxd.p2p.discovery.mdns import DiscoveryStatus
 TURNED_AWAY_S = 180.0
 """How long a refusal stays in the status. Peers that refused are tried again within half of it."""
 SETTLING_S = 20.0
+"""For this long after the start, it is normal to have no connection."""
 RECENT_S = 600.0
 REFUSALS_SHOWN = 2
 
@@ -42,20 +46,22 @@ def hints(
     """
     if connected:
         return []
+    # macOS may deny a program access to the local network, which explains all else.
     if expects_peers and is_denied():
         return [f"{DENIED}: {REMEDY}"]
     recent = [refusal for refusal in refusals if now - refusal.at <= RECENT_S]
     sentences = [_sentence(refusal) for refusal in reversed(recent)]
     messages = list(dict.fromkeys(sentences))[:REFUSALS_SHOWN]
+    # Foreign nodes belong to another cluster. An address looks like "/ip4/HOST/tcp/PORT".
     hosts = [address.split("/")[2] for node in discovered.foreign for address in node.addresses[:1]]
     if hosts:
         messages.append(
             f"a pxd node with another cluster key is on this network, at {hosts[-1]}: to join its "
             "cluster, `pxd invite` there and `pxd join CODE` here"
         )
-    if discovered.mdns:
+    if mdns_error := discovered.mdns:
         messages.append(
-            f"cannot look for other nodes on the local network ({discovered.mdns}): join with "
+            f"cannot look for other nodes on the local network ({mdns_error}): join with "
             "`pxd join CODE --at HOST`"
         )
     if expects_peers and uptime >= SETTLING_S:

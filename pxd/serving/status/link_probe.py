@@ -1,6 +1,9 @@
 """Measures the links to the most important nodes, and puts the results into this node's record.
 
 Round trips come from membership's pings. Bandwidths are measured while this node is idle.
+
+The planner uses both to place stages. *Partners*, the nodes that share a pipeline with this one,
+are measured first. A bandwidth of 0 means "not measured yet".
 """
 
 import logging
@@ -56,11 +59,13 @@ class LinkProber:
         return loading or self._models.sharing or self._cluster.is_busy
 
     def _publish_paths(self) -> None:
+        """Publish the links at once if a path for tensor parallelism has changed."""
         links = self._links()
         if _paths(links) != _paths(self._cluster.record.links):
             self._cluster.update(links=links)
 
     async def run(self) -> None:
+        """Publish changed links, and measure one bandwidth per round, until cancelled."""
         while True:
             is_first_probe = not self._cluster.record.links
             await trio.sleep(FIRST_PROBE_S if is_first_probe else random.uniform(*PROBE_EVERY_S))
@@ -74,14 +79,14 @@ class LinkProber:
             measurements = self._measurements
             partners = self._cluster.partners
             now = trio.current_time()
-            due = [
+            due_peers = [
                 link.peer
                 for link in links
                 if link.peer in measurements and measurements[link.peer].due <= now
             ]
-            if due and not self._is_busy():
+            if due_peers and not self._is_busy():
                 next_peer = min(
-                    due, key=lambda peer: (peer not in partners, measurements[peer].due, peer)
+                    due_peers, key=lambda peer: (peer not in partners, measurements[peer].due, peer)
                 )
                 await self._measure(next_peer)
 
@@ -120,7 +125,9 @@ class LinkProber:
             for peer, member in self._cluster.members.items()
             if member.live and member.rtt is not None and peer != self._cluster.me
         ]
-        return tuple(sorted(sorted(links, key=rank)[:MAX_LINKS], key=lambda link: link.peer))
+        most_important = sorted(links, key=rank)[:MAX_LINKS]
+        # A fixed order lets `_have_changed` compare old and new links pairwise.
+        return tuple(sorted(most_important, key=lambda link: link.peer))
 
     async def _measure(self, peer: str) -> None:
         last = self._measurements[peer]

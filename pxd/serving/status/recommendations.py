@@ -1,4 +1,9 @@
-"""Recommends well-known models for the machines of the cluster, the best first."""
+"""Recommends well-known models for the machines of the cluster, the best first.
+
+The catalog lists models, the best first. Each has several *repositories*: the same model in
+different formats and quantizations. `choose_files` picks the one that suits the machines, and
+forecasts a plan for it.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -29,6 +34,8 @@ def recommend(members: Members) -> list[Recommendation]:
         choice = _over_measured_links(choice, members)
         model = _recommendation(entry, choice, members)
         penalty = 0.0 if model.encoder else choice.penalty
+        # Text models first; then by the bytes of memory missing; then those with enough context for
+        # an agent; then by position in the catalog, moved down by the penalty of the chosen files.
         sort_keys[model] = (
             model.encoder,
             model.missing,
@@ -47,18 +54,19 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
     sources = {model.name: model.source or model.name for model in stored}
     for entry in catalog() if nodes else ():
         repositories = (*entry.gguf, *entry.repositories)
+        # The name under which each repository is stored, if it is.
         names = {
             repository.id: resolve_model_name(repository.id, sources) for repository in repositories
         }
-        for held in repositories:
-            if not names[held.id]:
+        for current in repositories:
+            if not names[current.id]:
                 continue
-            better = better_than(entry, held, nodes)
+            better = better_than(entry, current, nodes)
             if better and not names[better.id]:
                 yield (
-                    f"{names[held.id]} is not the best format for these machines: `pxd pull "
-                    f"{better.id}` downloads a better one, and `pxd rm {names[held.id]}` deletes "
-                    "the old ones"
+                    f"{names[current.id]} is not the best format for these machines: `pxd pull "
+                    f"{better.id}` downloads a better one, and `pxd rm {names[current.id]}` "
+                    "deletes the old ones"
                 )
                 break
 
@@ -79,12 +87,12 @@ def _recommendation(entry: CatalogEntry, choice: FileChoice, members: Members) -
     estimate = plan.fastest
     # Some executors dequantize weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
-    kv = StageSizes(cost, min(AGENT_CONTEXT, cost.context)).min_kv(0, cost.layers)
+    kv_bytes = StageSizes(cost, min(AGENT_CONTEXT, cost.context)).min_kv(0, cost.layers)
     stages = [stage for pipeline in plan.pipelines for stage in pipeline.stages]
-    cpus = {offer.id for offer in inputs.offers if offer.fallback}
+    cpu_offer_ids = {offer.id for offer in inputs.offers if offer.fallback}
     reports = (report for member in members.values() for report in member.record.stages)
     names = repository.id, name_for(repository.id), entry.name
-    measured = [
+    measured_tokens_per_s = [
         1 / report.token_s for report in reports if report.model in names and report.token_s
     ]
     return Recommendation(
@@ -92,17 +100,18 @@ def _recommendation(entry: CatalogEntry, choice: FileChoice, members: Members) -
         repository=repository.id,
         good_at=entry.good_at,
         size=cost.total_bytes + (cost.vision.weight_bytes if cost.vision else 0),
-        memory=int(cost.total_bytes * expansion) + kv + cost.vision_bytes,
+        memory=int(cost.total_bytes * expansion) + kv_bytes + cost.vision_bytes,
         tokens_per_s=1 / estimate.token_s if estimate else 0.0,
         prompt_tokens_per_s=estimate.prompt_tokens / estimate.ttft_s if estimate else 0.0,
         session_s=estimate.session_s if estimate else 0.0,
+        # At least 1 byte, since 0 means that the model fits.
         missing=max(1, plan.shortage.missing_bytes) if plan.shortage else 0,
         context=min(plan.context, cost.context),
         quantization=repository.label,
         kv_bits=choice.kv_bits,
-        needs_cpu=any(stage.host_layers or stage.node in cpus for stage in stages),
+        needs_cpu=any(stage.host_layers or stage.node in cpu_offer_ids for stage in stages),
         slow=not cost.encoder and choice.session_s > BEARABLE_SESSION_S,
-        measured_tokens_per_s=0.0 if cost.encoder else max(measured, default=0.0),
+        measured_tokens_per_s=0.0 if cost.encoder else max(measured_tokens_per_s, default=0.0),
         is_dequantized=expansion > 1,
         encoder=cost.encoder,
         vision=cost.vision is not None,

@@ -1,4 +1,8 @@
-"""Says which machines stand by for a model, and which ones it could not lose."""
+"""Says which machines stand by for a model, and which ones it could not lose.
+
+A *standby* keeps the files of some layers on disk, to take over quickly. A machine is *essential*
+if the others lack either the memory or the files to serve the model without it.
+"""
 
 from collections.abc import Sequence
 
@@ -13,11 +17,14 @@ from pxd.views.status_types import EssentialNode, StandbyView
 
 
 def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
+    """Return the model's standbys, and whether each has its layers on disk yet."""
     copies = _copies(model, members)
     views = []
     for standby in model.standby:
-        runs = copies[standby.node].runs if standby.node in copies else ()
-        on_disk = any(start <= standby.start and standby.end <= end for start, end in runs)
+        stored_layer_ranges = copies[standby.node].runs if standby.node in copies else ()
+        on_disk = any(
+            start <= standby.start and standby.end <= end for start, end in stored_layer_ranges
+        )
         views.append(StandbyView(standby.node, standby.start, standby.end, on_disk))
     return views
 
@@ -28,6 +35,7 @@ def essential_nodes(
     """Return the machines whose loss the others could not make up for by themselves."""
     if model.basis is None:
         return []
+    # Build the planner's inputs for a takeover, from the nodes whose software runs the model.
     able = able_members(model.support, members)
     inputs = inputs_of(model.name, model.basis.inputs.model, able)
     if not (model.on_demand or model.encoder):
@@ -35,12 +43,14 @@ def essential_nodes(
     inputs = takeover_inputs(inputs, model, models)
     copies = _copies(model, members)
     essential = []
-    for node in model.shared_nodes:
-        others = [held for holder, held in copies.items() if holder != node]
-        if not holds_model(without_machine(inputs, node)):
-            essential.append(EssentialNode(node, "memory"))
-        elif not (others and is_complete(others[0], others)):
-            essential.append(EssentialNode(node, "files"))
+    for node_id in model.shared_nodes:
+        # Copies may be partial. All are of the same files, so any one can name the model to
+        # `is_complete`, which checks that together they have all layers.
+        other_copies = [held for holder, held in copies.items() if holder != node_id]
+        if not holds_model(without_machine(inputs, node_id)):
+            essential.append(EssentialNode(node_id, "memory"))
+        elif not (other_copies and is_complete(other_copies[0], other_copies)):
+            essential.append(EssentialNode(node_id, "files"))
     return essential
 
 

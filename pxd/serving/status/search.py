@@ -1,4 +1,9 @@
-"""Finds models by words, on the hub and in the catalog, and tells whether they fit."""
+"""Finds models by words, on the hub and in the catalog, and tells whether they fit.
+
+The hub is Hugging Face, and the catalog is pxd's own list of well-known models. In a result,
+`missing` is the bytes of memory that the cluster lacks: 0 if the model fits, and None if unknown. A
+hub model's `refusal` says why pxd cannot run it.
+"""
 
 import re
 from contextlib import suppress
@@ -45,8 +50,11 @@ def _matches(words: str, known: list[Recommendation]) -> list[Recommendation]:
 
     def begins_a_word(word: str, text: str) -> bool:
         """Match at the start of a word, ignoring punctuation: "coder" is not in "cross-encoder"."""
+        # Allow punctuation between any two characters, so that "qwen25" finds "qwen2.5".
         letters = r"[\W_]*".join(re.findall(r"[^\W_]", word))
-        return bool(re.search(("" if word[0].isdigit() else "(?<![a-z])") + letters, text))
+        # A number may follow a letter, so that "3" finds "qwen3".
+        word_start = "" if word[0].isdigit() else "(?<![a-z])"
+        return bool(re.search(word_start + letters, text))
 
     texts = {}
     for model in known:
@@ -82,6 +90,7 @@ def _fit(model: HubModel, members: Members) -> tuple[int, int]:
     """Return the bytes of memory that are missing, and the context that fits. Without a usable
     configuration, only the weights count and the context is 0."""
     config = {} if encoder_task(model.config) else model.config  # The formula is for decoders.
+    # An empty or unknown configuration raises, which leads to the rough estimate below.
     with suppress(ValueError):
         cost = scaled_cost(with_windows_as_state(cost_from_config(config)), model.size)
         plan = forecast(inputs_of(model.name, cost, members)).plan

@@ -1,4 +1,8 @@
-"""Collects from the nodes' records how fast a model's pipelines have been."""
+"""Collects from the nodes' records how fast a model's pipelines have been.
+
+The first stage (the head) reports the speeds of the whole pipeline, and each stage its own decode
+time. Reports use 0 for "not measured", which becomes None here.
+"""
 
 from itertools import pairwise
 
@@ -26,6 +30,7 @@ def speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
 def _measured(
     pipeline: PipelinePlan, members: Members, links: Links, token_bytes: int
 ) -> SpeedMetrics | None:
+    """Return a pipeline's speeds, if any. `token_bytes` is the size of one token's hidden state."""
     head = head_report(pipeline, members)
     stages = pipeline.stages
     if head is None or not (head.token_s or head.ttft_s or head.concurrent_token_s):
@@ -35,9 +40,14 @@ def _measured(
         for stage in stages
         if stage.node in members
     )
-    times = [report.decode_s for report in reports if report and report.decode_s]
-    slowest = stages[times.index(max(times))] if len(times) == len(stages) else None
-    hops = [links.transfer(a.offer, b.offer, token_bytes) for a, b in pairwise(stages)]
+    decode_seconds = [report.decode_s for report in reports if report and report.decode_s]
+    # The bottleneck is known only if every stage has reported.
+    slowest = (
+        stages[decode_seconds.index(max(decode_seconds))]
+        if len(decode_seconds) == len(stages)
+        else None
+    )
+    hop_seconds = [links.transfer(a.offer, b.offer, token_bytes) for a, b in pairwise(stages)]
     return SpeedMetrics(
         prompt_tokens=head.ttft_tokens,
         ttft_ms=_ms(head.ttft_s) or None,
@@ -48,7 +58,8 @@ def _measured(
         tokens_per_s=round(head.tokens_per_s, 3) or None,
         bottleneck=slowest.node if slowest else None,
         bottleneck_device=slowest.device if slowest else 0,
-        network_ms=_ms(sum(hops) + links.transfer(stages[-1].offer, stages[0].offer, 0)),
+        # The hop back to the head carries only a token id, which counts as 0 bytes.
+        network_ms=_ms(sum(hop_seconds) + links.transfer(stages[-1].offer, stages[0].offer, 0)),
     )
 
 

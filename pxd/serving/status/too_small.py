@@ -10,7 +10,8 @@ from pxd.views.shortage import in_gib, rounded_like
 
 def too_small(plan: Plan) -> dict[str, str]:
     """Return an explanation for each node that can hold no layer of any planned model."""
-    needs: defaultdict[str, list[tuple[int, int, str]]] = defaultdict(list)
+    # For each of a node's devices and each model: (missing bytes, offered bytes, model name).
+    shortfalls_by_node: defaultdict[str, list[tuple[int, int, str]]] = defaultdict(list)
     for model in plan.models:
         if model.basis is None:
             continue
@@ -20,18 +21,26 @@ def too_small(plan: Plan) -> dict[str, str]:
             (sizes.weights(layer, layer + 1), sizes.min_kv(layer, layer + 1))
             for layer in range(inputs.model.layers)
         )
-        weights, kv = min(layer_sizes, key=sum)
+        # The smallest possible stage: the model's smallest layer, with a minimal KV cache.
+        weight_bytes, kv_bytes = min(layer_sizes, key=sum)
         for offer in inputs.offers:
-            needed = fixed_bytes(offer, inputs.settings) + math.ceil(weights * offer.expansion) + kv
-            needs[offer.node].append((needed - offer.memory, offer.memory, model.name))
+            # `expansion` is the factor by which weights grow when the device's executor loads them.
+            needed = (
+                fixed_bytes(offer, inputs.settings)
+                + math.ceil(weight_bytes * offer.expansion)
+                + kv_bytes
+            )
+            shortfalls_by_node[offer.node].append((needed - offer.memory, offer.memory, model.name))
     reasons = {}
-    for node, shortfalls in needs.items():
+    for node_id, shortfalls in shortfalls_by_node.items():
+        # The node's best case: the device and model that lack the least.
         missing, offered, name = min(shortfalls)
         if missing > 0:
-            _, lacks = in_gib(offered, missing)
-            has = rounded_like(offered, lacks)
-            reasons[node] = (
-                f"it holds no layers: pxd's own processes and one layer of {name} need {lacks} "
-                f"more than the {has} that it offers; raise its `--memory`"
+            _, missing_text = in_gib(offered, missing)
+            offered_text = rounded_like(offered, missing_text)
+            reasons[node_id] = (
+                f"it holds no layers: pxd's own processes and one layer of {name} need "
+                f"{missing_text} more than the {offered_text} that it offers; "
+                "raise its `--memory`"
             )
     return reasons

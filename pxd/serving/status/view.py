@@ -1,4 +1,13 @@
-"""Builds the status of the cluster as this node sees it."""
+"""Builds the status of the cluster as this node sees it.
+
+A *view* is a plain struct for `pxd status` and the web page. It is derived from the leader's plan
+and from the *records* that the members gossip about themselves. `node_views` and `model_views`
+build the views, and the `with_*` functions return copies with more detail. `planning` exports the
+planner's inputs, for `pxd plan`.
+
+Records use 0 for an unknown or unset number, and views mostly None: hence the `or None`. A model's
+`basis` holds the inputs from which it was planned, if there are any.
+"""
 
 import math
 from collections.abc import Mapping
@@ -61,7 +70,7 @@ from pxd.views.status_types import (
 from pxd.wire import COLLECTIVE_NAMES, ModelOptions
 
 
-def _device(record: NodeRecord) -> str:
+def _first_device_label(record: NodeRecord) -> str:
     if not record.devices:
         return "none"
     first = record.devices[0]
@@ -99,6 +108,7 @@ def node_views(
         record = member.record
         route = routes.get(peer)
         gone = not member.live
+        # Show one of these: the node's own problem, else its rejection, else that it is too small.
         problem = record.problem
         if not problem and peer == own_id:
             problem = refused
@@ -109,7 +119,7 @@ def node_views(
             id=record.id,
             name=record.name,
             state=member.state,
-            device=_device(record),
+            device=_first_device_label(record),
             memory_gib=round(record.memory / GIB, 6),
             stages=[] if gone else list(record.stages),
             problem="; ".join(filter(None, (*problems, problem))),
@@ -154,12 +164,12 @@ def _problems(record: NodeRecord) -> list[str]:
         f"{record.name}` retries now; `pxd logs {record.name}` has details"
         for entry in record.quarantined
     ]
-    # A stage says this itself.
-    held = {report.model for report in record.stages}
+    # The downgrades of a loaded model are shown with its stage instead.
+    loaded_models = {report.model for report in record.stages}
     problems += [
         f"plans for {entry.model} avoid {entry.reason}. `pxd resume {record.name}` tries again"
         for entry in record.downgrades
-        if entry.model not in held
+        if entry.model not in loaded_models
     ]
     if record.slow and not any(report.slow for report in record.stages):
         problems.append(
@@ -263,7 +273,7 @@ def model_views(
                 context_warning=is_short(model, limits.advertised),
                 options=model.options,
                 source=model.source,
-                size=_size(model),
+                size=_weight_bytes(model),
                 capabilities=_capabilities(
                     model, members, (capabilities or {}).get(model.name, [])
                 ),
@@ -275,7 +285,7 @@ def model_views(
                 ],
                 spares=_spare_views(model, members),
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
-                warning=_warning(model, members),
+                warning=_self_test_warnings(model, members),
                 standby=standby_views(model, members),
                 why_no_group=explain_no_group(grouping.why_no_group, names),
                 speculation=_speculation(model, members),
@@ -284,7 +294,7 @@ def model_views(
                     *_image_limitations(model, members),
                     *_missing_features(model, members),
                     *_experts_on_hosts(model, members),
-                    *_failed_backends(model),
+                    *_failed_collectives(model),
                 ],
             )
         )
@@ -301,6 +311,7 @@ def _spare_views(model: ModelPlan, members: Members) -> list[SpareView]:
 
 
 def _capabilities(model: ModelPlan, members: Members, extra: list[str]) -> list[str]:
+    """Return what a model can do. An embedding model or a reranker has only that capability."""
     # Only its files tell that a decoder is made for embeddings.
     copies = (held for member in members.values() for held in member.record.models)
     files = model.name, model.spec.files_digest
@@ -329,14 +340,14 @@ def _image_limitations(model: ModelPlan, members: Members) -> list[str]:
     ]
 
 
-def _size(model: ModelPlan) -> int:
+def _weight_bytes(model: ModelPlan) -> int:
     if model.basis is None:
         return 0
     cost = model.basis.inputs.model
     return cost.total_bytes + (cost.vision.weight_bytes if cost.vision else 0)
 
 
-def _warning(model: ModelPlan, members: Members) -> str:
+def _self_test_warnings(model: ModelPlan, members: Members) -> str:
     warnings = (pipeline_status(pipeline, members).warning for pipeline in model.all_pipelines)
     return " | ".join(dict.fromkeys(filter(None, warnings)))
 
@@ -358,9 +369,10 @@ def _without_fixed_layers(plan: Plan | None, node: str) -> list[str]:
 
 
 def _missing_features(model: ModelPlan, members: Members) -> list[str]:
+    """Say on which nodes a model lacks prefix caching or speculative decoding."""
     if model.encoder:
         return []
-    ready = []
+    ready_stages = []
     for pipeline in model.pipelines:
         for stage in pipeline.stages:
             member = members.get(stage.node)
@@ -368,23 +380,23 @@ def _missing_features(model: ModelPlan, members: Members) -> list[str]:
                 continue
             report = stage_report(member.record, pipeline.id, stage.device)
             if report and report.state == "ready":
-                ready.append((member.record.name, report))
-    without = {
+                ready_stages.append((member.record.name, report))
+    node_names_by_feature = {
         "prefix caching, so each prompt is computed in full": [
-            name for name, report in ready if not report.capabilities.prefix_cache
+            name for name, report in ready_stages if not report.capabilities.prefix_cache
         ],
         "speculative decoding": [
-            name for name, report in ready if not report.capabilities.can_rollback
+            name for name, report in ready_stages if not report.capabilities.can_rollback
         ],
     }
     return [
         f"on {', '.join(dict.fromkeys(names))} it has no {feature}"
-        for feature, names in without.items()
+        for feature, names in node_names_by_feature.items()
         if names
     ]
 
 
-def _failed_backends(model: ModelPlan) -> list[str]:
+def _failed_collectives(model: ModelPlan) -> list[str]:
     """Return why a group uses TLS although its link is trusted."""
     groups = (
         stage for pipeline in model.pipelines for stage in pipeline.stages if stage.other_ranks
@@ -478,6 +490,7 @@ class Planning(msgspec.Struct, frozen=True):
 
 def planning(plan: Plan | None, members: Members) -> Planning | None:
     """Return the current inputs of a plan; None if the cluster has none yet."""
+    # Prefer a text model to an encoder.
     models = sorted(plan.models if plan else (), key=lambda model: bool(model.encoder))
     model = next((model for model in models if model.basis), None)
     if model is None or model.basis is None:

@@ -1,4 +1,8 @@
-"""Checks that a model can do what a request asks for, and tokenizes texts to embed or to rerank."""
+"""Checks that a model can do what a request asks for, and tokenizes texts to embed or to rerank.
+
+An `EncoderTask` is "embedding", "rerank", or "" for text generation. It describes both what a model
+is made for and what a request asks. The two must match, except that a text model can also embed.
+"""
 
 from collections.abc import Collection
 from functools import partial
@@ -13,12 +17,12 @@ from pxd.planning.model import EncoderTask, encoder_of
 from pxd.serving.requests.generation import Generation, InvalidRequest, Prompt, TextPair
 from pxd.wire import Embed, EncoderPass, Task
 
-_USES: dict[EncoderTask, str] = {
+_MODEL_PURPOSES: dict[EncoderTask, str] = {
     "": "generates text",
     "embedding": "is an embedding model, for /v1/embeddings and /api/embed",
     "rerank": "is a reranker, for /v1/rerank",
 }
-_CANNOT: dict[EncoderTask, str] = {
+_REFUSALS: dict[EncoderTask, str] = {
     "": "It cannot chat or generate text",
     "embedding": "It does not support embeddings",
     "rerank": "pxd reranks only with encoders, such as BAAI/bge-reranker-v2-m3",
@@ -37,14 +41,17 @@ def check_task(model: str, task: EncoderTask, asked: EncoderTask) -> None:
     embeds_with_decoder = task == "" and asked == "embedding"
     if task != asked and not embeds_with_decoder:
         raise InvalidRequest(
-            f"{model} {_USES[task]}. {_CANNOT[asked]}; choose another model",
+            f"{model} {_MODEL_PURPOSES[task]}. {_REFUSALS[asked]}; choose another model",
             param="model",
             code="model_not_supported",
         )
 
 
 def check_capability(model: str, capabilities: Collection[str], asked: str) -> None:
-    """Like `check_task`, for a model on disk, so that it is not loaded in vain."""
+    """Like `check_task`, for a model on disk, so that it is not loaded in vain.
+
+    Empty `capabilities` are unknown, and pass.
+    """
     if capabilities and asked:
         check_task(model, encoder_of(capabilities), encoder_of([asked]))
 
@@ -62,6 +69,7 @@ def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generati
     dimensions = generation.dimensions
     if dimensions is None or dimensions == size:
         return
+    # Only Matryoshka embeddings (`shortens`) stay meaningful when they are truncated.
     if not embedding.shortens or size is None or dimensions > size:
         others = "longer ones" if embedding.shortens else "others"
         raise InvalidRequest(
@@ -108,6 +116,7 @@ async def encode_embedded(
 async def _special_tokens(tokenizer: TokenizerProcess, tenant: str) -> tuple[list[int], list[int]]:
     """Return the tokens that the model's tokenizer puts before each text, and those after it."""
     encode = partial(tokenizer.encode_input, truncate=False, tenant=tenant)
+    # An empty text has only the special tokens. Those that also begin another text are the opening.
     special = (await encode("", MAX_TOKENS)).tokens
     sample = (await encode("a", MAX_TOKENS)).tokens
     num_opening = max(n for n in range(len(special) + 1) if special[:n] == sample[:n])

@@ -2,6 +2,9 @@
 
 Clients send the whole conversation again in each turn, so an error for an old image would end it
 for good. Only what a person has just sent is refused. For all else the model reads a note.
+
+An image is identified by its `field`, the path to it in the request's JSON. Its `at` is the
+character offset in its message's text at which it appears.
 """
 
 from collections.abc import Mapping
@@ -37,6 +40,7 @@ def new_images(chat: Chat) -> list[MessageImage]:
     user_indices = [index for index, message in enumerate(chat) if message.role == "user"]
     if user_indices:
         last_user = user_indices[-1]
+        # Begin one message earlier, to see a tool's result just before the user message.
         tail = chat[max(0, last_user - 1) :]
         if not any(message.role == "tool" for message in tail):
             new_messages.append(chat[last_user])
@@ -85,16 +89,19 @@ def _with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
     text = message.content
     pieces: list[str] = []
     kept: list[MessageImage] = []
-    begin = 0  # The text before this offset is in `pieces`.
-    added = 0  # The length of the notes so far, by which later images shift.
+    copied_until = 0  # The text before this offset is in `pieces`.
+    shift = 0  # The length of the notes so far, by which later images shift.
     for image in message.images:
         if image.field not in reasons:
-            kept.append(replace(image, at=image.at + added))
+            kept.append(replace(image, at=image.at + shift))
             continue
-        before = "\n" if image.at > begin or (pieces and image.at == len(text)) else ""
-        after = "\n" if image.at < len(text) else ""
-        note = f"{before}[Attachment omitted: {reasons[image.field]}]{after}"
-        pieces += [text[begin : image.at], note]
-        begin = image.at
-        added += len(note)
-    return replace(message, content="".join((*pieces, text[begin:])), images=tuple(kept))
+        # Break the line after text, or after a note at the very end, which has no trailing break.
+        leading_break = (
+            "\n" if image.at > copied_until or (pieces and image.at == len(text)) else ""
+        )
+        trailing_break = "\n" if image.at < len(text) else ""
+        note = f"{leading_break}[Attachment omitted: {reasons[image.field]}]{trailing_break}"
+        pieces += [text[copied_until : image.at], note]
+        copied_until = image.at
+        shift += len(note)
+    return replace(message, content="".join((*pieces, text[copied_until:])), images=tuple(kept))

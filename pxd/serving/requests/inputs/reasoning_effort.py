@@ -1,4 +1,9 @@
-"""Turns a reasoning effort into variables of the chat template, or else into a budget."""
+"""Turns a reasoning effort into variables of the chat template, or else into a budget.
+
+Templates differ: some read the switch `enable_thinking`, some `thinking`, and some a level in
+`reasoning_effort`. An effort is a level such as "low", a boolean for on or off, or None if
+unspecified.
+"""
 
 from typing import Any
 
@@ -25,9 +30,11 @@ def with_reasoning(options: dict[str, Any], setting: Reasoning | None) -> dict[s
     A request that only turns reasoning on gets the model's effort.
     """
     switches = [options[name] for name in ("enable_thinking", "thinking") if name in options]
-    if setting is None or "reasoning_effort" in options or not all(switches):
+    request_turns_off = not all(switches)
+    if setting is None or "reasoning_effort" in options or request_turns_off:
         return options
     if setting == "off":
+        # Any switch left here is on, and overrides the setting.
         return options if switches else thinking_options(False) | options
     effort: str | bool = True if setting == "on" else setting
     return thinking_options(effort) | options

@@ -1,5 +1,10 @@
 """Decides a request's parameters: the client's values, else the model's settings, else those in its
-files, else the API's."""
+files, else the API's.
+
+None means "not decided yet". The ingress calls `with_settings` (what the owner has set with `pxd
+set`), `with_defaults` and `with_reasoning_budget`, each of which fills in only such values.
+`sampling_params` decides the rest. The `Vocabulary` carries the defaults from the model's files.
+"""
 
 import secrets
 from typing import Any, TypeVar, cast
@@ -25,6 +30,7 @@ Number = TypeVar("Number", int, float)
 StructT = TypeVar("StructT", bound=msgspec.Struct)
 
 _SAMPLING = tuple(name for name in Sampling.__struct_fields__ if name in FIELDS)
+"""The sampling parameters that also exist as model settings."""
 
 
 def with_settings(
@@ -34,6 +40,7 @@ def with_settings(
     begins with one."""
     if generation.embeds:
         if generation.truncate is None and settings.truncate:
+            # Turn truncation on, with no limit but the model's own.
             generation = msgspec.structs.replace(generation, truncate=MAX_CONTEXT)
         return prompt, generation
     sampling = _fill_unset(
@@ -91,6 +98,7 @@ def sampling_params(
         top_p=_or_default(asked.top_p, vocabulary.top_p),
         top_k=_or_default(asked.top_k, vocabulary.top_k),
         min_p=_or_default(asked.min_p, vocabulary.min_p),
+        # A client's seed may be negative or larger than the 63 bits that the wire allows.
         seed=seed & ((1 << 63) - 1),
         **_penalties(asked, vocabulary),
         logit_bias=asked.logit_bias,
@@ -105,6 +113,8 @@ def _penalties(asked: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the fields of `SamplingParams` for penalties; see `Sampling.repeat_last_n`."""
     windows = asked.repeat_last_n, vocabulary.penalty_window, asked.default_repeat_last_n
     window = next((size for size in windows if size is not None), None)
+    # Here 0 turns penalties off, -1 counts all tokens, and None counts as vLLM does. In
+    # `SamplingParams`, that last mode is a `penalty_window` of 0.
     if window == 0:
         return {}
     return {

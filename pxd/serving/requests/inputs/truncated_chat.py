@@ -34,6 +34,8 @@ async def encode_newest(
     user_indices = [index for index, message in enumerate(chat) if message.role == "user"]
     last_user = max(user_indices, default=0)
     later_answers = [i for i in range(last_user, len(chat)) if chat[i].role == "assistant"]
+    # Where the kept part may begin, in order: at a user message or, within the last turn's tool
+    # calls, at an assistant message.
     starts = [0, *user_indices, *later_answers]
 
     def drop_before(start: int) -> tuple[Message, ...]:
@@ -44,7 +46,8 @@ async def encode_newest(
         )
         return *kept, *chat[start:]
 
-    # Ollama shifts the context while it generates. pxd does not, so it reserves some for output.
+    # Ollama shifts the context while it generates. pxd does not, so it reserves `max_tokens` for
+    # the output, but at most a quarter of the context.
     prompt_budget = context - min(max_tokens or context, context // 4)
     # Binary search for the earliest start that fits.
     low, high = 0, len(starts) - 1
@@ -55,4 +58,5 @@ async def encode_newest(
             high = middle
         except PromptTooLong:
             low = middle + 1
+    # If even the shortest chat exceeds the budget, it may use the reserve too.
     return await encode(drop_before(starts[low]), context)

@@ -1,4 +1,9 @@
-"""Turns output tokens into the text that the client sees, up to a stop string."""
+"""Turns output tokens into the text that the client sees, up to a stop string.
+
+Text passes through the detokenizer, the stop matcher, the reasoning parser and the tool call
+parser, in this order. Each may hold back text that is still ambiguous, and is flushed when the
+output finishes.
+"""
 
 from collections import deque
 from collections.abc import Sequence
@@ -37,7 +42,9 @@ class OutputText:
         self._calls = ToolCallParser(vocabulary.tool_format, allowed)
         self._one_call = one_call
         if allowed:
+            # Tell the reasoning parser which markers enclose a tool call.
             self._reasoning.call = vocabulary.tool_format.outer_markers
+        # How many characters have entered the stop matcher, and how many it has passed on.
         self._decoded_chars = 0
         self._emitted_chars = 0
         self._pending_logprobs: deque[tuple[int, TokenLogprobs]] = deque()
@@ -56,28 +63,28 @@ class OutputText:
             if logprobs:
                 scored = with_pieces(self._vocabulary, token, logprobs[index])
                 self._pending_logprobs.append((self._decoded_chars, scored))
-            certain, stopped = self._match_stops(self._detokenizer.add([token]))
-            text += certain
+            safe_text, stopped = self._match_stops(self._detokenizer.add([token]))
+            text += safe_text
             if stopped:
                 # Draft tokens accepted after the stop string are not part of the output.
                 tokens = tokens[: index + 1]
                 break
         if finish is not None and not stopped:
-            certain, _ = self._match_stops(self._detokenizer.finish())
-            text += certain + self._stops.finish()
+            safe_text, _ = self._match_stops(self._detokenizer.finish())
+            text += safe_text + self._stops.finish()
             stopped = bool(self._stops.found)
         self._emitted_chars += len(text)
-        complete = finish is not None and self._emitted_chars == self._decoded_chars
-        ended: Finish | None = "stop" if stopped else finish
-        reasoning, content, calls = self._parse(text, ended)
+        is_all_emitted = finish is not None and self._emitted_chars == self._decoded_chars
+        finish_reason: Finish | None = "stop" if stopped else finish
+        reasoning, content, calls = self._parse(text, finish_reason)
         if self._one_call and calls:
             calls = calls[:1]
-            ended = "stop"
+            finish_reason = "stop"
         return Delta(
             text=content,
             tokens=len(tokens),
-            finish=ended,
-            logprobs=self._pop_logprobs(complete),
+            finish=finish_reason,
+            logprobs=self._pop_logprobs(is_all_emitted),
             reasoning=reasoning,
             calls=calls,
             stopped_by=self._stops.found,

@@ -21,6 +21,7 @@ class Validation:
         constraint = generation.constraint
         schema = constraint.text if constraint and constraint.kind == "json_schema" else ""
         self._schema = schema if needs_validation(schema) else ""
+        """The JSON schema to check the whole text against; empty if no check is needed."""
         self._text: list[str] = []
 
     async def check(self, delta: Delta) -> None:

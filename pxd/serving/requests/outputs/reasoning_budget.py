@@ -21,9 +21,11 @@ class ReasoningBudget:
         """`tokens` None means no limit."""
         self._parser = vocabulary.reasoning_parser(prompt)
         self._detokenizer = vocabulary.detokenizer()
+        # The tokens of a sentence that leads from the reasoning over to the answer.
         wrap_up = vocabulary.wrap_up if (tokens or 0) >= MIN_TO_WRAP_UP else ()
         self._closing = (*wrap_up, *vocabulary.end_of_reasoning)
         self._tokens_left = tokens
+        """None if there is no limit, or once the reasoning has been cut."""
         if tokens and wrap_up:
             self._tokens_left = tokens - len(self._closing)
 

@@ -12,31 +12,31 @@ class StopMatcher:
 
     def __init__(self, stops: Sequence[str]) -> None:
         self._stops = tuple(stop for stop in stops if stop)
-        self._held = ""
+        self._pending_text = ""
         self.found = ""
-        """The stop string that ended the text."""
+        """The stop string that ended the text; empty until one does."""
 
     def add(self, text: str) -> tuple[str, bool]:
         """Return the text that is safe to emit, and whether a stop string has ended the text."""
         if self.found:
             return "", True
-        self._held += text
-        matches = self._find_stops(self._held)
+        self._pending_text += text
+        matches = self._find_stops(self._pending_text)
         partial_start = self._find_partial_match()
         # A match has to wait if a partial match that begins earlier may still complete.
-        if matches and min(matches)[0] <= partial_start:
+        if any(start <= partial_start for start, _ in matches):
             end, self.found = min(matches)
-            certain = self._held[:end]
-            self._held = ""
-            return certain, True
-        certain = self._held[:partial_start]
-        self._held = self._held[partial_start:]
-        return certain, False
+            safe_text = self._pending_text[:end]
+            self._pending_text = ""
+            return safe_text, True
+        safe_text = self._pending_text[:partial_start]
+        self._pending_text = self._pending_text[partial_start:]
+        return safe_text, False
 
     def finish(self) -> str:
         """Return the text that was held back, up to a stop string in it; the text has ended."""
-        held = self._held
-        self._held = ""
+        held = self._pending_text
+        self._pending_text = ""
         matches = self._find_stops(held)
         if not matches:
             return held
@@ -50,8 +50,8 @@ class StopMatcher:
     def _find_partial_match(self) -> int:
         """Return where the first partial match in the held text begins, or the text's length."""
         longest = max((len(stop) for stop in self._stops), default=1)
-        for index in range(max(0, len(self._held) - longest + 1), len(self._held)):
-            rest = self._held[index:]
+        for index in range(max(0, len(self._pending_text) - longest + 1), len(self._pending_text)):
+            rest = self._pending_text[index:]
             if any(len(rest) < len(stop) and stop.startswith(rest) for stop in self._stops):
                 return index
-        return len(self._held)
+        return len(self._pending_text)

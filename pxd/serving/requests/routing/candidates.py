@@ -1,4 +1,9 @@
-"""Describes a model's pipelines to the router, from the records of their nodes."""
+"""Describes a model's pipelines to the router, from the records of their nodes.
+
+The router (`choose_pipeline.py`) knows nothing of plans or gossip. This module reduces each
+pipeline to a `PipelineCandidate` for it. `states` always has one status per entry of
+`model.all_pipelines`, in the same order.
+"""
 
 from pxd.cluster.pipeline_status import (
     Members,
@@ -71,6 +76,7 @@ def candidates_of(
         report = None
         degraded = False
         if ready:
+            # A pipeline's requests are counted on the device of its first stage.
             load_by_device = dict(members[pipeline.head].record.loads)
             load = load_by_device.get(pipeline.stages[0].device, 0)
             report = head_report(pipeline, members)
@@ -82,6 +88,7 @@ def candidates_of(
             healthy=ready,
             load=load,
             kv_pressure=report.kv_pressure if report else 0,
+            # The router takes a report for a new one only if the load has changed.
             report=(load,),
             fits=_fits(state, tokens),
             degraded=degraded,
@@ -94,4 +101,5 @@ def candidates_of(
 
 
 def _fits(state: PipelineStatus, tokens: int) -> bool:
+    """Whether the pipeline's KV cache, if empty, could hold `tokens`."""
     return blocks_for(tokens) <= state.capabilities.kv_tokens // BLOCK_TOKENS

@@ -8,6 +8,10 @@ answered soonest. It reads no clock: callers pass the times, in seconds.
 
 A pipeline's *excess* is its load above that of the least loaded one, in requests. Each kind of
 affinity has a *slack*: the max excess that it accepts.
+
+A *session* is a key that the requests of one conversation share. Each node that takes requests (an
+*ingress*) has its own router, and learns of the others' requests only from the load that a
+pipeline's first node (its *head*) reports.
 """
 
 import hashlib
@@ -47,7 +51,7 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
     load: int = 0
     """The number of requests that the head last reported."""
     kv_pressure: int = 0
-    """See `KvUsage.pressure`."""
+    """How full the KV cache is, as a level that rises from 0; see `KvUsage.pressure`."""
     report: tuple[int, ...] = ()
     """Identifies the head's report, so that a repeated one is not mistaken for a new one."""
     fits: bool = True
@@ -55,9 +59,10 @@ class PipelineCandidate(msgspec.Struct, frozen=True, kw_only=True):
     degraded: bool = False
     """Whether a node or an executor is not responding."""
     retires: bool = False
+    """Whether the plan is replacing the pipeline."""
     prefix_cache: bool = True
     slowdown: float = 1.0
-    """See `PipelinePlan.slowdown`."""
+    """How many times slower than the model's fastest pipeline it is estimated to be."""
 
 
 class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +80,7 @@ class _Pipeline(msgspec.Struct):
     held: int = 0
     """Requests from this ingress that are running there."""
     served: int = 0
+    """All requests sent there so far. It breaks ties, which gives round robin."""
     report: tuple[int, ...] | None = None
     held_at_report: int = 0
     """`held` when the head last reported its load."""
@@ -110,7 +116,14 @@ class Router:
         return chosen
 
     def _choose_soonest(self, candidates: Sequence[PipelineCandidate], hints: RoutingHints) -> str:
-        """Choose among equally healthy pipelines, by cached prefix, session and load."""
+        """Choose among equally healthy pipelines, by cached prefix, session and load.
+
+        The first rule that applies decides:
+        1. The longest known prefix, unless there is a session and all are equally fast.
+        2. The hash of the session.
+        3. The hash of the prompt's first blocks.
+        4. The lowest KV pressure, and then the lowest load.
+        """
         # The load under which the fastest pipeline would take as long for this request.
         loads = {
             candidate.id: (self._estimate_load(candidate) + 1) * candidate.slowdown - 1
@@ -148,7 +161,8 @@ class Router:
         ]
         if hints.prefix and within_slack:
             # Every ingress hashes the first blocks of an unknown prefix to the same pipeline.
-            return rendezvous(hints.prefix[:HASHED_BLOCKS][-1].hex(), within_slack)
+            leading_hash = hints.prefix[:HASHED_BLOCKS][-1]  # It covers the blocks before it too.
+            return rendezvous(leading_hash.hex(), within_slack)
 
         def by_usage(candidate: PipelineCandidate) -> tuple[int, float, int]:
             return candidate.kv_pressure, loads[candidate.id], self._pipelines[candidate.id].served
@@ -217,8 +231,8 @@ class Router:
 
     def _choose_by_prefix(self, excess: Mapping[str, float], prefix: Prefix) -> str | None:
         """Return the pipeline with the longest cached prefix that is worth its excess load."""
-        for length, pipeline_id in self._prefixes.find(prefix):
-            slack = min(max(HASHED_SLACK, length // BLOCKS_PER_SLACK), MAX_PREFIX_SLACK)
+        for num_blocks, pipeline_id in self._prefixes.find(prefix):
+            slack = min(max(HASHED_SLACK, num_blocks // BLOCKS_PER_SLACK), MAX_PREFIX_SLACK)
             if pipeline_id in excess and excess[pipeline_id] <= slack:
                 return pipeline_id
         return None

@@ -21,8 +21,9 @@ class CircuitBreaker:
 
     def taken(self, now: float) -> None:
         """Record that a request is sent to the pipeline."""
+        # If a pause has just ended, this request is the probe, and the next pause begins.
         if not self.is_open(now):
-            self._pause(now)
+            self._schedule_probe(now)
 
     def failed(self, began: float, now: float) -> None:
         """Record a failure for a request sent at `began`.
@@ -32,14 +33,14 @@ class CircuitBreaker:
         if began >= self._failed_at:
             self._num_failures += 1
             self._failed_at = now
-            self._pause(now)
+            self._schedule_probe(now)
 
     def succeeded(self, began: float) -> None:
         """Record a success for a request sent at `began`."""
         if began >= self._failed_at:
             self._num_failures = 0
 
-    def _pause(self, now: float) -> None:
+    def _schedule_probe(self, now: float) -> None:
         """Schedule the next probe. This matters only once enough failures open the circuit."""
         step = min(max(0, self._num_failures - FAILURES_TO_OPEN), len(PAUSES_S) - 1)
         self._probe_at = now + PAUSES_S[step]

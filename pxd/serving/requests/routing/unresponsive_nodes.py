@@ -1,4 +1,9 @@
-"""Moves requests away from nodes and executors that do not respond."""
+"""Moves requests away from nodes and executors that do not respond.
+
+Two things count as *silent*: a node that membership suspects of being dead, and a pipeline whose
+head (its scheduler) reports a stalled step. An *attempt* is one submission of a request to a
+pipeline. Failing it makes `recovery.py` submit the request again.
+"""
 
 import math
 
@@ -24,7 +29,7 @@ class Failover:
     def __init__(self, dispatch: Dispatch) -> None:
         self._dispatch = dispatch
         self._cluster = dispatch.cluster
-        # Since when each node or pipeline has been silent.
+        # Since when each node or pipeline has been silent, by peer id or pipeline id.
         self._silent_since: dict[str, float] = {}
 
     async def run(self) -> None:
@@ -36,17 +41,18 @@ class Failover:
         """
         while True:
             changed = self._cluster.changed.event
-            with trio.move_on_after(self._check(trio.current_time())):
+            with trio.move_on_after(self._move_or_notify(trio.current_time())):
                 await changed.wait()
 
-    def _check(self, now: float) -> float:
+    def _move_or_notify(self, now: float) -> float:
         """Move or notify the attempts on silent nodes. Return the seconds until the next check."""
         members = self._cluster.members
         suspects = {peer for peer, member in members.items() if member.state == "suspect"}
         stalled = self._stalled_pipeline_ids()
-        before = self._silent_since
-        self._silent_since = {key: before.get(key, now) for key in suspects | stalled}
-        if not self._silent_since and not before:
+        previously_silent = self._silent_since
+        self._silent_since = {key: previously_silent.get(key, now) for key in suspects | stalled}
+        # After a silence ends, one more pass is needed to clear the clients' notices.
+        if not self._silent_since and not previously_silent:
             return math.inf
         next_check_s = SILENCE_S
         for attempt in self._dispatch.attempts.values():
@@ -56,11 +62,13 @@ class Failover:
             if not silent or attempt.lost:
                 continue
             longest_silent = min(silent, key=self._silent_since.__getitem__)
-            due = self._silent_since[longest_silent] + GRACE_S
+            move_at = self._silent_since[longest_silent] + GRACE_S
+            # Recent output speaks against a suspicion. But a stalled pipeline still sends
+            # heartbeats.
             if attempt.pipeline not in stalled:
-                due = max(due, attempt.heard + SILENCE_S)
-            if now < due:
-                next_check_s = min(next_check_s, due - now)
+                move_at = max(move_at, attempt.heard + SILENCE_S)
+            if now < move_at:
+                next_check_s = min(next_check_s, move_at - now)
                 continue
             who = members[longest_silent].record.name if longest_silent in members else "an engine"
             if not attempt.stays and self._has_healthy_pipeline(attempt, now):
