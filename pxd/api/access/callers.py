@@ -123,7 +123,7 @@ class Caller:
             salt = hashlib.sha256(salt.ljust(32) + cache_salt.encode(errors="replace")).digest()
         return Tenant(self.name if self.key else "", salt)
 
-    async def compute(self, seconds: float) -> None:
+    async def charge_cpu(self, seconds: float) -> None:
         """Charge `seconds` of event loop time, and wait while the caller is over its quota."""
         if self.is_owner:
             return
@@ -143,14 +143,14 @@ class Caller:
             yield
             return
         async with self._quotas.locks.setdefault(self.name, trio.Lock()):
-            await self.compute(0)
+            await self.charge_cpu(0)
             began = time.process_time()
             try:
                 yield
             finally:
                 self._quotas.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
 
-    def hold(self, size: int) -> None:
+    def charge_memory(self, size: int) -> None:
         """Charge `size` bytes to the caller's memory quota until the request ends.
 
         Raises:
@@ -224,11 +224,11 @@ class IdentifyCaller:
         async def throttled_receive() -> Message:
             message = await receive()
             if size := len(message.get("body", b"")):
-                await caller.compute(max(size * BYTE_S, PIECE_S))
+                await caller.charge_cpu(max(size * BYTE_S, PIECE_S))
             return message
 
         with closing(caller):
-            await caller.compute(REQUEST_S)
+            await caller.charge_cpu(REQUEST_S)
             await self._app(scope, throttled_receive, send)
 
     def _identify(self, request: Request) -> Caller:

@@ -11,7 +11,7 @@ from pxd.models.catalog import asked_for
 from pxd.views.status_types import ClusterStatus
 
 
-def permitted(request: Request, daemon: Daemon, asked: str | None) -> str | None:
+def resolve_permitted_model(request: Request, daemon: Daemon, asked: str | None) -> str | None:
     """Resolve the requested model name or alias, and check that the caller's key may use it.
 
     If no model is requested, a restricted key gets the first of its models that the cluster has.

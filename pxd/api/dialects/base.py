@@ -108,8 +108,8 @@ class Choice:
 class ResponseFormatter(ABC):
     """Formats the choices of one request as a dialect's response.
 
-    A non-streaming response calls only `whole`. A stream calls `begin`, then `piece` for each
-    delta, and finally `end` or `failure`.
+    A non-streaming response calls only `format_response`. A stream calls `begin`, then
+    `format_delta` for each delta, and finally `end` or `failure`.
     """
 
     media_type = "text/event-stream; charset=utf-8"
@@ -121,14 +121,14 @@ class ResponseFormatter(ABC):
     """Whether a stream keeps log probabilities after it has sent them."""
 
     @abstractmethod
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         """Return the body of a non-streaming response, ready to be encoded as JSON."""
 
     def begin(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
         """Return the events that open a stream."""
         return b""
 
-    def piece(self, choice: Choice, delta: Delta, /) -> bytes:  # noqa: ARG002
+    def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:  # noqa: ARG002
         """Return the events for a delta, which has already been added to the choice."""
         return b""
 

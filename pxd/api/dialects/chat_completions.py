@@ -36,8 +36,8 @@ from pxd.api.parsing.tool_choice import (
     Arguments,
     Function,
     FunctionTool,
+    apply_tool_choice,
     arguments_text,
-    offered,
 )
 from pxd.api.parsing.unsupported_fields import refused
 from pxd.serving.requests.generation import (
@@ -229,13 +229,13 @@ def _parse_tools(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ..
     """Return the request's tools, and whether the model must call one."""
     functions = [tool.tool(f"tools[{index}]") for index, tool in enumerate(tools)]
     if not isinstance(choice, ToolChoice):
-        return offered(functions, choice)
+        return apply_tool_choice(functions, choice)
     if allowed := choice.allowed_tools:
-        return offered(
+        return apply_tool_choice(
             functions, allowed.mode, [tool.tool("tool_choice").name for tool in allowed.tools]
         )
     chosen = choice.function or choice.custom
-    return offered(functions, "required", [chosen.name] if chosen else [])
+    return apply_tool_choice(functions, "required", [chosen.name] if chosen else [])
 
 
 def _reasoning_effort(request: ChatRequest) -> str | bool | None:
@@ -314,7 +314,7 @@ class ChatFormatter(ResponseFormatter):
             "model": choices[0].model,
         }
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         return {
             **self._build_envelope(choices, "chat.completion"),
             "choices": [_choice_json(choice, self._custom_tool_names) for choice in choices],
@@ -325,7 +325,7 @@ class ChatFormatter(ResponseFormatter):
         self._envelope = self._build_envelope(choices, "chat.completion.chunk")
         return b""
 
-    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
+    def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
         # A comment, which clients skip. pxd's own page shows it.
         data = b": recovered\n\n" if choice.recovered else b""
         data += self._role_chunks(choice)

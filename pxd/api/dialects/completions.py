@@ -108,7 +108,7 @@ class CompletionFormatter(ResponseFormatter):
             "model": choices[0].model,
         }
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         entries = []
         for index, choice in enumerate(choices):
             text, logprobs = self._apply_echo(choice, choice.text, choice.logprobs, first=True)
@@ -150,7 +150,7 @@ class CompletionFormatter(ResponseFormatter):
         self._envelope = self._build_envelope(choices)
         return b""
 
-    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
+    def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
         first = choice.index not in self._text_offsets
         text, logprobs = self._apply_echo(choice, delta.text, delta.logprobs, first=first)
         text_offset = self._text_offsets.get(choice.index, 0)

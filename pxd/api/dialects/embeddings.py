@@ -124,7 +124,7 @@ class EmbeddingFormatter(ResponseFormatter):
     def __init__(self, *, as_base64: bool) -> None:
         self._as_base64 = as_base64
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         tokens = sum(choice.prompt_tokens for choice in choices)
         return {
             "object": "list",
@@ -149,7 +149,7 @@ class EmbedFormatter(ResponseFormatter):
         self._model = model
         self._started_ns = time.monotonic_ns()
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         if not choices:
             return {"model": self._model, "embeddings": []}
         return {
@@ -162,6 +162,6 @@ class EmbedFormatter(ResponseFormatter):
 
 
 class OldEmbeddingsFormatter(ResponseFormatter):
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
         return {"embedding": list(choice.embedding)}

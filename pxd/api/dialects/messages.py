@@ -28,7 +28,7 @@ from pxd.api.parsing.message_content import (
 )
 from pxd.api.parsing.response_format import json_schema
 from pxd.api.parsing.sampling_params import Count, StopString, stop_strings
-from pxd.api.parsing.tool_choice import MAX_TOOLS, arguments_text, offered
+from pxd.api.parsing.tool_choice import MAX_TOOLS, apply_tool_choice, arguments_text
 from pxd.cluster.model_settings import MAX_STOPS, Probability
 from pxd.serving.requests.generation import (
     Delta,
@@ -226,13 +226,13 @@ def _parse_tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
     skip_server_tools([kind for kind, tool in offers if not tool], alone=not tools)
     match request.tool_choice:
         case None:
-            return offered(tools, None)
+            return apply_tool_choice(tools, None)
         case AnthropicToolChoice(type="tool", name=name):
-            return offered(tools, "required", [name])
+            return apply_tool_choice(tools, "required", [name])
         case AnthropicToolChoice(type="any"):
-            return offered(tools, "required")
+            return apply_tool_choice(tools, "required")
         case AnthropicToolChoice(type=choice):
-            return offered(tools, choice)  # type: ignore[arg-type]
+            return apply_tool_choice(tools, choice)  # type: ignore[arg-type]
 
 
 def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
@@ -360,7 +360,7 @@ class MessagesFormatter(ResponseFormatter):
         self._open_block = ""
         """`text`, `thinking`, the id of a tool call, or empty if no block is open."""
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
         content: list[dict[str, Any]] = []
         if choice.reasoning:
@@ -394,7 +394,7 @@ class MessagesFormatter(ResponseFormatter):
     def _event(self, kind: str, **fields: Any) -> bytes:
         return event({"type": kind, **fields}, kind)
 
-    def piece(self, _: Choice, delta: Delta, /) -> bytes:
+    def format_delta(self, _: Choice, delta: Delta, /) -> bytes:
         data = b""
         if delta.reasoning:
             data += self._append_text("thinking", delta.reasoning)

@@ -25,7 +25,13 @@ from pxd.api.parsing.sampling_params import (
     TokenCount,
     stop_strings,
 )
-from pxd.api.parsing.tool_choice import MAX_TOOLS, Arguments, FunctionTool, arguments_text, offered
+from pxd.api.parsing.tool_choice import (
+    MAX_TOOLS,
+    Arguments,
+    FunctionTool,
+    apply_tool_choice,
+    arguments_text,
+)
 from pxd.api.parsing.unsupported_fields import refused
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
 from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
@@ -158,7 +164,7 @@ def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
         num_images += len(message.images or ())
     if not chat:
         return _load_request(request, _chat_fields)
-    tools, _ = offered([tool.tool() for tool in request.tools or ()], None)
+    tools, _ = apply_tool_choice([tool.tool() for tool in request.tools or ()], None)
     parsed = request.parsed(tuple(chat), tools=tools, drops_oldest=bool(request.truncate))
     return parsed, OllamaFormatter(_chat_fields)
 
@@ -253,7 +259,7 @@ class OllamaLoadFormatter(ResponseFormatter):
         self._fields = fields
         self._reason = reason
 
-    def whole(self, _: Sequence[Choice]) -> Any:
+    def format_response(self, _: Sequence[Choice]) -> Any:
         return self._fields | {"created_at": _now(), "done": True, "done_reason": self._reason}
 
 
@@ -314,11 +320,11 @@ class OllamaFormatter(ResponseFormatter):
             "eval_duration": now - first_token_ns,
         }
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
         return self._line(choice, choice, *choice.calls) | self._statistics(choice)
 
-    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
+    def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
         if choice.finish:
             self._last_delta = delta
         if choice.finish or not (delta.text or delta.reasoning):

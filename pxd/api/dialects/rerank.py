@@ -102,7 +102,7 @@ class RerankFormatter(ResponseFormatter):
         self._documents = documents
         self._as_list = as_list
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         # A score travels as an embedding with one element.
         best = sorted(choices, key=lambda choice: -choice.embedding[0])[: self._top_n]
         results = [self._result(choice.index, choice.embedding[0]) for choice in best]

@@ -180,7 +180,7 @@ class ResponsesParser:
         response_format = request.text.format if request.text else None
         added_tools = (tool for item in chat for tool in item.tools or ())
         client_tools = ClientTools([*(request.tools or ()), *added_tools])
-        tools, must_call = client_tools.offered(request.tool_choice)
+        tools, must_call = client_tools.apply_choice(request.tool_choice)
         reasoning = request.reasoning or ReasoningOptions()
         wants_logprobs = LOGPROBS in (request.include or ())
         generation = request.generation(
@@ -386,7 +386,7 @@ class ResponsesFormatter(ResponseFormatter):
         self._sequence_number = 0
         self._items: list[dict[str, Any]] = []
 
-    def whole(self, choices: Sequence[Choice]) -> Any:
+    def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
         calls = tuple(
             CallDelta(index, call.arguments, call.id, call.name)
@@ -401,7 +401,7 @@ class ResponsesFormatter(ResponseFormatter):
             reasoning=choice.reasoning,
             calls=calls,
         )
-        self.piece(choice, delta)
+        self.format_delta(choice, delta)
         self.end(choices)
         return self._response(choice)
 
@@ -460,7 +460,7 @@ class ResponsesFormatter(ResponseFormatter):
         data = self._event("response.created", response=response)
         return data + self._event("response.in_progress", response=response)
 
-    def piece(self, choice: Choice, delta: Delta, /) -> bytes:
+    def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
         data = b""
         if delta.reasoning:
             data += self._switch_item("reasoning", choice)

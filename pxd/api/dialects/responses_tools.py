@@ -18,7 +18,7 @@ from pxd.api.parsing.client_tools import (
     predefined_tool,
     skip_server_tools,
 )
-from pxd.api.parsing.tool_choice import MAX_TOOL_NAME, MAX_TOOLS, offered
+from pxd.api.parsing.tool_choice import MAX_TOOL_NAME, MAX_TOOLS, apply_tool_choice
 from pxd.api.parsing.unsupported_fields import refused
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
@@ -97,14 +97,14 @@ class ClientTools:
             self._by_name[origin.name].append(name)
             self._by_namespace[origin.namespace].append(name)
 
-    def offered(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
+    def apply_choice(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
         """Apply `tool_choice`. Return all functions, and whether the model must call one."""
         if not isinstance(choice, FlatChoice):
-            return offered(self._functions.values(), choice)
+            return apply_tool_choice(self._functions.values(), choice)
         listed = [choice] if choice.tools is None else choice.tools
         distinct = {(entry.type, entry.namespace, entry.name): entry for entry in listed}
         names = (name for entry in distinct.values() for name in self._resolve_names(entry))
-        return offered(self._functions.values(), choice.mode or "required", names)
+        return apply_tool_choice(self._functions.values(), choice.mode or "required", names)
 
     def _resolve_names(self, choice: FlatChoice) -> list[str]:
         """Return the functions that a choice means. Models and clients may omit the namespace."""

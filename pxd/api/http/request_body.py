@@ -50,22 +50,22 @@ async def read_json_body(request: Request) -> bytes:
     received = bytearray()
     announced = _announced_length(request)
     # Reserve it all up front: large bodies that grew side by side would all be refused halfway.
-    caller.hold(announced)
+    caller.charge_memory(announced)
     try:
         with trio.fail_after(BODY_TIMEOUT_S):
             async for chunk in request.stream():
                 if len(received) + len(chunk) > request.state.max_body:
                     raise _too_large(request.state.max_body)
                 received += chunk
-                caller.hold(min(len(chunk), len(received) - announced))
+                caller.charge_memory(min(len(chunk), len(received) - announced))
     except trio.TooSlowError:
         message = f"The request body did not arrive within {BODY_TIMEOUT_S:g} s"
         raise ApiError(408, message, code="request_timeout") from None
     body = bytes(received)
     del received
     decoding_bytes = decoded_size(body) - len(body)
-    caller.hold(decoding_bytes)
-    await caller.compute(decoding_bytes * BYTE_S)
+    caller.charge_memory(decoding_bytes)
+    await caller.charge_cpu(decoding_bytes * BYTE_S)
     return body
 
 

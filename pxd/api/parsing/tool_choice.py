@@ -14,7 +14,7 @@ MAX_TOOL_NAME = 256
 MAX_TOOLS_BYTES = 2 << 20
 
 
-def offered(
+def apply_tool_choice(
     tools: Iterable[Tool],
     choice: Literal["auto", "none", "required"] | None,
     only: Iterable[str] | None = None,

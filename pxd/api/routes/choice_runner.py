@@ -148,7 +148,7 @@ class ChoiceRunner:
             yield
 
     async def _start(self, choice: Choice) -> RequestStream:
-        await self._caller.compute(REQUEST_S if choice.index else 0)
+        await self._caller.charge_cpu(REQUEST_S if choice.index else 0)
         parsed = self._parsed
         prompt_index, sample_index = divmod(choice.index, parsed.n)
         generation = _with_choice_seed(parsed.generation, sample_index)
@@ -178,18 +178,18 @@ class ChoiceRunner:
         choice.load_s = self._lease.waited
         if self.formatter.echoes:
             choice.prompt = stream.prompt
-            self._caller.hold(len(choice.prompt))
+            self._caller.charge_memory(len(choice.prompt))
         if self.formatter.returns_ids:
             choice.prompt_ids = stream.prompt_ids
-            self._caller.hold(ELEMENT_BYTES * choice.prompt_tokens)
+            self._caller.charge_memory(ELEMENT_BYTES * choice.prompt_tokens)
         if self._parsed.generation.score_prompt:
             self._hold_logprobs(choice.prompt_tokens)
 
     def _record_delta(self, choice: Choice, delta: Delta, stream: RequestStream) -> None:
-        self._caller.hold(ELEMENT_BYTES * (len(stream.embedding) - len(choice.embedding)))
+        self._caller.charge_memory(ELEMENT_BYTES * (len(stream.embedding) - len(choice.embedding)))
         choice.add(delta, stream)
         if self.formatter.returns_ids and not self._parsed.stream:
-            self._caller.hold(ELEMENT_BYTES * delta.tokens)
+            self._caller.charge_memory(ELEMENT_BYTES * delta.tokens)
             choice.token_ids += delta.token_ids
         if delta.logprobs and (self.formatter.keeps_logprobs or not self._parsed.stream):
             self._hold_logprobs(len(delta.logprobs))
@@ -197,7 +197,7 @@ class ChoiceRunner:
 
     def _hold_logprobs(self, num_tokens: int) -> None:
         logprobs_per_token = 1 + (self._parsed.generation.logprobs or 0)
-        self._caller.hold(num_tokens * logprobs_per_token * LOGPROB_BYTES)
+        self._caller.charge_memory(num_tokens * logprobs_per_token * LOGPROB_BYTES)
 
 
 def _with_choice_seed(generation: Generation, sample_index: int) -> Generation:

@@ -9,7 +9,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from pxd.api.access.callers import BYTE_S, Caller, caller_of
-from pxd.api.access.model_permissions import permitted, usable_models
+from pxd.api.access.model_permissions import resolve_permitted_model, usable_models
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, ApiRequest, Parsed, ResponseFormatter
 from pxd.api.errors import json_response
@@ -50,7 +50,8 @@ class BufferedResponse(Response):
         # Send only afterwards: the server reports the end of a response as a disconnect too.
         if await while_connected(runner.clients, receive, partial(runner.run, ignore_delta)):
             response = json_response(
-                runner.formatter.whole(runner.choices), headers={REQUEST_ID: runner.request_id}
+                runner.formatter.format_response(runner.choices),
+                headers={REQUEST_ID: runner.request_id},
             )
             # While the client reads, the encoded bytes take far less memory than the choices.
             runner.choices.clear()
@@ -71,9 +72,9 @@ class InferenceEndpoint:
         body = await read_json_body(request)
         parsed, formatter = self._parse(body, caller)
         del body  # Frees up to 64 MiB before the request waits.
-        caller.hold(parsed.referenced_bytes)
-        await caller.compute(parsed.referenced_bytes * BYTE_S)
-        model = permitted(request, self._daemon, parsed.model)
+        caller.charge_memory(parsed.referenced_bytes)
+        await caller.charge_cpu(parsed.referenced_bytes * BYTE_S)
+        model = resolve_permitted_model(request, self._daemon, parsed.model)
         chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
         if images_of(chat):
             chat = await self._with_images(request, model, chat)
@@ -87,7 +88,7 @@ class InferenceEndpoint:
             if caller.is_restricted:
                 raise LoadForbidden("this API key may not unload models")
             await self._daemon.loader.unload(model)
-            return json_response(formatter.whole(()))
+            return json_response(formatter.format_response(()))
         return self._generate(request, model, parsed, formatter)
 
     def _generate(
@@ -101,7 +102,7 @@ class InferenceEndpoint:
             raise InvalidRequest(
                 f"A request can have at most {MAX_CHOICES} {what}; send several requests"
             )
-        caller.hold(num_choices * CHOICE_BYTES)
+        caller.charge_memory(num_choices * CHOICE_BYTES)
         headers = (request.headers.get(name, "") for name in _SESSION_HEADERS)
         session = next(filter(None, headers), "") or parsed.session or parsed.user
         parsed = msgspec.structs.replace(
@@ -138,7 +139,7 @@ class InferenceEndpoint:
                 status = daemon.status()
                 refusal += f". {vision_advice(status, usable_models(request, status))}"
             return omit_all(chat, refusal)
-        fetcher = ImageFetcher(caller.hold, allowed=daemon.settings.fetch_images)
+        fetcher = ImageFetcher(caller.charge_memory, allowed=daemon.settings.fetch_images)
         return await load_images(chat, fetcher.fetch)
 
     async def _count_tokens(self, model: str | None, parsed: ApiRequest, caller: Caller) -> int:

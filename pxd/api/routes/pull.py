@@ -17,7 +17,7 @@ from starlette.types import Send
 
 from pxd.api.access.callers import caller_of
 from pxd.api.access.control_token import require_here
-from pxd.api.access.model_permissions import permitted
+from pxd.api.access.model_permissions import resolve_permitted_model
 from pxd.api.daemon import Daemon
 from pxd.api.errors import SERVER, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
@@ -49,7 +49,7 @@ class PullAndDelete:
     async def pull(self, request: Request) -> Response:
         body = await self._authorize_and_parse(request)
         name = without_affixes(self._daemon.model_settings.resolve(body.model or body.name))
-        permitted(request, self._daemon, name)
+        resolve_permitted_model(request, self._daemon, name)
         hub_only = not caller_of(request).is_owner
         if hub_only:
             name = self._resolve_public_name(name)

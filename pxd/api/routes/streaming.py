@@ -99,7 +99,7 @@ class EventStreamResponse(Response):
 
     async def _relay(self, body: "_BodyWriter") -> None:
         async def send_delta(choice: Choice, delta: Delta) -> None:
-            await body.write(self._preamble(body) + self._formatter.piece(choice, delta))
+            await body.write(self._preamble(body) + self._formatter.format_delta(choice, delta))
 
         await self._runner.run(send_delta)
         await body.write(self._formatter.end(self._runner.choices))

@@ -21,7 +21,7 @@ def answer(**body: Any) -> Any:
     for choice, pair in zip(choices, parsed.prompts, strict=True):
         assert isinstance(pair, TextPair)
         choice.embedding, choice.prompt_tokens = [len(pair.document)], 5
-    return formatter.whole(choices)
+    return formatter.format_response(choices)
 
 
 def test_the_best_documents_come_first_with_their_indices() -> None:
