@@ -13,6 +13,7 @@ from pxd.bench.agent_replay import (
     server_context,
 )
 from pxd.bench.chat_stream import ChatServer, RequestFailed
+from pxd.bench.warm_up import WarmServer
 from pxd.cli import output, progress
 from pxd.cli.commands.bench.options import MAX_SESSION_CONTEXT, MIN_SESSION_CONTEXT, BenchOptions
 from pxd.cli.commands.bench.server import wait_until_warm
@@ -21,13 +22,17 @@ from pxd.views.formats import plural, short_time
 from pxd.views.tables import AMBER, Column, table
 
 NAMES = {"first": "first prompt", "read": "reading", "tool": "tool call", "edit": "editing"}
+"""The label for each kind of turn."""
+MIN_COPIED = 0.3
+"""A real edit repeats its function, so at least this fraction of it is lines of the prompt."""
 
 
 def print_session(server: ChatServer, options: BenchOptions) -> int:
     """Replay a session, print its times, and return the exit code. Raises `CommandError`."""
     results: list[TurnResult] = []
 
-    async def replay() -> None:
+    async def replay(warm: WarmServer, context: int, show: progress.Show) -> None:
+        """Append to `results` turn by turn, so that they survive an error or Ctrl-C."""
         turns = await fit_session(warm, context, options.timeout)
         show(f"turn 1 of {len(turns)}: {NAMES['first']}")
         async for result in replay_session(warm, turns, options.timeout):
@@ -45,7 +50,7 @@ def print_session(server: ChatServer, options: BenchOptions) -> int:
                 f"the server's context ({context:,} tokens) is too small for --agent"
             )
         try:
-            trio.run(replay)
+            trio.run(replay, warm, context, show)
         except RequestFailed as error:
             remedy = f"--context makes the session smaller than {context:,} tokens"
             raise CommandError(
@@ -108,8 +113,11 @@ def session_notes(results: Sequence[TurnResult]) -> Iterator[str]:
     """Yield the caveats that apply to a session's times."""
     if num_short := sum(result.output_tokens < result.planned_output_tokens for result in results):
         yield f"{plural(num_short, 'answer')} ended early; times are scaled to the full length"
-    if num_uncopied := sum(result.kind == "edit" and result.copied < 0.3 for result in results):
+    if num_uncopied := sum(
+        result.kind == "edit" and result.copied < MIN_COPIED for result in results
+    ):
         turns = plural(num_uncopied, "editing turn")
         yield f"in {turns}, the model did not write out the function"
+    # The first turn has nothing to reuse.
     if num_cache_misses := sum(result.cached_tokens == 0 for result in results[1:]):
         yield f"{plural(num_cache_misses, 'turn')} got nothing from the prefix cache"

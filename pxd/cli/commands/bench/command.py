@@ -102,6 +102,7 @@ def bench(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
+    # This must come first, while the locals are exactly the parameters.
     options = BenchOptions(**locals())
     from pxd.cli.commands.bench.run import run_bench
 

@@ -1,8 +1,13 @@
-"""Sends the loads that the options of `pxd bench` ask for, and shows their progress."""
+"""Sends the loads that the options of `pxd bench` ask for, and shows their progress.
+
+A load is one run of requests with a fixed concurrency or arrival rate. Options such as `--streams`
+describe one custom load. Without them, the standard loads run one after the other.
+"""
 
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import msgspec
 
@@ -18,21 +23,44 @@ from pxd.cli import progress
 from pxd.cli.commands.bench.options import DURATION_S, OUTPUT_TOKENS, PROMPT_TOKENS, BenchOptions
 
 INTERRUPTED = 130
+"""The exit code after Ctrl-C: 128 + SIGINT."""
 
 
 def measure(
     warm: WarmServer, options: BenchOptions, conversations: Sequence[BenchRequest]
 ) -> Iterator[LoadResult]:
-    """Yield each load's result, while no progress is on the screen."""
-    # The lambdas look `show` up when they are called, since each load gets a new progress line.
-    show: progress.Show
+    """Yield each load's result. Its progress line is gone by then, so the caller can print."""
     if options.names_a_load:
-        loads = _run_custom_load(warm, options, conversations, lambda text: show(text))
-    else:
-        loads = run_standard_loads(warm, options.timeout, lambda run: show(_format_progress(run)))
-    while True:
         with progress.shown() as show:
-            result = next(loads, None)
+            result = _run_custom_load(warm, options, conversations, show)
+        yield result
+    else:
+        yield from _measure_standard_loads(warm, options.timeout)
+
+
+class _ProgressLine:
+    """Shows the progress of consecutive loads, each on a line that is erased when it ends."""
+
+    def __init__(self) -> None:
+        self._show: progress.Show = lambda _: None
+
+    @contextmanager
+    def visible(self) -> Iterator[None]:
+        """Put a new line on the screen, to which `update` writes until the block ends."""
+        with progress.shown() as show:
+            self._show = show
+            yield
+
+    def update(self, run: LoadRun) -> None:
+        self._show(_format_progress(run))
+
+
+def _measure_standard_loads(warm: WarmServer, timeout_s: float) -> Iterator[LoadResult]:
+    line = _ProgressLine()
+    results = run_standard_loads(warm, timeout_s, on_progress=line.update)
+    while True:
+        with line.visible():
+            result = next(results, None)  # The generator runs one whole load in this call.
         if result is None:
             return
         yield result
@@ -43,8 +71,12 @@ def _run_custom_load(
     options: BenchOptions,
     conversations: Sequence[BenchRequest],
     show: progress.Show,
-) -> Iterator[LoadResult]:
-    """Run the one load that the options describe, and yield its result."""
+) -> LoadResult:
+    """Run the one load that the options describe, with `conversations` or else random prompts."""
+
+    def show_run(run: LoadRun) -> None:
+        show(_format_progress(run))
+
     num_requests = options.requests
     duration = options.duration
     if not (num_requests or duration):
@@ -60,11 +92,8 @@ def _run_custom_load(
         timeout_s=options.timeout,
     )
     if conversations:
-        run = run_load(
-            warm.server, replay(conversations), pattern, lambda run: show(_format_progress(run))
-        )
-        yield summarize(run)
-        return
+        run = run_load(warm.server, replay(conversations), pattern, show_run)
+        return summarize(run)
     prompt_tokens = options.prompt_tokens or PROMPT_TOKENS
     requests = random_requests(
         warm.sizer,
@@ -73,22 +102,25 @@ def _run_custom_load(
         prefix_tokens=options.prefix_tokens or 0,
     )
     if options.prefix_tokens:
-        # Two, because a server may keep a recurrent state only where it has seen prompts diverge.
+        # Put the shared prefix into the server's cache before measuring. That takes two requests,
+        # because a server may keep a recurrent state only where it has seen prompts diverge.
         short_requests = (msgspec.structs.replace(request, max_tokens=1) for request in requests)
         priming = LoadPattern(streams=1, requests=2, timeout_s=options.timeout)
         run = run_load(warm.server, short_requests, priming, lambda _: show("caching the prefix"))
         if run.interrupted:
             raise KeyboardInterrupt
-    run = run_load(warm.server, requests, pattern, lambda run: show(_format_progress(run)))
-    yield summarize(run, prompt_tokens=prompt_tokens, prefix_tokens=options.prefix_tokens or 0)
+    run = run_load(warm.server, requests, pattern, show_run)
+    return summarize(run, prompt_tokens=prompt_tokens, prefix_tokens=options.prefix_tokens or 0)
 
 
 def _format_progress(run: LoadRun) -> str:
+    """Return a line such as "4 streams: 7 completed, 4 running, 12 of 30 s"."""
     pattern = run.pattern
     states = Counter(timing.state for timing in run.timings)
     elapsed_s = time.monotonic() - run.timings[0].sent if run.timings else 0.0
     of_all = f" of {pattern.requests}" if pattern.requests else ""
     failed = f", {states['failed']} failed" if states["failed"] else ""
+    # The duration only limits sending. It says nothing about a single request, or the last ones.
     is_sending = pattern.duration_s and elapsed_s < pattern.duration_s and pattern.requests != 1
     of_duration = f" of {pattern.duration_s:g}" if is_sending else ""
     return (

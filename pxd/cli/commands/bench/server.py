@@ -59,6 +59,7 @@ def wait_until_warm(
     server: ChatServer, options: BenchOptions, show: Callable[[str], None]
 ) -> WarmServer:
     """Wait for a server that is still loading, as `pxd run` does. Raises `CommandError`."""
+    # At a terminal, the user sees the wait and can press Ctrl-C.
     deadline = time.monotonic() + (math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
     show("warming up")
     while True:
