@@ -37,6 +37,7 @@ PageRoutes = Callable[[Daemon, SignIn, Endpoint], list[RuledRoute]]
 
 
 def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
+    # Keys the hash that hides clients' identities from other nodes.
     salt = secrets.token_bytes(16)
     dialects = [module.dialect() for module in DIALECTS]
     status = StatusRoutes(daemon)
@@ -61,9 +62,11 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
         RuledRoute("/cluster/planning", status.planning, RENDER),
         *control_routes(daemon, sign_in),
     ]
+    # The path segments that follow /v1/, such as "chat" and "models".
     below_v1 = {route.path.split("/")[2] for route in routes if route.path.startswith("/v1/")}
     app = Starlette(
         routes=routes,
+        # The outermost comes first.
         middleware=[
             Middleware(IdentifyCaller, daemon=daemon, sign_in=sign_in),
             Middleware(DiscardUnreadBody),
@@ -97,6 +100,7 @@ class NormalizePath:
         await self._app(scope, receive, send)
 
     def _normalize(self, path: str) -> str:
+        """Return a route's own path: "/models" and "//v1/v1/models/" become "/v1/models"."""
         # A model's name may be a path itself.
         route, separator, model = path.partition("/models/")
         parts = [part for part in (route + separator).split("/") if part]

@@ -92,6 +92,7 @@ def from_request_error(error: RequestError) -> ApiError:
     headers = {}
     if isinstance(error, NotReady):
         headers["retry-after"] = str(max(1, error.retry_after))
+    # Subclasses must come before their base classes.
     match error:
         case ContextExceeded():
             return ApiError(400, message, param=error.param, code=error.code, overflow=error)

@@ -2,6 +2,10 @@
 
 A caller is an API key, or without one an address. The owner, who has the control token or a
 browser that is signed in, has no limits and needs nothing that others could use up.
+
+Four things are rationed. A caller over its share of connections or memory is refused. One over its
+share of sequences (running completions) or of the event loop's CPU time has to wait. `CallerQuotas`
+keeps the totals of all callers, and a `Caller` lives for one request.
 """
 
 import base64
@@ -58,6 +62,7 @@ class CallerQuotas:
         # Some connections stay free, so that the owner always gets one.
         self.connections = Quota(connections_allowed(MAX_CONNECTIONS) * 7 // 8)
         self.memory = Quota(MAX_MEMORY)
+        # These are weak, so an entry disappears when no request uses it any more.
         self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
         self.load_waiters: WeakValueDictionary[object, trio.Semaphore] = WeakValueDictionary()
         self.locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
@@ -67,7 +72,7 @@ class CallerQuotas:
         """Charge `seconds` of event loop time, and return the time when the caller may go on."""
         now = trio.current_time()
         if caller not in self._cpu:
-            # A full bucket is the same as none.
+            # Forget idle callers: their buckets have refilled, and so equal new ones.
             self._cpu = {
                 name: bucket
                 for name, bucket in self._cpu.items()
@@ -95,6 +100,7 @@ class Caller:
         self.is_owner = owner
         self.needs_key = asks
         self.is_client = owner or key is not None or not asks
+        # This takes one of the caller's connections, which `close` gives back.
         self.is_admitted = owner or (self.is_client and quotas.connections.acquire(name, 1))
         self._quotas = quotas
         self._held_bytes = 0
@@ -117,7 +123,11 @@ class Caller:
             self._quotas.memory.release(self.name, self._held_bytes)
 
     def tenant(self, cache_salt: str = "") -> Tenant:
-        """Return the caller's tenant. A request's `cache_salt` splits the prefix cache further."""
+        """Return the caller's tenant: its key's id, and the salt of its prefix cache.
+
+        Requests share cached prefixes only if their salts are equal. The empty salt is the common
+        cache. A request's own `cache_salt` splits the cache further.
+        """
         salt = b"" if self.key is None or self.key.shares_cache else self.key.hash
         if cache_salt:
             salt = hashlib.sha256(salt.ljust(32) + cache_salt.encode(errors="replace")).digest()
@@ -133,6 +143,7 @@ class Caller:
         try:
             await trio.sleep_until(ready_at)
         except trio.Cancelled:
+            # Refund the time, since the work will not be done.
             self._quotas.charge(self.name, -seconds)
             raise
 
@@ -143,6 +154,7 @@ class Caller:
             yield
             return
         async with self._quotas.locks.setdefault(self.name, trio.Lock()):
+            # Wait until earlier requests are paid for.
             await self.charge_cpu(0)
             began = time.process_time()
             try:

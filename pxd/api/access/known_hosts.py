@@ -29,6 +29,7 @@ def known_names(settings: Settings) -> frozenset[str]:
 
 
 def given_names(settings: Settings) -> frozenset[str]:
+    """Return the names in `--known-hosts`."""
     return _normalized(settings.known_hosts.split(","))
 
 

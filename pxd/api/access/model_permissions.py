@@ -20,6 +20,7 @@ def resolve_permitted_model(request: Request, daemon: Daemon, asked: str | None)
     if asked:
         asked = daemon.model_settings.resolve(asked)
     key = caller_of(request).key
+    # A key that lists no models may use all.
     if key is None or not key.models:
         return asked
     sources = _sources(daemon.status())
@@ -27,7 +28,7 @@ def resolve_permitted_model(request: Request, daemon: Daemon, asked: str | None)
     matches = _match_models([asked], sources) if asked else allowed
     model = matches[0] if matches else None
     if model is None and asked in key.models:
-        # The ingress says why the model is not served, and when to ask again.
+        # The key allows this model, but the cluster lacks it. A later error explains that.
         return asked
     if model not in allowed:
         raise ApiError(

@@ -95,6 +95,7 @@ class RuledRoute(Route):
                 "a web page on another site sent this request; `pxd start --cors ORIGIN` "
                 "allows that"
             )
+        # A wrong method never reaches the endpoint: Starlette refuses it with 405.
         if self.rule.who == "owner" and request.method in (self.methods or ()):
             sign_in.require(request)
         if caller.is_client and not caller.is_admitted:

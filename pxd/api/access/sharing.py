@@ -2,6 +2,10 @@
 
 While it is shared, every client needs a key, also on this machine: the clients of a proxy here can
 look exactly like local programs.
+
+The API can be exposed in three ways. `pxd share` opens a second listener on all addresses. `pxd
+share --url` only records that a proxy forwards to loopback. Both are saved in a file. Or `--http`
+names a network address from the start, and then only `--open` waives the keys.
 """
 
 import logging
@@ -30,6 +34,7 @@ BaseUrl = Annotated[str, msgspec.Meta(max_length=256)]
 
 class _Saved(msgspec.Struct, frozen=True):
     network: bool = False
+    """Whether to listen on all addresses."""
     url: BaseUrl = ""
     """Where others reach the API through a proxy or a forwarded port."""
 
@@ -46,9 +51,10 @@ class Sharing:
         """To be passed to `serve`."""
         self._settings = settings
         self._lock = trio.Lock()
+        """Held for a whole change, so that the listener and the saved file agree."""
         self._path = settings.files.sharing
         host, _ = parse_endpoint(settings.http or DEFAULT_HTTP)
-        self._is_fixed = not is_loopback(host)
+        self._exposed_by_option = not is_loopback(host)
         """Whether `--http` exposes the API already, so that `pxd share` cannot open or close it."""
         self._saved = _Saved()
         try:
@@ -65,7 +71,7 @@ class Sharing:
         Even on an unshared loopback API, a request that a proxy has marked as forwarded needs one,
         unless the node is open or the request's host is in `--known-hosts`.
         """
-        if self._all_need_key or self._is_fixed:
+        if self._all_need_key or self._exposed_by_option:
             return self._all_need_key
         endpoint = request.scope.get("server")
         server = host_address(str(endpoint[0])) if endpoint else None
@@ -81,12 +87,12 @@ class Sharing:
 
     @property
     def _all_need_key(self) -> bool:
-        if self._is_fixed:
+        if self._exposed_by_option:
             return not self._settings.open
         return self._saved.network or self.has_proxy
 
     def status(self) -> SharingStatus:
-        network = self._is_fixed or self.listener.is_open
+        network = self._exposed_by_option or self.listener.is_open
         urls = [self._saved.url] if self._saved.url else []
         if network or not urls:
             urls += self._own_urls()
@@ -95,7 +101,7 @@ class Sharing:
             network=network,
             needs_key=self._all_need_key,
             urls=urls,
-            http=(self._settings.http or "") if self._is_fixed else "",
+            http=(self._settings.http or "") if self._exposed_by_option else "",
         )
 
     async def restore(self) -> None:
@@ -110,7 +116,7 @@ class Sharing:
         """Listen for other machines, or record the `url` of a proxy. Raises `ApiError`."""
         if url:
             await self._change(_Saved(self._saved.network, _base_url(url)))
-        elif not self._is_fixed:
+        elif not self._exposed_by_option:
             await self._change(_Saved(network=True, url=self._saved.url))
         return self.status()
 
@@ -144,13 +150,13 @@ class Sharing:
         if not wanted.network:
             await self.listener.close()
         self._saved = wanted
-        if wanted.network and not self._is_fixed:
+        if wanted.network and not self._exposed_by_option:
             await self.listener.open()
 
     def _own_urls(self) -> list[str]:
         """Return the URLs at which other machines would reach this node, the likeliest first."""
         scheme = "https" if self._settings.tls_cert else "http"
-        listening = self.listener.hosts if self._is_fixed else ["0.0.0.0"]
+        listening = self.listener.hosts if self._exposed_by_option else ["0.0.0.0"]
         urls = []
         for host in reachable_hosts(listening, local_addresses()):
             # A link-local address needs a zone, which browsers do not accept.

@@ -30,6 +30,8 @@ UNUSED_S = 86400.0
 
 
 class BrowserSession(msgspec.Struct):
+    """The two secrets of a signed-in browser. It expires at `ends`, on trio's clock."""
+
     ends: float
     cookie: str
     key: str
@@ -38,6 +40,7 @@ class BrowserSession(msgspec.Struct):
 class _Link(msgspec.Struct):
     ends: float
     session: BrowserSession | None = None
+    """The session that this link has opened; None while it is unused."""
 
 
 def cookie_name(request: Request) -> str:

@@ -1,4 +1,9 @@
-"""Defines what a dialect supplies: a parser for requests and a formatter for responses."""
+"""Defines what a dialect supplies: a parser for requests and a formatter for responses.
+
+A dialect is one client API, such as OpenAI's or Ollama's. Its parser turns a body into an
+`ApiRequest`. Each completion of that request is a `Choice`, which grows by deltas: the output that
+is new since the last one. The formatter turns choices and deltas into the dialect's JSON.
+"""
 
 import secrets
 import time
@@ -94,6 +99,7 @@ class Choice:
         if delta.reasoning:
             self.reasoning_tokens += delta.tokens
         for call in delta.calls:
+            # A new index begins a tool call. A known one continues that call's arguments.
             if call.index == len(self.calls):
                 self.calls.append(ToolCall(call.id, call.name, call.arguments))
             else:

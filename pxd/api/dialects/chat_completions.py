@@ -284,6 +284,7 @@ def _parse_message(message: ChatMessage, param: str) -> Message:
 
 def usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
     """Return OpenAI's `usage` object. Each prompt counts once, although it has `n` choices."""
+    # A prompt's choices are adjacent, so `[::n]` takes the first of each.
     prompt_tokens = sum(choice.prompt_tokens for choice in choices[::n])
     completion_tokens = sum(choice.tokens for choice in choices)
     return {
@@ -300,6 +301,8 @@ def usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
 
 
 class ChatFormatter(ResponseFormatter):
+    """Formats a chat completion. The envelope is the fields that every chunk repeats."""
+
     def __init__(self, custom_tool_names: Container[str], *, include_usage: bool) -> None:
         self._custom_tool_names = custom_tool_names
         self._include_usage = include_usage

@@ -52,9 +52,10 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     prompts = prompts_of(request.prompt, "prompt")
     if request.suffix and (echo or not all(isinstance(prompt, str) for prompt in prompts)):
         raise refused("suffix", "it cannot be combined with `echo` or a prompt of token ids")
-    # OpenAI's default of 16 would truncate outputs. With an echo nothing need be generated at all.
+    # There is no default limit: OpenAI's 16 tokens would truncate outputs.
     limit = request.n_predict if request.max_tokens is None else request.max_tokens
     generation = request.generation(
+        # A limit of 0 asks only for the echo. One token is generated, and the formatter drops it.
         max_tokens=1 if echo and limit == 0 else limit,
         logprobs=request.logprobs,
         suffix=request.suffix or "",
@@ -190,6 +191,7 @@ def _choice_json(
 def _logprobs_json(logprobs: Sequence[TokenLogprobs], text_offset: int) -> dict[str, Any]:
     """Format log probabilities in OpenAI's legacy shape. A prompt's first token has none."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    # The running sums of these give each token's offset in characters. A character may span tokens.
     lengths = [text_offset, *(len(decoder.decode(position.token.piece)) for position in logprobs)]
     return {
         "tokens": [_token_text(position.token) for position in logprobs],

@@ -31,7 +31,11 @@ class TruncationFields(KeepAliveFields, kw_only=True):
     truncation_side: Literal["right"] | None = None
 
     def truncated_to(self, *, default: bool) -> int | None:
-        """Return the value for `Generation.truncate`. `default` applies if no field is set."""
+        """Return the number of tokens to which texts are truncated.
+
+        `MAX_CONTEXT` truncates at the model's limit, 0 refuses longer texts, and None leaves it to
+        the model's settings. `default` says whether to truncate if no field is set.
+        """
         if tokens := self.truncate_prompt_tokens:
             return tokens if tokens > 0 else MAX_CONTEXT
         asked = self.truncation if self.truncate is None else self.truncate

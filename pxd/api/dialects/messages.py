@@ -1,4 +1,9 @@
-"""POST /v1/messages: Anthropic's dialect, which Claude Code speaks."""
+"""POST /v1/messages: Anthropic's dialect, which Claude Code speaks.
+
+Anthropic's turns consist of content blocks: text, images, thinking, tool calls and their results.
+Parsing flattens them into pxd's messages, and `MessagesFormatter` turns the output back into
+blocks. Throughout, `param` is the path of a field, for errors: "messages[2].content".
+"""
 
 import re
 from collections.abc import Callable, Sequence
@@ -63,6 +68,8 @@ class BlockSource(msgspec.Struct):
     content: "str | list[ContentBlock] | None" = None
 
     def __post_init__(self) -> None:
+        # A text document's `data` is prompt text. Moving it makes it count toward the limit on
+        # text.
         if self.type == "text" and self.data:
             self.content = self.data.take()
 
@@ -295,6 +302,7 @@ def _is_reminder(message: Message) -> bool:
 
 
 def _as_error(result: Message) -> Message:
+    """Prefix a tool's result with "Error: ", and shift its images' offsets to match."""
     label = "Error: "
     images = tuple(replace(image, at=image.at + len(label)) for image in result.images)
     return replace(result, content=label + result.content, images=images)
@@ -306,6 +314,7 @@ def _parse_blocks(
     """Flatten blocks into texts and attachments. Errors number the blocks from `first_index`."""
     if content is None or isinstance(content, str):
         return [content or ""]
+    # The path gains one ".content" with each level.
     if param.count(".content") > _MAX_NESTING:
         # Each level would copy all pieces below it.
         raise InvalidRequest(f"{param}: these blocks are nested too deeply", param=param)
@@ -419,7 +428,8 @@ class MessagesFormatter(ResponseFormatter):
             return data + self._append_text(self._open_block, "")
         if self._open_block:  # A tool call.
             return data + self._block_delta({"type": "input_json_delta", "partial_json": ""})
-        if choice.prompt_tokens or self._num_pings > _MAX_BARE_PINGS:
+        has_started = choice.prompt_tokens > 0
+        if has_started or self._num_pings > _MAX_BARE_PINGS:
             kind = "thinking" if choice.may_reason else "text"
             data += self._append_text(kind, "")
         return data
@@ -498,6 +508,7 @@ def error_body(error: ApiError) -> dict[str, Any]:
     )
     message = error.message
     if overflow := error.overflow:
+        # The prompt must leave room for one output token.
         sizes = f"{overflow.tokens} tokens > {overflow.context - 1} maximum"
         message = f"prompt is too long: {sizes}.{overflow.advice}"
     return {"type": "error", "error": {"type": kind, "message": message}}

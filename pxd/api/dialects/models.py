@@ -86,6 +86,7 @@ class ModelRoutes:
                 listed, files_digest=model.files_digest, details=model.details
             )
         usable = usable_models(request, status)
+        # The order is: the default, pinned models, those loaded on demand, stored ones, the demo.
         names = sorted(by_name, key=lambda name: (name != status.default_model, name == DEMO_MODEL))
         return [by_name[name] for name in names if name in usable]
 
@@ -202,6 +203,7 @@ class ModelRoutes:
         body = decode_body(await read_json_body(request), ShowRequest)
         model = self._find(request, body.model or body.name)
         view = await self._daemon.model_settings.show(model.name)
+        # The user's settings override the defaults from the model's files.
         values = view.files | msgspec.to_builtins(view.settings)
         # Clients take `num_ctx` for the context that they get, which may be less than the setting.
         values["context"] = model.context if view.settings.context else None

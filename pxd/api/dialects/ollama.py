@@ -1,4 +1,8 @@
-"""Serves the parts of Ollama's API that its clients use, such as chat and generate."""
+"""Serves the parts of Ollama's API that its clients use, such as chat and generate.
+
+/api/chat takes messages and /api/generate one prompt. Either only loads or unloads the model if its
+input is empty. Streams are lines of JSON instead of server-sent events.
+"""
 
 import re
 import time
@@ -115,6 +119,7 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
                 presence_penalty=options.presence_penalty,
                 frequency_penalty=options.frequency_penalty,
             ),
+            # A negative seed asks for a random one. pxd's seeds have 63 bits.
             seed=None if options.seed is None or options.seed < 0 else options.seed % (1 << 63),
             stop=stop_strings(options.stop),
             logprobs=(self.top_logprobs or 0) if self.logprobs else None,
@@ -191,7 +196,8 @@ def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
     if request.template and not _BARE_TEMPLATE.fullmatch(request.template):
         reason = "pxd supports only `{{ .Prompt }}`; write the whole prompt yourself, and set `raw`"
         raise refused("template", reason)
-    raw = request.raw or request.template
+    # The only template that is left adds nothing to the prompt, just like `raw`.
+    raw = bool(request.raw or request.template)
     if request.images and (raw or request.suffix):
         reason = "they need the chat template, which `raw`, `template` and `suffix` leave out"
         raise refused("images", reason)
@@ -229,6 +235,7 @@ def _with_images(message: Message, files: Images, param: str, first_number: int 
     begin = 0
     num_removed_chars = 0
     for tag in islice(_IMAGE_TAG.finditer(text), MAX_MESSAGES):
+        # A bare tag takes the first unplaced image. With none left, -1 matches nothing.
         number = int(tag[1]) if tag[1] else next(iter(unplaced), -1)
         if image := unplaced.pop(number, None):
             pieces.append(text[begin : tag.start()])
@@ -326,6 +333,7 @@ class OllamaFormatter(ResponseFormatter):
 
     def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
         if choice.finish:
+            # `end` sends it, in the line that has the statistics.
             self._last_delta = delta
         if choice.finish or not (delta.text or delta.reasoning):
             return b""

@@ -1,4 +1,8 @@
-"""Keeps the latest conversations of the Responses API, each for the API key that had it."""
+"""Keeps the latest conversations of the Responses API, each for the API key that had it.
+
+An item is one message, tool call or tool result, as JSON. A stored response has all items of its
+conversation so far. `owner` is the id of an API key; clients without one share the empty id.
+"""
 
 from collections import Counter, OrderedDict, defaultdict
 
@@ -18,6 +22,7 @@ class StoredResponse(msgspec.Struct, frozen=True):
 
     @property
     def overhead(self) -> int:
+        """The bytes that this takes beyond its items' JSON."""
         return ITEM_BYTES * len(self.items) + sum(map(len, self.named))
 
     @property
@@ -35,6 +40,7 @@ class _Responses:
         self.by_id: OrderedDict[str, StoredResponse] = OrderedDict()
         self.size = 0
         self._items: dict[bytes, bytes] = {}
+        """Maps each item to itself, to find the one shared copy of equal bytes."""
         self._ref_counts: Counter[bytes] = Counter()
 
     def add(self, response_id: str, stored: StoredResponse) -> None:

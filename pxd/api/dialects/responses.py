@@ -1,6 +1,11 @@
 """Serves POST /v1/responses: OpenAI's Responses API, which Codex requires.
 
 This node remembers the latest conversations, for `previous_response_id` and `item_reference`.
+
+In this API a conversation is a flat list of items: messages, reasoning, tool calls and their
+outputs. `ResponsesParser` resolves references to stored items and merges items into chat messages.
+`ResponsesFormatter` builds the output items, and stores the conversation at the end. `owner` is the
+id of the caller's API key, and `param` the path of a field, for errors.
 """
 
 import time
@@ -169,8 +174,8 @@ class ResponsesParser:
             stored = _to_stored(chat, history_json)
             if stored.fits:
                 store = partial(self._store_response, owner, stored)
-                # This is a second copy of the new items. A quarter of the first copy is freed
-                # when its base64 is decoded.
+                # The caller's memory quota must also cover this copy of the new items. Only 3/4
+                # is charged, as the request's own images shrink by 1/4 when base64 is decoded.
                 new_bytes = sum(map(len, stored.items[len(history_json) :]))
                 referenced_bytes += new_bytes * 3 // 4
         messages = _to_messages(chat, len(chat) - len(new_items))
@@ -239,6 +244,7 @@ class ResponsesParser:
             stored_items = iter(decode_json(text, list[Item]))
         except ApiError as error:
             raise _too_long() from error
+        # `stored_items` yields the history first, and then one item for each reference.
         chat = [next(stored_items) for _ in history_json]
         chat += [next(stored_items) if item.is_reference else item for item in new_items]
         return chat, history_json, size
@@ -406,6 +412,7 @@ class ResponsesFormatter(ResponseFormatter):
         return self._response(choice)
 
     def _response(self, choice: Choice) -> dict[str, Any]:
+        # The finish reason is empty while the model is still generating.
         status = {"": "in_progress", "length": "incomplete"}.get(choice.finish, "completed")
         request = self._request
         usage = {

@@ -1,4 +1,9 @@
-"""Translates the tools of the Responses API to functions, and calls of these back to its items."""
+"""Translates the tools of the Responses API to functions, and calls of these back to its items.
+
+Models know only a flat list of functions. This API also has namespaces, custom tools that take free
+text, and predefined ones such as `shell`. Each becomes a function, named NAMESPACE__NAME if it is
+in a namespace. Its `ToolOrigin` is kept, to return a call in the form that the client expects.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -35,6 +40,8 @@ class Environment(msgspec.Struct):
 
 
 class FlatTool(msgspec.Struct, omit_defaults=True):
+    """A tool of any type. Unlike in Chat Completions, its fields are not nested in `function`."""
+
     type: str
     name: Annotated[str, Meta(max_length=MAX_TOOL_NAME)] | None = None
     description: str | None = None
@@ -48,6 +55,8 @@ class FlatTool(msgspec.Struct, omit_defaults=True):
 
 
 class FlatChoice(msgspec.Struct, omit_defaults=True):
+    """A `tool_choice` that names one tool, or lists the allowed `tools`."""
+
     type: str
     name: str | None = None
     namespace: str | None = None
@@ -84,6 +93,7 @@ class ClientTools:
             function = _to_function(name, tool)
             if function is None:
                 server_tool_types.append(tool.type)
+            # The same tool may be listed again, and then its last definition wins.
             elif self._origins.setdefault(name, origin) == origin:
                 self._functions[name] = function
             else:
@@ -112,6 +122,7 @@ class ClientTools:
         if name in self._origins and choice.type != "namespace":
             return [name]
         index = self._by_namespace if choice.type == "namespace" else self._by_name
+        # An unknown name is passed on, for the caller to handle.
         return index.get(name, [name])
 
     def item(self, function: str, arguments: str) -> dict[str, Any]:

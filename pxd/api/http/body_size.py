@@ -2,6 +2,10 @@
 
 Text and structure can grow manyfold, and have tight bounds. Files in base64 cannot, and may fill
 the rest of a body.
+
+The estimate must not parse the body, since parsing is what could exhaust memory. So it scans bytes:
+it sets long ASCII strings aside as possible files, and counts the characters and values of the
+rest. Once the body is decoded and the real files are known, `check_text` is called again.
 """
 
 import numpy as np
@@ -18,6 +22,7 @@ VALUE_BYTES = 64
 EXPONENT_BYTES = 1024
 DIGIT_BYTES = 8
 FREE_DIGITS = 20
+"""Digits are charged only beyond this many per value, on average."""
 _LONG_STRING = 4096
 
 
@@ -41,6 +46,7 @@ def check_text(body: bytes, length: int) -> None:
     """Raise `ApiError` (413) if the body has too much text: `length` bytes outside its files."""
     if length > MAX_TEXT:
         raise _too_large(MAX_TEXT)
+    # A character takes at most 4 bytes, so the first test spares small bodies the scan.
     if 4 * length > MAX_DECODED and _bytes_per_character(body) * length > MAX_DECODED:
         raise _too_large(MAX_DECODED, " once it is decoded")
 
@@ -52,6 +58,7 @@ def _too_large(limit: int, when: str = "") -> ApiError:
 
 def _bytes_per_character(body: bytes) -> int:
     """Return the widest character size: one emoji makes a whole Python string four bytes wide."""
+    # These begin a character above U+FFFF, in UTF-8 or as an escaped surrogate pair.
     if any(prefix in body for prefix in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD")):
         return 4
     if body.isascii() and b"\\u" not in body:
@@ -64,12 +71,15 @@ def _values_size(body: bytes) -> int:
 
     CPU time is charged by this size too, so exponents and very long numbers count extra.
     """
+    # Without escaped backslashes and quotes, every quote opens or closes a string.
     text = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     starts_in_string = False
     byte_counts = np.zeros(256, np.int64)
     num_exponents = 0
+    # One MiB at a time, to keep the temporary arrays small.
     for begin in range(0, len(text), 1 << 20):
         part = np.frombuffer(text, np.uint8)[begin : begin + (1 << 20)]
+        # A byte is inside a string if an odd number of quotes lead up to it.
         in_string = np.logical_xor.accumulate(part == ord('"')) ^ starts_in_string
         unquoted = part[~in_string]
         starts_in_string = in_string[-1]
@@ -82,6 +92,7 @@ def _values_size(body: bytes) -> int:
     def count(characters: bytes) -> int:
         return int(byte_counts[list(characters)].sum())
 
+    # Each of `,:[` precedes a value or key. An object counts as three more, as a dict is large.
     num_values = count(b",:[") + 3 * count(b"{")
     num_excess_digits = max(0, count(b"0123456789") - FREE_DIGITS * num_values)
     return (

@@ -49,6 +49,7 @@ async def while_connected(
             try:
                 await work()
             except RequestError as error:
+                # Raised below, because the nursery would wrap it in an exception group.
                 failure = error
             ended = True
             nursery.cancel_scope.cancel()

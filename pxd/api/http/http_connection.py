@@ -65,6 +65,7 @@ class HttpConnection(TCPServer):
         self._tcp = stream
         self._is_tls = tls is not None
         self.waits_since = trio.current_time()
+        """When the connection was opened or last became idle. The oldest is evicted first."""
         self._http: _Http11 | None = None
 
     @property
@@ -75,6 +76,8 @@ class HttpConnection(TCPServer):
         return self._http.connection.their_state in (IDLE, SEND_BODY)
 
     async def run(self) -> None:
+        """Serve requests until the connection closes. Replaces hypercorn's loop, to use
+        `_Http11`."""
         try:
             sock = self._tcp.socket
             client = parse_socket_addr(sock.family, sock.getpeername())
@@ -104,6 +107,7 @@ class HttpConnection(TCPServer):
         with suppress(trio.ClosedResourceError, trio.BrokenResourceError):
             while data := await self.stream.receive_some(RECEIVE_BYTES):
                 await self.protocol.handle(RawData(bytes(data)))
+            # Empty data tells h11 that the client has closed its side.
             await self.protocol.handle(RawData(b""))
         await self.protocol.handle(Closed())
 

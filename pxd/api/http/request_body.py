@@ -11,6 +11,7 @@ from pxd.api.http.body_size import decoded_size
 MAX_BODY = 64 << 20
 """The maximum bytes of a body, including images. `body_size` has tighter limits for text."""
 BODY_TIMEOUT_S = 60.0
+# The limits for reading and discarding the rest of a body that the app did not read.
 LINGER_S = 3.0
 LINGER_BYTES = 2 * MAX_BODY
 
@@ -57,6 +58,7 @@ async def read_json_body(request: Request) -> bytes:
                 if len(received) + len(chunk) > request.state.max_body:
                     raise _too_large(request.state.max_body)
                 received += chunk
+                # Charge only what exceeds the announced length. A negative size charges nothing.
                 caller.charge_memory(min(len(chunk), len(received) - announced))
     except trio.TooSlowError:
         message = f"The request body did not arrive within {BODY_TIMEOUT_S:g} s"
@@ -97,6 +99,7 @@ class DiscardUnreadBody:
             if complete or not last:
                 await send(message)
                 return
+            # Send the content now, but keep the response open until the body is discarded.
             await send({**message, "more_body": True})
             await _linger(tracked_receive)
             await _send_while_draining(receive, send)
@@ -116,6 +119,7 @@ async def _linger(receive: Receive) -> None:
 
 
 async def _send_while_draining(receive: Receive, send: Send) -> None:
+    """End the response, and meanwhile keep hypercorn's queue empty so that it cannot block."""
     async with trio.open_nursery() as nursery:
 
         async def drain() -> None:

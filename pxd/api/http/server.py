@@ -1,4 +1,8 @@
-"""Serves the API on hypercorn's trio worker, as a task of the daemon."""
+"""Serves the API on hypercorn's trio worker, as a task of the daemon.
+
+pxd accepts connections itself, and hands each to hypercorn. That lets it evict idle connections
+when there are too many, and open a second listener while it runs, for `pxd share`.
+"""
 
 import ipaddress
 import logging
@@ -153,6 +157,7 @@ class NetworkListener:
             await self._closed.wait()
 
     async def _listen(self, *, task_status: "trio.TaskStatus[None]") -> None:
+        # With a context of their own, this port's connections can be told to end separately.
         context = WorkerContext(None)
         with trio.socket.socket() as wildcard:
             wildcard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -207,5 +212,6 @@ async def serve(
             task_status.started(_url(listeners[0], "https" if tls else "http"))
             await shutdown.wait()
             accepting.cancel_scope.cancel()
+        # hypercorn now closes idle connections. Busy ones get until the deadline.
         await main_context.terminated.set()
         connections.cancel_scope.deadline = trio.current_time() + grace

@@ -1,6 +1,10 @@
 """Turns the attachments of a chat, as clients write them, into the bytes of image files.
 
 A file's content is not checked here. Nor is an image's media type, which clients often get wrong.
+
+Parsers first create an `Attachment` for each non-text part, identified by its `field`: its path in
+the request. `load_images` later decodes or downloads them. An unusable attachment fails the request
+if it is new. One from an earlier turn is omitted, which replaces it by a note.
 """
 
 import binascii
@@ -47,7 +51,7 @@ class Attachment(MessageImage, frozen=True):
 
 def image_attachment(source: EncodedFile | None, field: str, file_id: object = None) -> Attachment:
     if source is not None and source.text:
-        return Attachment(b"", 0, field, source)
+        return Attachment(file=b"", at=0, field=field, source=source)
     if file_id:
         reason = "pxd does not store files, so `file_id` is not supported"
     else:
@@ -65,7 +69,7 @@ def file_attachment(source: EncodedFile | None, field: str) -> Attachment:
 
 
 def refused_attachment(refusal: str, field: str) -> Attachment:
-    return Attachment(b"", 0, field, refusal=refusal)
+    return Attachment(file=b"", at=0, field=field, refusal=refusal)
 
 
 def omit_refused(chat: Chat) -> Chat:
@@ -93,6 +97,7 @@ async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
         except UnusableAttachment as error:
             reasons[image.field] = str(error)
             if image.field in new_fields:
+                # `omit` will refuse the request, so the other images are not needed.
                 break
     messages = []
     for message in omit(chat, reasons):

@@ -53,6 +53,7 @@ def is_public(
     if any(address in network for network in (*local_networks, *_SPECIAL)):
         return False
     if address in _NAT64:
+        # A NAT64 gateway forwards to the IPv4 address in the last four bytes.
         return is_public(IPv4Address(address.packed[-4:]), local_networks)
     if address.version == 6 and address not in _GLOBAL_UNICAST:
         return False

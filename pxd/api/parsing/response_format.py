@@ -63,6 +63,7 @@ class ResponseFormat(msgspec.Struct):
         if self.type == "text":
             return None
         envelope = self.json_schema or {}
+        # Keys that OpenAI's envelope lacks mean that the client has put the bare schema here.
         if envelope.get("schema") is not None or envelope.keys() - _ENVELOPE:
             return json_schema(envelope)
         if self.schema is not None:

@@ -98,6 +98,7 @@ class SamplingFields(KeepAliveFields, kw_only=True):
         limits = (max_tokens, self.max_tokens, self.n_predict)
         limit = next((limit for limit in limits if limit is not None), None)
         if limit == 0:
+            # Name the field that the client has sent. The first two exist only in subclasses.
             names = ("max_completion_tokens", "max_output_tokens", "n_predict")
             name = next((name for name in names if getattr(self, name, None) == 0), "max_tokens")
             raise InvalidRequest(f"{name}: it must be at least 1", param=name)
@@ -119,6 +120,7 @@ class SamplingFields(KeepAliveFields, kw_only=True):
                 min_p=self.min_p,
                 repetition_penalty=self.repetition_penalty or self.repeat_penalty,
                 repeat_last_n=self.repeat_last_n,
+                # llama.cpp's name for the penalty also selects llama.cpp's window.
                 default_repeat_last_n=REPEAT_LAST_N if self.repeat_penalty else None,
                 presence_penalty=self.presence_penalty,
                 frequency_penalty=self.frequency_penalty,

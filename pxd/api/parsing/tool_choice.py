@@ -19,10 +19,9 @@ def apply_tool_choice(
     choice: Literal["auto", "none", "required"] | None,
     only: Iterable[str] | None = None,
 ) -> tuple[tuple[Tool, ...], bool]:
-    """Return all tools, and whether the model has to call one. If `only` is given, no other tools
-    are allowed.
+    """Return all tools with `is_allowed` set, and whether the model must call one.
 
-    Raises `InvalidRequest`.
+    `only` names the allowed tools; None allows all. Raises `InvalidRequest`.
     """
     if choice == "none":
         only = ()

@@ -1,4 +1,9 @@
-"""Generates all choices of one request (prompts times `n`) within its caller's quotas."""
+"""Generates all choices of one request (prompts times `n`) within its caller's quotas.
+
+A choice is one completion. The runner first waits for the model, and holds a lease that keeps it
+loaded. Then it starts one task per choice, in order, each once the caller has a free slot for a
+sequence. The first failure cancels all the others.
+"""
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -57,8 +62,9 @@ class ChoiceRunner:
         self._client = client
         self._slots = caller.sequences()
         self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
+        # A placeholder until `run` has the model.
         self._lease = ModelLease(parsed.model or "")
-        self._accepted = trio.Event()
+        self._may_send_deltas = trio.Event()
         self._failure: RequestError | None = None
 
     async def run(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
@@ -70,6 +76,7 @@ class ChoiceRunner:
         parsed = self._parsed
         loader = self._daemon.loader
         tasks = (task_asked(prompt, parsed.generation) or "completion" for prompt in parsed.prompts)
+        # All prompts need the same capability. It is empty if the request only loads the model.
         capability = next(tasks, "")
         may_load = self._caller.may_load
         async with AsyncExitStack() as stack:
@@ -99,9 +106,9 @@ class ChoiceRunner:
                     has_free_slot = all(slots.value for slots in self._slots)
                     if choice.index > 0 and not has_free_slot:
                         # Earlier choices have to finish before this one can start.
-                        self._accepted.set()
+                        self._may_send_deltas.set()
                     await nursery.start(self._run_choice, choice, on_delta, nursery.cancel_scope)
-                self._accepted.set()
+                self._may_send_deltas.set()
         finally:
             if self._caller.key is not None:
                 tokens = sum(choice.prompt_tokens + choice.tokens for choice in self.choices)
@@ -121,7 +128,7 @@ class ChoiceRunner:
             async with self._acquired(*self._slots), await self._start(choice) as stream:
                 self._record_start(choice, stream)
                 task_status.started()
-                await self._accepted.wait()
+                await self._may_send_deltas.wait()
                 async for delta in stream:
                     self._record_delta(choice, delta, stream)
                     await on_delta(choice, delta)
@@ -132,6 +139,7 @@ class ChoiceRunner:
                 error = error.at_index(choice.index // self._parsed.n)
             self._failure = self._failure or error
             all_choices.cancel()
+            # End by cancellation: trio forbids returning before `task_status.started()`.
             await trio.lowlevel.checkpoint()
 
     @asynccontextmanager
@@ -148,12 +156,14 @@ class ChoiceRunner:
             yield
 
     async def _start(self, choice: Choice) -> RequestStream:
+        # The first choice was charged when the request arrived.
         await self._caller.charge_cpu(REQUEST_S if choice.index else 0)
         parsed = self._parsed
         prompt_index, sample_index = divmod(choice.index, parsed.n)
         generation = _with_choice_seed(parsed.generation, sample_index)
         remaining_s = self._deadline - trio.current_time()
         if generation.timeout is not None and remaining_s > 0:
+            # The time spent waiting so far counts toward the timeout.
             generation = msgspec.structs.replace(
                 generation, timeout=min(generation.timeout, math.ceil(remaining_s))
             )

@@ -217,12 +217,14 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         return ModelChoiceResult(name, pinned, [], changed=False, on_demand=True)
 
     async def unpin(body: ModelBody) -> object:
+        """Remove a model's pin, but leave it loaded as if a request had asked for it."""
         name = await daemon.loader.find(resolve(body.model))
         if daemon.operations.served_models.is_pinned(name):
             daemon.loader.keep(name)
         return await remove_pin(name)
 
     async def stop_model(body: ModelBody) -> object:
+        """Remove a model's pin, if it has one, and unload it."""
         name = await daemon.loader.find(resolve(body.model))
         was_loaded = any(model.name == name for model in daemon.status().models)
         result = await remove_pin(name)

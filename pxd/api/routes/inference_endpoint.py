@@ -103,6 +103,7 @@ class InferenceEndpoint:
                 f"A request can have at most {MAX_CHOICES} {what}; send several requests"
             )
         caller.charge_memory(num_choices * CHOICE_BYTES)
+        # The requests of a session go to one pipeline, which has their prefix in its cache.
         headers = (request.headers.get(name, "") for name in _SESSION_HEADERS)
         session = next(filter(None, headers), "") or parsed.session or parsed.user
         parsed = msgspec.structs.replace(

@@ -86,12 +86,14 @@ class PullAndDelete:
 
     def _resolve_public_name(self, name: str) -> str:
         """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
+        # The pattern strips a suffix such as ":Q4_K_M".
         if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", repositories_of(name)[0])):
             return name
         status = self._daemon.status()
         names = [model.name for model in listed_models(status)]
         if match := asked_for(name, {listed: listed for listed in names}):
             return match
+        # A plain name is just unknown. Anything else may be a path.
         if re.fullmatch(r"\w[\w.:-]*", name):
             message = f"there is no model {name!r}; {unknown_model_advice(name, names)}"
             raise ApiError(404, message, code="model_not_found")
@@ -111,6 +113,7 @@ class _Pull:
         self._name = ""
         """The model's name; empty until it is described, which may take its whole download."""
         self.total = 0
+        """The download's size in bytes; 0 until a transfer has been reported."""
 
     async def run(self) -> None:
         """Return when all files are here. Raises `ChoiceError`."""
@@ -119,6 +122,7 @@ class _Pull:
         await downloads.completed(self._name)
 
     def progress(self, status: ClusterStatus) -> Line:
+        """Return a line about the download from the hub, or else about the copy from peers."""
         repositories = {repository.lower() for repository in repositories_of(self._asked)}
         repositories |= {repository.partition(":")[0] for repository in repositories}
         for download in status.downloads:
@@ -160,6 +164,7 @@ async def _stream(pull: _Pull, send: Callable[[Line], Awaitable[None]]) -> None:
             last = {"error": str(error)}
         nursery.cancel_scope.cancel()
     if pull.total and "error" not in last:
+        # Fill the client's bar, which the last poll has left short of 100%.
         await send(pull.transferred(pull.total, pull.total))
     await send(last)
 

@@ -30,6 +30,7 @@ class StatusRoutes:
         if any(model.state == "serving" for model in models):
             return json_response({"status": "ready"})
         loads_on_demand = bool(status.default_model) and all(model.on_demand for model in models)
+        # The epoch numbers the cluster's plans. It is None until there is one.
         if status.epoch and loads_on_demand and any(model.complete for model in status.stored):
             return json_response({"status": "ready"})
         reasons = [model_sentence_with_reason(model) for model in models]

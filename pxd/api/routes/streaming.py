@@ -47,7 +47,7 @@ class EventStreamResponse(Response):
         body = _BodyWriter(send, self._formatter.media_type, self._runner.notice)
         wants_notices = any(name == NOTICES for name, _ in scope["headers"])
         relay = partial(
-            body.keep_alive,
+            body.run_with_keep_alives,
             partial(self._keep_alive_event, body),
             partial(self._send_notices, body, wants_notices=wants_notices),
             partial(self._relay, body),
@@ -61,7 +61,7 @@ class EventStreamResponse(Response):
             await body.write(self._formatter.failure(from_request_error(error)))
         await body.end()
 
-    def _preamble(self, body: "_BodyWriter") -> bytes:
+    def _take_preamble(self, body: "_BodyWriter") -> bytes:
         """Return the stream's opening events, or nothing if they were sent already.
 
         They wait for the first delta or keep-alive event. Until then a failure can still be an HTTP
@@ -78,9 +78,10 @@ class EventStreamResponse(Response):
         choice = next((choice for choice in self._runner.choices if not choice.finish), None)
         if choice is None:
             return b""
-        return self._preamble(body) + self._formatter.keep_alive(choice)
+        return self._take_preamble(body) + self._formatter.keep_alive(choice)
 
     async def _send_notices(self, body: "_BodyWriter", *, wants_notices: bool) -> None:
+        """Send a comment whenever the reason for waiting changes, until cancelled."""
         if not self._formatter.media_type.startswith("text/event-stream"):
             return
         if not wants_notices:
@@ -88,6 +89,7 @@ class EventStreamResponse(Response):
         notice = self._runner.notice
         sent = ": waiting:"
         while True:
+            # Take the event first, so that a change during the write is not missed.
             changed = notice.changed.event
             line = f": waiting: {notice.text}".rstrip()
             if wants_notices and notice.progress:
@@ -99,7 +101,9 @@ class EventStreamResponse(Response):
 
     async def _relay(self, body: "_BodyWriter") -> None:
         async def send_delta(choice: Choice, delta: Delta) -> None:
-            await body.write(self._preamble(body) + self._formatter.format_delta(choice, delta))
+            await body.write(
+                self._take_preamble(body) + self._formatter.format_delta(choice, delta)
+            )
 
         await self._runner.run(send_delta)
         await body.write(self._formatter.end(self._runner.choices))
@@ -117,6 +121,8 @@ class _BodyWriter:
             "x-accel-buffering": "no",
         }
         self.lock = trio.Lock()
+        """Held during each write. Take it before cancelling a writer, so that no chunk is cut
+        off."""
         self.started = trio.Event()
         self._last_event_at = trio.current_time()
 
@@ -132,6 +138,7 @@ class _BodyWriter:
         if not data:
             return
         try:
+            # Unlike `async with`, this does not yield to the scheduler for every token.
             self.lock.acquire_nowait()
         except trio.WouldBlock:
             await self.lock.acquire()
@@ -148,7 +155,7 @@ class _BodyWriter:
         finally:
             self.lock.release()
 
-    async def keep_alive(
+    async def run_with_keep_alives(
         self,
         keep_alive_event: Callable[[], bytes],
         send_notices: Callable[[], Awaitable[None]],
@@ -177,6 +184,7 @@ class _BodyWriter:
                 self._last_event_at = trio.current_time()
                 await self.write(keep_alive_event())
             else:
+                # Wake up early, since a notice or a first chunk shortens the allowed silence.
                 await trio.sleep_until(min(due, trio.current_time() + KEEP_ALIVE_S))
 
     async def end(self) -> None:
