@@ -1,4 +1,9 @@
-"""Checks that other nodes reach this one at the addresses of `--announce`."""
+"""Checks that other nodes reach this one at the addresses of `--announce`.
+
+A node has a listen port for control traffic and a data port for activations. Peers were asked to
+dial both back. In their reports, `result.listen` and `result.data` are the outcomes for these
+ports.
+"""
 
 from collections.abc import Sequence
 
@@ -33,6 +38,7 @@ def _check_address(
     if not results:
         return findings.note("announce", f"it announces {address}; no other node has tested it")
     listen_port, data_port = facts.ports
+    # The outside port at which peers will look for the data port.
     public_data_port = data_port_at(address.port, listen_port, data_port)
     forward = f"forward TCP {public_data_port} of {address.host} to port {data_port} here"
     connected_names = [name for name, result in results.items() if result.listen == "ok"]

@@ -1,4 +1,8 @@
-"""Checks that the clocks agree: deadlines, logs and certificates depend on them."""
+"""Checks that the clocks agree: deadlines, logs and certificates depend on them.
+
+An offset is how many seconds a peer's clock is ahead of this machine's. A clock counts as wrong
+only if the measurement's uncertainty cannot explain its offset.
+"""
 
 import statistics
 import sys
@@ -51,7 +55,7 @@ def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
             f"the clocks of {len(offsets) + 1} nodes agree to within {formats.seconds(max_offset)}"
         )
         return [findings.ok("clock", text)]
-    # This node's own clock also gets a vote.
+    # If most clocks are off in one direction, blame this one. It votes too, with an offset of 0.
     median_offset = statistics.median([0.0, *(offset.seconds for offset in offsets.values())])
     if len(offsets) > 1 and abs(median_offset) > TOLERATED_S:
         text = f"this machine's clock is {_format_offset(-median_offset)} most others"

@@ -9,6 +9,7 @@ from pxd.views.status_text import model_sentence, model_sentence_with_reason, no
 from pxd.views.status_types import ModelView
 
 SETTLING_S = 30.0
+"""For this long after its start, it is normal for a node to have no leader."""
 
 
 def daemon(facts: Facts) -> list[Finding]:

@@ -12,6 +12,7 @@ from pxd.doctor.findings import Finding
 from pxd.views import formats
 
 DATA_NEEDED = 64 << 20
+"""The free bytes that the data directory needs for keys and state."""
 CACHE_WANTED = 10 * formats.GIB
 SWAP_NOTED = 0.05
 """Swap use is reported above this fraction of the machine's memory."""
@@ -63,7 +64,7 @@ def _own_memory() -> int:
     this_process = psutil.Process()
     for process in (this_process, *this_process.children(recursive=True)):
         with suppress(psutil.Error):  # It may have just ended.
-            # A forked worker shares the memory of its parent.
+            # Skip forked workers, which have their parent's command line and share its memory.
             if (
                 process == this_process
                 or process.cmdline() != psutil.Process(process.ppid()).cmdline()
@@ -95,6 +96,7 @@ def memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
     """
     if machine is None:
         return []
+    # What pxd already holds is part of its offer.
     usable = machine.available + machine.pxd_resident
     total = formats.gib(machine.total)
     if offered is None:
@@ -102,6 +104,7 @@ def memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
         results = [findings.ok("memory", text)]
     elif offered > usable:
         text = f"this node offers {formats.gib(offered)} to models, but other programs leave only "
+        # Round down to half a GiB.
         suggested_gib = max(0.5, int(usable / formats.GIB * 2) / 2)
         remedy = (
             f"close some of them, or run `pxd config memory {suggested_gib:g}` and `pxd restart`"

@@ -1,4 +1,10 @@
-"""Runs the checks of `pxd doctor`: collects facts concurrently, then evaluates them in order."""
+"""Runs the checks of `pxd doctor`: collects facts concurrently, then evaluates them in order.
+
+There are two entry points: `Doctor.examine` inside a running daemon, and `examine_alone` in the CLI
+when no daemon answers. Both first run all slow probes at once, under one deadline. A probe that
+fails or is late gives None, which its check must accept. The checks then turn the results into
+findings, in the order in which the report shows them.
+"""
 
 import logging
 import time
@@ -142,6 +148,7 @@ class Doctor:
             cluster = self._cluster
             facts = gather(self._network, cluster.members, self._status(), self._settings)
             sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
+            # These names must be in the order of the probes below.
             (
                 firewalls,
                 dial_reports,
@@ -164,6 +171,7 @@ class Doctor:
                 rdma.detect,
                 wsl.networking_mode,
             )
+        listen_port, _ = facts.ports
         device = next(iter(facts.own_record.devices), None)
         # Other programs do not fill a graphics card's own memory.
         is_in_ram = device is not None and not (device.has_own_memory or device.carve_out)
@@ -175,7 +183,7 @@ class Doctor:
             *run_check(announced, facts, dial_reports),
             *run_check(wsl.nat, wsl_mode, facts.ports),
             *run_check(
-                firewall.firewall, firewalls, reachability.reached(dial_reports), facts.ports[0]
+                firewall.firewall, firewalls, reachability.reached(dial_reports), listen_port
             ),
             *(_check_local_network() or run_check(multicast.multicast, facts, probes, firewalls)),
             *run_check(refused_peers.refusals, facts),
@@ -200,6 +208,7 @@ class Doctor:
         if device is None:
             results = [ENDPOINT]
         else:
+            # The node files its problems under keys; the 0 is the index of the first device.
             problem_key = UNUSED_GPU if device.kind == "cpu" else f"{LOST_GPU} 0"
             gpu_problem = self._cluster.problem_of(problem_key)
             # An unused GPU is worth a warning only if the user has not chosen the devices.
@@ -236,11 +245,13 @@ async def examine_alone(
     """
     began = time.monotonic()
     _, port = parse_endpoint(DEFAULT_LISTEN)
+    data_port = port + 1
+    # These names must be in the order of the probes below.
     (
         firewalls,
         probes,
         measurement,
-        gguf,
+        gguf_measurement,
         machine,
         taken,
         gpu_maker,
@@ -248,21 +259,22 @@ async def examine_alone(
         wsl_mode,
     ) = await all_within(
         ALONE_DEADLINE_S,
-        partial(firewall.detect, _ports(port, port + 1)),
+        partial(firewall.detect, _ports(port, data_port)),
         partial(multicast_probe.test_all, interfaces()),
         _measure_device,
         measure_for_gguf,
         _in_thread(disk_and_memory.measure, settings.data_dir),
-        partial(_find_taken_ports, [port, port + 1]),
+        partial(_find_taken_ports, [port, data_port]),
         _in_thread(hardware.gpu_maker),
         rdma.detect,
         wsl.networking_mode,
     )
     device, failure = measurement or (None, "it took too long")
+    gguf_devices = gguf_measurement[0] if gguf_measurement else ()
     results = [
         first,
         *([] if silent else _check_ports(port, taken)),
-        *run_check(wsl.nat, wsl_mode, (port, port + 1)),
+        *run_check(wsl.nat, wsl_mode, (port, data_port)),
         *run_check(firewall.firewall, firewalls, None, port),
         *(_check_local_network() or run_check(multicast.loopback, probes, firewalls)),
         *_check_neighbors(probes or ()),
@@ -270,8 +282,8 @@ async def examine_alone(
         *run_check(disk_and_memory.disk, machine),
         *run_check(disk_and_memory.memory, machine, None),
         *run_check(executors, device, failure, gpu_maker or ""),
-        *(run_check(llama_cpp, gguf[0], gpu_maker or "") if gguf else ()),
-        *(run_check(vulkan, gguf[0]) if gguf else ()),
+        *(run_check(llama_cpp, gguf_devices, gpu_maker or "") if gguf_measurement else ()),
+        *(run_check(vulkan, gguf_devices) if gguf_measurement else ()),
         *run_check(images, device),
         *run_check(sandbox, settings.data_dir),
     ]

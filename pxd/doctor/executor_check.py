@@ -1,4 +1,9 @@
-"""Checks which executor works on this machine, and why others do not."""
+"""Checks which executor works on this machine, and why others do not.
+
+An executor runs a model's layers with one library, such as MLX, PyTorch or llama.cpp; the user sees
+it called an engine. A device lists llama.cpp first, and then its executors for safetensors in order
+of preference, so the last one is the fallback.
+"""
 
 from collections.abc import Sequence
 
@@ -16,6 +21,7 @@ from pxd.views.formats import gib
 from pxd.views.speeds import device_speed
 
 ENDPOINT = findings.ok("engine", "none is needed: with `--memory 0` this node runs no models")
+"""The finding for a node that only serves the API."""
 
 
 def _explain_not_chosen(kind: str) -> str:
@@ -36,15 +42,17 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
         text = f"no engine works on this machine: {failure or 'it has not been measured'}"
         remedy = "reinstall pxd with its dependencies; `python -c 'import mlx.core'` shows more"
         return [findings.problem("engine", text, remedy)]
+    fallback = device.executors[-1]
     others = (kind for kind in KINDS if kind not in (*device.executors, LLAMA_CPP))
     details = tuple(f"{kind}: {_explain_not_chosen(kind)}" for kind in others)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
     speed = device_speed(device.tflops, device.bandwidth)
     if device.kind == "cpu" and device.executors == (LLAMA_CPP, "mlx"):
         speed = "slowly, so prefer GGUF models"
-    text = f"{device.executors[-1]} works on {where} ({speed})"
+    text = f"{fallback} works on {where} ({speed})"
+    # On a GPU, `failure` says why it stopped working. On a CPU, it says why no GPU is used.
     if failure and device.kind != "cpu":
-        text = f"{device.executors[-1]} can no longer use {where}"
+        text = f"{fallback} can no longer use {where}"
         return [findings.problem("engine", text, failure)]
     if failure:
         return [findings.warning("engine", f"{text}, not on a GPU", failure, details)]
@@ -119,6 +127,7 @@ def several_devices(record: NodeRecord) -> list[Finding]:
     for index, (label, device) in enumerate(zip(labels, record.devices, strict=True)):
         stages = (stage for stage in record.stages if stage.device == index)
         held = ", ".join(f"{stage.model} {layer_range(stage.start, stage.end)}" for stage in stages)
+        # A spare device is the last resort for every model format that it can run.
         is_spare = all(
             record.is_fallback(index, gguf) for gguf in (False, True) if device.runs(gguf)
         )

@@ -113,8 +113,9 @@ def gather(
     status: ClusterStatus,
     settings: Settings,
 ) -> Facts:
+    """Take a snapshot of this node's view of the cluster, without any network traffic."""
     own_record = members[network.peer_id].record
-    # All machines behind one router have its outer address.
+    # An announced address does not identify this machine: all behind one router share it.
     own_hosts = hosts_of(own_record) - {
         address.host for address in parse_announced(settings.announce)
     }

@@ -1,6 +1,10 @@
 """Finds this machine's firewalls, the ports that they block, and the commands that open them.
 
 The tools called here only read. Most need root; the doctor then prints the command to run.
+
+`detect` asks the system's tools and returns `Firewall`s. For each, a port is open, certainly
+blocked (`sure`), or possibly blocked; or its rules are hidden, and it has a `list_command`.
+`firewall` turns these into findings, and `how_to_open` gives other checks their remedy.
 """
 
 import os
@@ -31,6 +35,8 @@ MDNS: Port = ("udp", 5353)
 UFW_CONF = Path("/etc/ufw/ufw.conf")
 MAC_FILTER = "/usr/libexec/ApplicationFirewall/socketfilterfw"
 TIMEOUT_S = 3.0
+_NOT_RUN = (1, "")
+"""Stands in for the exit code and output of a program that is missing or too slow."""
 
 
 class Firewall(msgspec.Struct, frozen=True):
@@ -41,6 +47,10 @@ class Firewall(msgspec.Struct, frozen=True):
     """The ports of pxd that it blocks, or may block."""
     list_command: str = ""
     """The command with which root can see its rules, if they are hidden from this process."""
+
+    @property
+    def has_hidden_rules(self) -> bool:
+        return bool(self.list_command)
 
     def ports(self, *, sure: bool) -> list[Port]:
         """Return the ports that are certainly blocked, or else those that only may be."""
@@ -115,6 +125,7 @@ async def _detect_ufw(ports: Sequence[Port]) -> Firewall | None:
             return None
         return _evaluate_chains("ufw", ufw_chains(text), ports)
     try:
+        # Without root, only the configuration file tells whether ufw is on.
         enabled = "ENABLED=yes" in UFW_CONF.read_text()
     except OSError:
         enabled = True
@@ -122,10 +133,10 @@ async def _detect_ufw(ports: Sequence[Port]) -> Firewall | None:
 
 
 async def _detect_firewalld(ports: Sequence[Port]) -> Firewall | None:
-    code, _ = await run("firewall-cmd", "--state") or (1, "")
+    code, _ = await run("firewall-cmd", "--state") or _NOT_RUN
     if code:
         return None
-    code, zone = await run("firewall-cmd", "--list-all") or (1, "")
+    code, zone = await run("firewall-cmd", "--list-all") or _NOT_RUN
     if code:
         return Firewall("firewalld", list_command="sudo firewall-cmd --list-all")
     if "target: ACCEPT" in zone:
@@ -146,13 +157,14 @@ def _is_in(port: Port, specs: str) -> bool:
 
 async def _detect_macos(ports: Sequence[Port]) -> list[Firewall]:
     firewalls = []
-    _, result = await run(MAC_FILTER, "--getglobalstate") or (0, "")
+    _, result = await run(MAC_FILTER, "--getglobalstate") or _NOT_RUN
+    # State 0 is off, 1 is on, and 2 blocks everything.
     if state := re.search("State = ([12])", result):
         all_blocked = state[1] == "2"
         rule = "it blocks all incoming connections" if all_blocked else "it asks for each program"
         obstacle = Obstacle(rule, "", sure=all_blocked)
         firewalls.append(Firewall("the macOS firewall", dict.fromkeys(ports, obstacle)))
-    _, pf_info = await run("pfctl", "-s", "info") or (0, "")
+    _, pf_info = await run("pfctl", "-s", "info") or _NOT_RUN
     if "Status: Enabled" in pf_info:
         firewalls.append(Firewall("pf", list_command="sudo pfctl -s rules"))
     return firewalls
@@ -203,7 +215,7 @@ def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:
     for detected in firewalls:
         if blocked := [port for port in detected.ports(sure=False) if port in ports]:
             return f"{detected.name} on this machine may be why; {_remedy(detected, blocked)}"
-    if commands := [detected.list_command for detected in firewalls if detected.list_command]:
+    if commands := [detected.list_command for detected in firewalls if detected.has_hidden_rules]:
         heading = f"check whether a firewall on this machine blocks {port_list}:"
         return "\n".join([heading, *commands])
     return (
@@ -223,7 +235,7 @@ def firewall(firewalls: Firewalls, reached: bool | None, listen: int) -> list[Fi
         return [findings.note("firewall", "the firewall's rules could not be read in time")]
     if not firewalls:
         return [findings.ok("firewall", "no firewall is active on this machine")]
-    if active := [detected for detected in firewalls if not detected.list_command]:
+    if active := [detected for detected in firewalls if not detected.has_hidden_rules]:
         return [_check_active(detected, reached, ("tcp", listen)) for detected in active]
     text = (
         f"only root can see the rules of {formats.listed(detected.name for detected in firewalls)}"
@@ -239,6 +251,10 @@ def _describe_obstacle(obstacle: Obstacle) -> str:
 
 
 def _check_active(detected: Firewall, reached: bool | None, listen: Port) -> Finding:
+    """Judge a firewall whose rules are known.
+
+    It is a problem only if it certainly blocks the listen port and peers have failed to connect.
+    """
     if blocked := detected.ports(sure=True):
         rules = dict.fromkeys(_describe_obstacle(detected.blocked[port]) for port in blocked)
         text = f"{detected.name} on this machine blocks {listed(blocked)} ({'; '.join(rules)})"

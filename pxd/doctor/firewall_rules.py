@@ -1,6 +1,10 @@
 """Reads a packet filter's rules, and decides whether they let a new connection through.
 
 It reads rules as text. A rule with parts that it does not understand counts as one that may apply.
+
+A chain is a list of rules, of which the first that matches decides. Each rule is reduced to the set
+of its possible outcomes for one port: accept, drop, or go on to the next rule. A port is certainly
+blocked if the walk through a chain can reach a drop but no accept.
 """
 
 import re
@@ -100,6 +104,7 @@ def _find_in_chain(chain: Chain, port: Port) -> Obstacle | None:
         if _NEXT not in outcomes:
             break
     else:
+        # The packet may pass all rules, so the policy decides. The text is shown only for a drop.
         rule_by_outcome["drop" if chain.drops else "accept"] = "its policy is to drop"
     if "drop" not in rule_by_outcome:
         return None
@@ -133,6 +138,7 @@ def _possible_outcomes(rule: str, dialect: RuleSyntax, port: Port) -> set[str]:
         return {_NEXT}
     if spans and not any(int(low) <= number <= int(high or low) for low, high in spans):
         return {_NEXT}
+    # Other verdicts, such as a jump to another chain, are not followed and may do anything.
     outcomes = {_OUTCOMES[verdict]} if verdict in _OUTCOMES else {"accept", "drop", _NEXT}
     if rest.strip():
         outcomes.add(_NEXT)  # The rule has conditions that are not understood, and may not match.

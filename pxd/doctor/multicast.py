@@ -1,4 +1,9 @@
-"""Checks that multicast works; nodes need it to discover each other on the local network."""
+"""Checks that multicast works; nodes need it to discover each other on the local network.
+
+There are two kinds of evidence. The probes are test queries that the doctor has just sent on each
+interface, and hosts may have answered them. `facts.discovered` has the announcements that the
+node's own mDNS service has heard, from its cluster or from foreign ones.
+"""
 
 from collections.abc import Sequence
 
@@ -11,6 +16,7 @@ from pxd.p2p.address.multiaddrs import parse_address
 from pxd.views import formats
 
 SETTLED_S = 20.0
+"""A node that has run for less time may not have heard its neighbors yet."""
 JOIN = "run `pxd invite` on another machine, then `pxd join CODE --at HOST` here"
 
 
@@ -44,8 +50,8 @@ def multicast(
         remedy = f"start without --no-mdns, or join by address: {JOIN}"
         return [findings.note("multicast", text, remedy)]
     results = loopback(probes, firewalls)
-    if facts.discovered.mdns:
-        text = f"mDNS does not run on this node: {facts.discovered.mdns}"
+    if mdns_failure := facts.discovered.mdns:
+        text = f"mDNS does not run on this node: {mdns_failure}"
         return [*results, findings.problem("multicast", text, f"join by address instead: {JOIN}")]
     if not any(probe.failure for probe in probes or ()):
         results += _check_neighbors(facts, probes or (), firewalls)

@@ -1,4 +1,9 @@
-"""Asks other nodes to connect to this machine, and checks that they can."""
+"""Asks other nodes to connect to this machine, and checks that they can.
+
+This is a dial-back: a connected peer opens new connections to each of this node's addresses. It
+tries the listen port, for control traffic, and the data port, for activations. `result.listen` and
+`result.data` are the two outcomes.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -47,6 +52,7 @@ def choose(peers: Sequence[Peer]) -> list[Peer]:
     seen: Counter[str | None] = Counter()
 
     def rank(peer: Peer) -> tuple[bool, int]:
+        """Count this peer for its host, so that a host's second peer sorts after all first ones."""
         seen[peer.host] += 1
         return peer.here, seen[peer.host]
 
@@ -95,7 +101,8 @@ def reach(
     succeeded = [report for report in reports if report.works]
     failed = [report for report in reports if report.results and not report.works]
     remedy = how_to_open(firewalls, [("tcp", port) for port in facts.ports])
-    action = f"connect to this machine on port {facts.ports[0]}"
+    listen_port, _ = facts.ports
+    action = f"connect to this machine on port {listen_port}"
     if not succeeded and not failed:
         text = "no other node would try to connect to this one"
         return [findings.note("reach", text, "try again in 30 seconds", details)]

@@ -36,6 +36,7 @@ def refusals(facts: Facts) -> list[Finding]:
     for refusal in refused:
         if refusal.reason in _REASONS:
             check, make_finding = _REASONS[refusal.reason]
+            # A message gives the cause first, and then possibly what to do.
             text, *remedy = re.split(r"; |\. ", refusal.message, maxsplit=1)
             results.append(make_finding(check, f"{text} ({_ago(refusal)})", "".join(remedy)))
     if all(finding.check != "cluster-key" for finding in results):

@@ -1,4 +1,8 @@
-"""Checks the round-trip time and the bandwidth to every peer."""
+"""Checks the round-trip time and the bandwidth to every peer.
+
+`peer.group` describes the link as tensor parallelism uses it. Its `p90` is the 90th percentile of
+an all-reduce's time in seconds, if that was measured.
+"""
 
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer

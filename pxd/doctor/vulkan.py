@@ -39,6 +39,7 @@ def vulkan(devices: Sequence[Device], system: Path = Path("/")) -> list[Finding]
             continue
         report = findings.note if address == _INTEL_INTEGRATED else findings.warning
         results.append(report("engine", text, remedy))
+    # Identical GPUs give identical findings; keep one.
     return list(dict.fromkeys(results))
 
 

@@ -25,6 +25,7 @@ async def networking_mode() -> str:
         )
         if not process.returncode:
             return process.stdout.decode(errors="replace").strip()
+    # Guess from an interface that mirrored networking adds.
     return "mirrored" if "loopback0" in psutil.net_if_addrs() else "nat"
 
 
@@ -32,13 +33,14 @@ def nat(mode: str | None, ports: tuple[int, int]) -> list[Finding]:
     """Warn if WSL runs behind NAT, with the commands that switch it to mirrored networking."""
     if mode != "nat":
         return []
+    listen_port, data_port = ports
     rule = f"New-NetFirewallHyperVRule -VMCreatorId '{_WSL_VM}' -Direction Inbound"
     remedy = (
         "let WSL share the network of Windows 11: add the first two lines to "
         "%UserProfile%\\.wslconfig, and run the others in PowerShell as an administrator:",
         "[wsl2]",
         "networkingMode=mirrored",
-        f"{rule} -Name pxd -DisplayName pxd -Protocol TCP -LocalPorts {ports[0]},{ports[1]}",
+        f"{rule} -Name pxd -DisplayName pxd -Protocol TCP -LocalPorts {listen_port},{data_port}",
         f"{rule} -Name pxd-mdns -DisplayName pxd-mdns -Protocol UDP -LocalPorts 5353",
         "wsl --shutdown",
     )

@@ -93,12 +93,13 @@ def compare(completion: Completion, logits: Sequence[np.ndarray], times: list[fl
 
 
 def main(kind: str, model: str, directory: str) -> None:
+    """Read `COMPLETIONS` in `directory`, score them, and write `COMPARISONS` there."""
     completions = msgspec.json.decode(
         Path(directory, COMPLETIONS).read_bytes(), type=list[Completion]
     )
     _, package = ENGINES[kind]
     score: Score = import_module(f"pxd.executors.{package}.alone").load(Path(model))
-    # A long prompt is read only once if both layouts have continued it alike.
+    # A long prompt is read only once if the whole and the split model have continued it alike.
     indices_by_tokens = defaultdict(list)
     comparisons: dict[int, Comparison] = {}
     for index, completion in enumerate(completions):

@@ -3,6 +3,10 @@
 The model is served in two layouts: whole on one node, and split over two. Each layout runs the
 requests of `CHECKS`. Then the engine alone scores their completions; see `engine_alone`. If a tiny
 model fails whole, it is cut to fewer and fewer layers to locate the fault.
+
+A tiny model is one that pxd brings along, as opposed to the user's. Two measures judge a
+completion, both in nats: the error of its log probabilities, and the gap by which the engine
+prefers another token.
 """
 
 import json
@@ -94,15 +98,17 @@ class ModelCheck:
         self._findings = findings
         self._on_progress = show
         self._options = ["--executor", kind]
-        if model.depth:
+        if model.is_tiny:
             self._options += ["--memory", str(TINY_NODE_GIB.get(kind, NODE_GIB))]
         tiny_error = MAX_TINY_GGUF_ERROR if kind == LLAMA_CPP else MAX_TINY_ERROR
-        self._max_error = tiny_error if model.depth else MAX_ERROR
+        self._max_error = tiny_error if model.is_tiny else MAX_ERROR
         self._completions: dict[tuple[str, str], list[Completion]] = {}
         """The completions of each layout and check."""
         self._stage_lines: dict[str, list[str]] = {}
         self._long_prompt = 0
+        """The long prompt's tokens; 0 until the first layout has chosen a length for both."""
         self._failed_whole: list[str] = []
+        """The checks that failed on one node. `_find_layer` repeats the first."""
 
     @property
     def _title(self) -> str:
@@ -118,17 +124,20 @@ class ModelCheck:
     def _fail(self, layout: str, checks: Sequence[str], reason: object, *details: str) -> None:
         self._add(problem, f"{layout}, {', '.join(checks)}: {reason}", *details)
         if layout == WHOLE:
+            # A failure outside `CHECKS`, such as in loading, is reproduced with the simplest check.
             self._failed_whole.append(checks[0] if checks[0] in CHECKS else GREEDY)
 
     def run(self) -> None:
         if status := self._serve(WHOLE, [check for check in CHECKS if check != KILLED]):
-            # Not half, because some layers may have to stay together.
+            # Force a split by allowing each node 60% of the layers. Half might not work, because
+            # some layers have to stay together.
             options = ["--max-layers", str(math.ceil(status.models[0].layers * 0.6))]
-            if not self._model.depth:
+            if not self._model.is_tiny:
+                # Both nodes share this machine's memory.
                 options += ["--memory", str(status.nodes[0].devices[0].memory_gib / 2)]
             self._serve(SPLIT, list(CHECKS), options)
         self._compare()
-        if self._failed_whole and self._model.depth:
+        if self._failed_whole and self._model.is_tiny:
             self._find_layer(self._failed_whole[0])
 
     def passes_whole(self, check: str) -> bool:
@@ -144,6 +153,7 @@ class ModelCheck:
 
         Returns the cluster's status, or None after a failure, which becomes a finding.
         """
+        # `check` always names the current step, for the finding if that step fails.
         check = "loading"
 
         def show(activity: str) -> None:
@@ -171,7 +181,7 @@ class ModelCheck:
                 self._record_stages(layout, status if KILLED in checks else nodes[0].status())
                 return status
         except _FAILURES as error:
-            if isinstance(error, DoesNotFit) and layout == SPLIT and not self._model.depth:
+            if isinstance(error, DoesNotFit) and layout == SPLIT and not self._model.is_tiny:
                 self._add(
                     warning, f"{layout}: not checked, because it cannot be split here", str(error)
                 )
@@ -183,7 +193,8 @@ class ModelCheck:
         """Compare with known answers, since an engine that is wrong here would agree with pxd."""
         name = self._model.name
         depth = self._model.depth
-        if depth:
+        is_tiny = self._model.is_tiny
+        if is_tiny:
             known = json.loads(KNOWN_LOGPROBS.read_text())[f"{name} {depth}"]
             error = median(abs(a - b) for a, b in zip(requests.known(), known, strict=True))
             text = f"log probabilities differ by {error:.3f} from stored ones"
@@ -192,10 +203,10 @@ class ModelCheck:
             elif layout == WHOLE:
                 self._add(ok, text)
         # A tiny model cannot chat if it has random weights, or was cut to fewer layers.
-        can_chat = not depth or (name != HYBRID and depth == DEPTHS[name][-1])
+        can_chat = not is_tiny or (name != HYBRID and depth == DEPTHS[name][-1])
         if layout == WHOLE and can_chat:
             answer = requests.chat("What is the capital of France?")
-            level_if_wrong = problem if depth else warning
+            level_if_wrong = problem if is_tiny else warning
             level = ok if "Paris" in answer else level_if_wrong
             self._add(level, f"asked for the capital of France, it says {answer[:80]!r}")
 
@@ -279,7 +290,7 @@ class ModelCheck:
             pause = max(later - earlier for earlier, later in pairwise(times))
             lines.append(f"resumes {seconds(pause)} after its last stage is killed")
         self._add(ok, f"{layout}: {text}", *self._stage_lines.get(layout, ()), *lines)
-        if is_slow and layout == WHOLE and not self._model.depth:
+        if is_slow and layout == WHOLE and not self._model.is_tiny:
             self._add(warning, f"it has less than {SLOW:.0%} of the speed of the engine alone")
 
     def _ask_engine(self) -> Iterator[Comparison]:
@@ -320,6 +331,7 @@ class ModelCheck:
             trial._long_prompt = self._long_prompt
             return not trial.passes_whole(check)
 
+        # The full depth is known to fail, and is the result if all smaller ones pass.
         first_failing = bisect_left(depths[:-1], True, key=fails)
         end = depths[first_failing]
         start = end - depths.step

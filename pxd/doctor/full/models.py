@@ -1,4 +1,8 @@
-"""The models to check: `demo`, a tiny hybrid with experts and random weights, or the user's."""
+"""The models to check: `demo`, a tiny hybrid with experts and random weights, or the user's.
+
+The first two are the tiny models. They are written to disk for each check, and can be shortened to
+their first `depth` layers to locate a fault. The hybrid alternates recurrent and attention layers.
+"""
 
 import json
 import math
@@ -35,6 +39,7 @@ KNOWN_LOGPROBS = Path(__file__).with_name("known_logprobs.json")
 writes this file.
 """
 
+# How the hybrid's config.json differs from the demo model's.
 _HYBRID = {
     "architectures": ["Qwen3_5MoeForCausalLM"], "model_type": "qwen3_5_moe_text",
     "max_position_embeddings": 32768, "tie_word_embeddings": False, "full_attention_interval": 2,
@@ -48,6 +53,7 @@ _HYBRID = {
         "mrope_section": [6, 5, 5], "mrope_interleaved": True,
     },
 }  # fmt: skip
+# The hidden size, and the shapes of a layer's tensors. They must agree with `_HYBRID`.
 _WIDTH = 128
 _RECURRENT = {
     "in_proj_qkv.weight": (512, _WIDTH), "in_proj_z.weight": (256, _WIDTH), "A_log": (2,),
@@ -64,6 +70,7 @@ _EVERY_LAYER = {
     "mlp.experts.gate_up_proj": (4, 256, _WIDTH), "mlp.experts.down_proj": (4, _WIDTH, 128),
     **{f"mlp.shared_expert.{part}_proj.weight": (128, 128) for part in ("gate", "up", "down")},
 }  # fmt: skip
+# Random weights are mean + gain * N(0, 1) / sqrt(columns). The keys are parts of tensor names.
 _MEAN_AND_GAIN = {
     # A slow decay and sharp attention make outputs depend on tokens far back.
     "A_log": (-3, 1), "q_norm": (1, 1), "linear_attn.norm": (1, 1), "o_proj": (0, 2),
@@ -83,6 +90,10 @@ class CheckedModel(NamedTuple):
     name: str
     path: Path
     depth: int = 0
+
+    @property
+    def is_tiny(self) -> bool:
+        return self.depth > 0
 
 
 def write_tiny(name: str, depth: int, kind: str, directory: Path) -> CheckedModel:
@@ -130,6 +141,7 @@ def _random_weights(depth: int, vocab_size: int) -> Weights:
         matches = (pair for part, pair in _MEAN_AND_GAIN.items() if part in name)
         mean, gain = next(matches, (0, 1))
         values = mean + gain * rng.standard_normal(shape) / math.sqrt(shape[-1])
+        # Round now, so that files in bfloat16 and in float32 hold the same values.
         weights[name] = to_float32(to_bfloat16(values))
     return weights
 
@@ -143,6 +155,7 @@ def _write_safetensors(path: Path, weights: Weights, in_float32: bool) -> None:
         data += (values if in_float32 else to_bfloat16(values)).tobytes()
         header[name] = {"dtype": dtype, "shape": values.shape, "data_offsets": (start, len(data))}
     text = json.dumps(header).encode()
+    # The format is the header's length in 8 bytes, the header padded to 8 bytes, and the data.
     text += b" " * (-len(text) % 8)
     path.write_bytes(struct.pack("<Q", len(text)) + text + data)
 

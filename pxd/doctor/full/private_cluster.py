@@ -123,6 +123,7 @@ def private_cluster(
     with ExitStack() as stack:
         nodes: list[PrivateNode] = []
         for number in range(1, num_nodes + 1):
+            # The first node founds the cluster, and the others join it.
             ticket = nodes[0].call("/cluster/ticket")["ticket"] if nodes else ""
             node_options = [*options, "--name", f"node{number}", "--model", os.fspath(model)]
             nodes.append(PrivateNode(root, node_options, ticket, root / "hardware.json"))
@@ -131,6 +132,7 @@ def private_cluster(
         unblocked_at = time.monotonic()
 
         def serves() -> bool:
+            """Show progress, and return whether the model is served. Raise if it stays blocked."""
             nonlocal unblocked_at
             status = nodes[0].status()
             view: ModelView | None = next(iter(status.models + status.pending), None)

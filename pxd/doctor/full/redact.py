@@ -3,10 +3,13 @@
 import re
 from collections.abc import Iterable
 
+# Each pattern with its replacement, applied in this order.
 _PATTERNS = (
+    # URLs and e-mail addresses.
     (r"\b[a-z][a-z0-9+]*://\S+|\S+@\S+", "ADDRESS"),
     # A path may have spaces, so it lasts until punctuation that usually ends one.
     (r"""[^\s'"(=]*[/\\](?:[^'",;:)]|[',;:)](?=\w))*""", "PATH"),
+    # IPv4, IPv6, HOST:PORT, and host names.
     (r"\b\d{1,3}(?:\.\d{1,3}){3}\b(?::\d+)?", "ADDRESS"),
     (r"(?<![\w:])(?:[0-9a-f]{0,4}:){2,}[0-9a-f]{0,4}(?:%\w+)?(?![\w:])", "ADDRESS"),
     (r"\b[a-z][\w.-]*:\d{4,5}\b", "ADDRESS"),
@@ -21,6 +24,7 @@ def redact(text: str, names: Iterable[str]) -> str:
     """Replace paths, addresses, ids, and the `names` of machines and users and their keys."""
     for pattern, replacement in _PATTERNS:
         text = re.sub(pattern, replacement, text, flags=re.IGNORECASE)
+    # Longest first, as one name may contain another. No letter or digit may adjoin a match.
     for name in sorted(filter(None, names), key=len, reverse=True):
         text = re.sub(rf"(?<![^\W_]){re.escape(name)}(?![^\W_])", "NAME", text, flags=re.IGNORECASE)
     return text

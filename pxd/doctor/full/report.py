@@ -44,7 +44,7 @@ def examine_fully(
         findings.append(problem("engine", "none is installed", "run `pxd update`"))
     try:
         for kind in kinds:
-            if _has_memory(kind, findings):
+            if _check_free_memory(kind, findings):
                 _check(model, kind, findings, show)
     except KeyboardInterrupt:
         findings.append(problem("report", "it was interrupted, and is incomplete"))
@@ -72,7 +72,7 @@ def _check(
         findings.append(problem(kind, f"the check could not continue: {error!r}"))
 
 
-def _has_memory(kind: str, findings: list[Finding]) -> bool:
+def _check_free_memory(kind: str, findings: list[Finding]) -> bool:
     """Whether there is memory for one more node. If not, add a finding.
 
     A running node must not be pushed into swap. Loading checks that the weights fit.

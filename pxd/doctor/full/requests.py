@@ -1,4 +1,9 @@
-"""The requests of each check. All raise `CheckFailed` and `httpx.HTTPError`."""
+"""The requests of each check. All raise `CheckFailed` and `httpx.HTTPError`.
+
+`pxd doctor --full` sends these to its private nodes. Each public method exercises one feature, such
+as batching or the prefix cache. Most return completions, which are later compared with the bare
+engine's.
+"""
 
 import json
 import random
@@ -20,7 +25,9 @@ LONG_PROMPT = 30_000
 CPU_PROMPT_S = 60.0
 """On a CPU, the long prompt is shortened so that its prefill takes about this long at most."""
 BATCH_PROMPTS = (5, 40, 100, 300)
+"""The lengths in tokens of the prompts that run concurrently."""
 MAX_TOKENS_TO_KILL = 1500
+# Greedy decoding, whatever sampling defaults the model has.
 _PLAIN: dict[str, Any] = {
     "temperature": 0, "top_k": 0, "top_p": 1, "min_p": 0, "repetition_penalty": 1,
     "presence_penalty": 0, "frequency_penalty": 0, "ignore_eos": True, "timeout": TIMEOUT_S,
@@ -42,9 +49,11 @@ class Requests:
         self._nodes = nodes
         self._node = nodes[0]
         self.long_prompt = long_prompt
+        # There is no tokenizer here, so a first request supplies valid token ids for all prompts.
         text = prompt_text(random_words(64, random.Random(0)))
         self._prompt_ids = self._complete(text, max_tokens=2).prompt
         self._tokens_per_s = 0.0
+        """The decode speed, which `greedy` measures and `killed` uses."""
 
     def _random_prompt(self, length: int) -> list[int]:
         # The first token may be one that the model needs at the start.
@@ -112,6 +121,7 @@ class Requests:
             pool.shutdown(wait=False)  # After Ctrl-C, the requests end with their node.
 
     def cached(self) -> list[Completion]:
+        """Send one prompt twice, and return the completion that could use the prefix cache."""
         prompt = self._random_prompt(BATCH_PROMPTS[-1])
         self._complete(prompt, cache_salt="cached", max_tokens=1)
         return [self._complete(prompt, cache_salt="cached")]

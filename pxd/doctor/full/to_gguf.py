@@ -70,6 +70,7 @@ def write_gguf(
             name = re.sub(old, new, name)
         values = values.squeeze()
         if name.endswith("ssm_a"):
+            # transformers stores `A_log`, and GGUF the decay rate A itself.
             values = -np.exp(values)
         elif is_hybrid and "norm" in name and "ssm" not in name:
             values = values + 1  # Qwen3.5 stores these weights as offsets from one.
