@@ -2,6 +2,10 @@
 
 It must show at a glance whether the cluster is healthy and what limits it, with one node or with
 fifty.
+
+A model runs as one or more pipelines, and a pipeline consists of stages: ranges of layers on one
+device. A model's card has a bar for each pipeline, and a machine's card one for each of its stages.
+`clean` makes text from other nodes fit for display.
 """
 
 from datetime import UTC, datetime
@@ -54,7 +58,10 @@ _ICONS = {"metal": "mac", "cuda": "gpu", "rocm": "gpu"}
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """A piece of a bar, `size` layers long. Without a name nobody holds these layers."""
+    """A piece of a bar. Without a name it is a gap.
+
+    `size` is its relative width: layers in a bar of layers, and microseconds in a bar of time.
+    """
 
     size: int
     name: str = ""
@@ -78,6 +85,7 @@ class PipelineBar(msgspec.Struct, frozen=True):
     breakdown: list[Segment]
     """Where this time goes, in microseconds; empty if not known."""
     kind: str = ""
+    """The word `retiring` for a pipeline that is on its way out, or else empty."""
     is_running: bool = False
     """Whether it has running requests."""
 
@@ -118,6 +126,7 @@ class Dashboard(msgspec.Struct, frozen=True):
     health: Health
     headline: str
     limit: str
+    """A sentence on what limits the speed most; empty if nothing stands out."""
     count: str
     """How many machines there are, and how many of them are online."""
     machines: list[MachineCard]
@@ -131,7 +140,9 @@ class Dashboard(msgspec.Struct, frozen=True):
     describing: str
     """The model that this node is describing."""
     me: str
+    """This node's name."""
     served: list[tuple[str, str]]
+    """The name and state of each model that can chat."""
     vision: list[str]
     """The served models that support images."""
 
@@ -253,7 +264,8 @@ class _Builder:
     def _breakdown(self, row: PipelineRow, token_ms: float, network_ms: float) -> list[Segment]:
         """Split a token's time into each stage's computing, the network, and waiting."""
         compute_ms = [stage.report.decode_s * 1000 if stage.report else 0.0 for stage in row.stages]
-        # With speculation, a token takes less than a step.
+        # Show nothing if a stage is unmeasured, or if the stages add up to clearly more than a
+        # token's time. That happens with speculation, where one step yields several tokens.
         if not all(compute_ms) or sum(compute_ms) > 1.2 * token_ms:
             return []
         other_ms = max(token_ms - sum(compute_ms), 0.0)
@@ -269,6 +281,7 @@ class _Builder:
                 size=round(ms * 1000), name=name, label=short_time(ms / 1000), hue=hue, state=state
             )
             for name, ms, hue, state in times
+            # Leave out slivers below 1%.
             if ms >= token_ms / 100
         ]
 
@@ -311,6 +324,7 @@ class _Builder:
         )
 
     def _position_bar(self, node: NodeView, stage: StageReport) -> list[Segment]:
+        """Return a bar of all the model's layers, in which only this stage's are filled."""
         total = self._rows.total_layers(stage)
         held = Segment(
             size=stage.end - stage.start,
@@ -330,9 +344,11 @@ class _Builder:
 
 
 def _device_labels(node: NodeView) -> list[str]:
+    # An endpoint only serves the API, and runs no layers.
     if node.endpoint:
         return []
     if len(node.devices) <= 1:
+        # `node.device` is "KIND: NAME", or only the kind.
         return [device(node.device.partition(": ")[2] or node.device)]
     return [
         f"{clean(view.label)} · {gib(view.memory_gib * GIB)} · {device(view.name)}"

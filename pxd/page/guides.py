@@ -30,11 +30,14 @@ class Guides:
         self._headers = {**headers, "content-security-policy": policy}
         self._rendered: dict[str, str] = {}
         self._render_lock = trio.Lock()
+        """Keeps concurrent requests from rendering the same guide twice."""
 
     def routes(self) -> list[RuledRoute]:
         return [RuledRoute(path, self.show, PUBLIC) for path in ("/docs", "/docs/{topic}")]
 
     async def show(self, request: Request) -> Response:
+        """Serve a guide, the index (the empty topic), or a search. Unknown topics are searched
+        for."""
         topic = request.path_params.get("topic", "")
         if topic and topic not in docs.titles():
             return self._respond(404, query=topic[:MAX_QUERY])

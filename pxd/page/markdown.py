@@ -32,6 +32,8 @@ MAX_FORMULA = 2000
 
 _LINE_END = re.compile(r"\r\n?|\n")
 _WEB = re.compile(r"(https?|mailto):", re.IGNORECASE)
+# Matches $$...$$, \[...\], \(...\) and $...$. To leave prices alone, the last form must have no
+# space just inside its dollars, and no digit after them.
 _FORMULA = re.compile(
     r"\$\$(?P<block>.+?)\$\$|\\\[(?P<bracket>(?:[^\\]|\\[^\[\]])+?)\\\]"
     r"|\\\((?P<paren>(?:[^\\]|\\[^()])+?)\\\)"
@@ -63,6 +65,7 @@ def render(text: str, *, colors: bool = True) -> Rendered:
     line_range = tokens[last_block].map if tokens else None
     rest_offset = line_offsets[line_range[0]] if line_range else 0
     utf16_length = len(text[:rest_offset].encode("utf-16-le")) // 2
+    # The browser cuts its text at this length, and JavaScript counts in UTF-16.
     return Rendered(done, rest, utf16_length)
 
 
@@ -98,6 +101,10 @@ def _sanitize(element: Element) -> Element:
 
 
 def _find_formula(state: StateInline, silent: bool) -> bool:
+    """Consume a formula at the parser's position, and return whether there was one.
+
+    This is an inline rule of markdown-it, which passes `silent` to skip without making a token.
+    """
     match = _FORMULA.match(state.src, state.pos) if state.src[state.pos] in "$\\" else None
     if match is None:
         return False
@@ -110,6 +117,8 @@ def _find_formula(state: StateInline, silent: bool) -> bool:
 
 
 class _Renderer(RendererHTML):
+    """markdown-it calls the method that is named after each token's type."""
+
     def formula(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         return formula(tokens[index].content, tokens[index].meta["display"])
 

@@ -1,4 +1,9 @@
-"""Renders Markdown in other processes, which `markdown_worker.py` runs with limits."""
+"""Renders Markdown in other processes, which `markdown_worker.py` runs with limits.
+
+A model's text can make the renderer run very long, so it must not run in the daemon. A fork server
+imports the renderer once and forks workers on demand. A worker that exceeds its limits dies, which
+shows here as a closed socket.
+"""
 
 import html
 import logging
@@ -39,7 +44,8 @@ class MarkdownRenderer:
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
-        self._starting = threading.Lock()
+        self._pool_lock = threading.Lock()
+        """Held to take or start a worker, and to shut the pool down; never while rendering."""
         self._idle: list[FrameSocket[Rendered]] = []
         self._used_at = 0.0
 
@@ -61,18 +67,19 @@ class MarkdownRenderer:
         return self._ask(text, "guide").done
 
     def _ask(self, text: str, style: Style) -> Rendered:
-        worker = self._worker()
+        worker = self._take_worker()
         try:
             worker.send((text, style))
             rendered, _ = worker.receive()
         except BaseException:
             worker.close()
             raise
+        # An append is atomic, and needs no lock.
         self._idle.append(worker)
         return rendered
 
-    def _worker(self) -> FrameSocket[Rendered]:
-        with self._starting:
+    def _take_worker(self) -> FrameSocket[Rendered]:
+        with self._pool_lock:
             self._used_at = time.monotonic()
             if self._idle:
                 return self._idle.pop()
@@ -83,8 +90,10 @@ class MarkdownRenderer:
             return FrameSocket(self._server.fork(), msgspec.msgpack.Decoder(Rendered), FRAMES)
 
     def _end_when_idle(self) -> None:
+        """Wait until the pool has been unused for `IDLE_S`, then drop the server and its
+        workers."""
         while True:
-            with self._starting:
+            with self._pool_lock:
                 remaining_s = self._used_at + IDLE_S - time.monotonic()
                 if remaining_s <= 0:
                     self._server = None

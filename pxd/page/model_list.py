@@ -53,6 +53,7 @@ def disk_items(status: ClusterStatus) -> list[DiskItem]:
 
 
 def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
+    # The model's entry in the cluster's plan; None if it has none, such as when only on disk.
     planned = model.planned
     names = stored.machine_names(status)
     note = "" if model.name in status.progress else clean(_note(status, model))

@@ -109,6 +109,7 @@ class Page:
         self._templates.globals["image_limits"] = IMAGE_LIMITS
         self._templates.filters["day"] = lambda at: f"{datetime.fromtimestamp(at):%Y-%m-%d}"
         self._render_lock = trio.Lock()
+        """Guards the cached dashboard and its HTML, so that concurrent requests build them once."""
         # Long texts take long, and others need threads, too.
         self._markdown_limiter = trio.CapacityLimiter(2)
         self._renderer = MarkdownRenderer()
@@ -194,6 +195,7 @@ class Page:
         models = loaded_for_agents(status, usable_models(request, status))
         default = models[0] if models else None
         model = next((view for view in models if view.name == query.model), default)
+        # Whether the browser uses the node's local URL, and so presumably runs on its machine.
         is_here = query.url.replace("//localhost:", "//127.0.0.1:") == status.http
         cards = agent_cards(model, query.url, needs_key=needs_key, is_here=is_here) if model else []
         return self._html(
@@ -246,6 +248,7 @@ class Page:
         async with self._render_lock:
             now = trio.current_time()
             if now >= self._checked_at + FRESH_S:
+                # The first part changes every `FORECAST_S`, and so forces a rebuild.
                 cache_key = now // FORECAST_S, _without_volatile_fields(self._daemon.status())
                 if cache_key != self._cache_key:
                     self._dashboard = build_dashboard(await self._daemon.status_with_speeds())
@@ -284,6 +287,7 @@ def _qr_code(text: str) -> str:
 
 def _without_volatile_fields(status: ClusterStatus) -> ClusterStatus:
     """Return the status without what changes all the time and is not on the page."""
+    # The page shows how long a node has been offline. Refresh that only every 10 seconds.
     nodes = [
         msgspec.structs.replace(
             node, rtt_ms=None, since=0.0 if node.state == "alive" else node.since // 10
