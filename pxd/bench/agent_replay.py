@@ -58,10 +58,12 @@ async def server_context(warm: WarmServer, timeout_s: float) -> int | None:
     with trio.move_on_after(timeout_s), suppress(RequestFailed):
         contexts = {model.id: model.context for model in await list_models(warm.server)}
         if not any(contexts.values()):
+            # Ollama reports contexts only in its own API.
             running = (await get(root, "api/ps", _OllamaModels)).models
             contexts = {model.name: model.context_length for model in running}
     if context := contexts.get(warm.model):
         return context
+    # The model is not listed under this name, so assume the smallest context.
     return min(filter(None, contexts.values()), default=None)
 
 
@@ -74,8 +76,10 @@ async def fit_session(warm: WarmServer, context: int, timeout_s: float) -> list[
     request = BenchRequest(messages=user_message(sample), max_tokens=1)
     tokens = (await timed(warm.server, request, timeout_s)).prompt_tokens or 0
     if tokens <= warm.sizer.overhead:
+        # The server reports no usable token count.
         return draft
     chars_per_token = len(sample) / (tokens - warm.sizer.overhead)
+    # Keep the ratio within a plausible range, whatever the server claims.
     return write_session(context, min(max(chars_per_token, 1), 6))
 
 

@@ -2,6 +2,10 @@
 
 The history has the script's answers instead of the model's, so all servers get the same prompts.
 Tool calls and their results are plain text, as in Aider and Cline: every template takes those.
+
+A session is one long first prompt, followed by rounds of three turns: explain a file ("read"),
+write a function after some grep output ("tool"), and rewrite a function with one name changed
+("edit"). Sizes are planned in tokens, and converted to characters by an estimated ratio.
 """
 
 import ast
@@ -85,6 +89,8 @@ def write_session(context: int, chars_per_token: float) -> list[Turn]:
     For a small context, it first drops rounds and shortens the first prompt, and then the turns.
     """
     usable_tokens = USABLE * context
+    # The rounds get half of the context. If even the fewest exceed three quarters, `scale` shrinks
+    # their turns. The first prompt gets the rest.
     num_rounds = max(MIN_ROUNDS, min(MAX_ROUNDS, int(usable_tokens / 2 / ROUND_TOKENS)))
     scale = min(1.0, 0.75 * usable_tokens / (num_rounds * ROUND_TOKENS))
     first_tokens = min(FIRST_TOKENS, usable_tokens - scale * num_rounds * ROUND_TOKENS)
@@ -154,10 +160,12 @@ def _grep_hits(functions: Iterator[_Function]) -> Iterator[str]:
 def _take(functions: Iterator[_Function], chars: float) -> list[_Function]:
     """Take the next functions that together have almost `chars` characters."""
     taken = []
+    # Few functions would fit into a smaller remainder.
     while chars > 150:
         function = next(functions)
         if len(function.code) < chars:
             taken.append(function)
+            # Two newlines separate functions.
             chars -= len(function.code) + 2
     return taken
 

@@ -145,6 +145,7 @@ def printable(server: ChatServer, text: str) -> str:
 
 
 def _error_message(body: bytes) -> str:
+    """Extract the text from JSON such as {"error": {"message": ...}}, or return the whole body."""
     try:
         content = msgspec.json.decode(body)
     except DECODE_ERRORS:

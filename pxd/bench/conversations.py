@@ -91,6 +91,7 @@ def _read_entries(file: Path) -> list[tuple[str, bytes | msgspec.Raw]]:
     """Return each entry's location for errors and its JSON, from JSON lines or a JSON list."""
     try:
         with file.open("rb") as opened:
+            # The prefix is UTF-8's byte order mark.
             data = opened.read(MAX_FILE_BYTES + 1).removeprefix(b"\xef\xbb\xbf")
     except OSError as error:
         raise BadConversations(f"cannot read {file}: {error.strerror}") from error
@@ -99,6 +100,7 @@ def _read_entries(file: Path) -> list[tuple[str, bytes | msgspec.Raw]]:
     try:
         whole = msgspec.json.decode(data, type=msgspec.Raw)
     except DECODE_ERRORS:
+        # The file is not one JSON value, so read it as JSON lines.
         lines = enumerate(data.splitlines(), 1)
         return [(f"line {number}", line) for number, line in lines if line.strip()]
     is_list = data.lstrip().startswith(b"[")

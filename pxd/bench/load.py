@@ -81,6 +81,7 @@ class _LoadGenerator:
             reporting.cancel_scope.cancel()
 
     async def _run_stream(self, request: BenchRequest | None) -> None:
+        """Send `request`, then further ones from the shared iterator, one at a time."""
         while request:
             if not await self._send(request):
                 await trio.sleep(AFTER_FAILURE_S)

@@ -15,6 +15,7 @@ MAX_ERRORS = 5
 SEVERAL_TOKENS = 1.1
 """Above this many tokens per chunk, a note says that ITL is not the time between tokens."""
 TOLERANCE = 0.02
+"""A deviation in prompt length, or a share of cached tokens, gets a note above this fraction."""
 
 
 class LatencyStats(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +70,7 @@ def latency_stats(seconds: Iterable[float | None]) -> LatencyStats | None:
     ms = sorted(1e3 * sample for sample in seconds if sample is not None)
     if not ms:
         return None
+    # Index i has percentile i + 1.
     percentiles = statistics.quantiles(ms, n=100, method="inclusive") if len(ms) >= 10 else None
     return LatencyStats(
         samples=len(ms),
@@ -148,6 +150,8 @@ def _load_notes(run: LoadRun, sent: Sequence[RequestTiming]) -> Iterator[str]:
     if run.pattern.streams and 0 < len(sent) < run.pattern.streams:
         yield f"There were fewer requests than streams: at most {len(sent)} ran at once."
     ttfts = [timing.ttft_s for timing in sent if timing.ttft_s]
+    # Detect a growing queue: from the first third of the requests to the last, the median TTFT has
+    # more than doubled, with a margin of one mean interval between arrivals.
     third = len(ttfts) // 3
     if run.pattern.rate and third >= 3:
         first = statistics.median(ttfts[:third])

@@ -64,6 +64,7 @@ def random_requests(
     """
     rng = random.Random(seed)
     num_words = sizer.words(prompt_tokens)
+    # `words` subtracts the whole overhead, but its tail is not part of a prefix.
     num_shared_words = (
         min(num_words, sizer.words(prefix_tokens + TAIL_TOKENS)) if prefix_tokens else 0
     )

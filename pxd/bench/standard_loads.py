@@ -80,9 +80,11 @@ def run_standard_loads(
         if load_run.interrupted or not result.completed:
             return
         if streams == 1:
+            # Predict the long prompt's time from this load's last request instead of the warm-up.
             sample = next(
                 timing for timing in reversed(load_run.timings) if timing.state == "completed"
             )
+    # Measure only the longest prompt that the server accepts.
     for tokens in long_prompts(sample):
         if tokens <= size.prompt_tokens:
             return

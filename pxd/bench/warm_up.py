@@ -1,4 +1,9 @@
-"""Warms a server up, and finds out which requests it takes and how it counts tokens."""
+"""Warms a server up, and finds out which requests it takes and how it counts tokens.
+
+Two prompts of different lengths give two token counts. The line through them has the tokens per
+word and the chat template's overhead, with which later prompts are sized. Extensions are request
+fields that OpenAI's API lacks, such as `ignore_eos`.
+"""
 
 import random
 from dataclasses import dataclass, replace
