@@ -45,6 +45,10 @@ _OPTION_HINTS = {
         "pull a GGUF or MLX version, or make one with `mlx_lm.convert -q` and run `pxd pull DIR`",
     ),
     "pin --adapter": "use it with `pxd pull`, then pin the copy",
+    **dict.fromkeys(
+        ("set --prefer", "plan --prefer"),
+        "plans minimize latency already; see `--replicas`, and `pxd start --tp`",
+    ),
     **dict.fromkeys(("show --modelfile", "show --parameters"), _SETTINGS),
     **dict.fromkeys(("show --verbose", "show -v"), "`pxd show MODEL --json` prints everything"),
     **dict.fromkeys(("show --license", "show --template"), _MODEL_CARD),

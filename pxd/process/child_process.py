@@ -244,7 +244,8 @@ def _exit_reason(code: int | None) -> str:
         return "it cannot be killed; the system does not release it"
     if code >= 0:
         return f"it ended with exit code {code}"
-    name = signal.Signals(-code).name
+    names = {member.value: member.name for member in signal.Signals}
+    name = names.get(-code, f"signal {-code}")  # Real-time signals have no name.
     return f"it was killed by {name}{_SIGNAL_HINTS.get(-code, '')}"
 
 

@@ -18,7 +18,7 @@ FAST, SLOW = "Speed: 40 Gb/s\nSpeed: Up to 120 Gb/s", "Speed: Up to 40 Gb/s x1"
     [
         (RdmaFacts("26.2", SLOW, "disabled\n"), "", "ok", "does not have"),
         (RdmaFacts("15.7.1", FAST), "", "note", "update to macOS 26.2"),
-        (RdmaFacts("26.3", FAST, "disabled\n"), "", "note", "latency` start in macOS Recovery"),
+        (RdmaFacts("26.3", FAST, "disabled\n"), "", "note", "--tp` start in macOS Recovery"),
         (RdmaFacts("26.3", "Speed: 40 Gb/s", "disabled\n"), "", "note", "if they have Thunderbolt"),
         (RdmaFacts("26.3", FAST, "enabled\n"), "", "note", "no port is active"),
         (RdmaFacts("26.3", FAST, "enabled\n", ("en4",)), "en4", "note", "IPv4 address on en4"),

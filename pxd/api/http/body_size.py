@@ -59,7 +59,9 @@ def _too_large(limit: int, when: str = "") -> ApiError:
 def _bytes_per_character(body: bytes) -> int:
     """Return the widest character size: one emoji makes a whole Python string four bytes wide."""
     # These begin a character above U+FFFF, in UTF-8 or as an escaped surrogate pair.
-    if any(prefix in body for prefix in (b"\xf0", b"\xf3", b"\xf4", b"\\ud", b"\\uD")):
+    if any(
+        prefix in body for prefix in (b"\xf0", b"\xf1", b"\xf2", b"\xf3", b"\xf4", b"\\ud", b"\\uD")
+    ):
         return 4
     if body.isascii() and b"\\u" not in body:
         return 1

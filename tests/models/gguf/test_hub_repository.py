@@ -59,4 +59,4 @@ def test_a_short_name_may_lack_its_only_size_or_have_a_quantization() -> None:
     assert repositories_of("smollm2") == repositories_of("smollm2:135m")
     assert repositories_of("qwen3") == ["qwen3"]
     for name in ("qwen3.6:35b-q8_0", "qwen3.6:35b-a3b-q8_0"):
-        assert repositories_of(name) == ["unsloth/Qwen3.6-35B-A3B-GGUF:Q8_0"]
+        assert repositories_of(name) == ["unsloth/Qwen3.6-35B-A3B-MTP-GGUF:Q8_0"]

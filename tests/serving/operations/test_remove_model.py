@@ -38,7 +38,7 @@ class Nodes:
             cluster = self.views[name] = view(name, gossip=self.gossips[name])
             library = ModelLibrary(root / name, cluster.sources_of)
             inventory = Inventory(cluster, library)
-            downloads = Downloads(cluster, None, None, library, inventory, None, None)  # type: ignore[arg-type]
+            downloads = Downloads(cluster, None, None, library, inventory, None)  # type: ignore[arg-type]
             choices = ServedModels(cluster, None, None, None)  # type: ignore[arg-type]
             self.serving = name
             self.removers[name] = ModelRemover(
