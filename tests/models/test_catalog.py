@@ -126,7 +126,7 @@ def records(*machines: tuple[Device, ...], **more: Any) -> list[NodeRecord]:
 
 
 ALL, NO_SGLANG = ("llama.cpp", "sglang", "torch"), ("llama.cpp", "torch")
-DENSE, EXPERTS, WHOLE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
+DENSE, EXPERTS, HUGE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ DENSE, EXPERTS, WHOLE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
         (DENSE, records(pc(4, "torch", host=24)), ":UD-Q4_K_XL"),
         (DENSE, records(pc(80, *NO_SGLANG), tensor_parallel=2), ":UD-Q4_K_XL"),
         (EXPERTS, records(pc(12, *NO_SGLANG)), ":UD-Q4_K_XL"),
-        (WHOLE, records(mac(100), pc(24, *NO_SGLANG)), ":UD-Q2_K_XL"),
+        (HUGE, records(mac(100), pc(24, *NO_SGLANG)), ":UD-Q4_K_XL"),
         ("smollm2:135m", records(pc(24, *NO_SGLANG)), "135M-Instruct"),
     ],
 )

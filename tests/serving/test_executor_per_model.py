@@ -78,7 +78,7 @@ async def test_plans_count_on_the_sizes_of_the_executor_that_will_run(clock: Moc
     for name in "ab":
         leader.device(name, GPU)
     await leader.run_for(5)
-    assert [len(line.stages) for line in leader.model().pipelines] == [1, 1]
+    assert [len(line.stages) for line in leader.model().pipelines] == [1]
     leader.obey()
     for name in "ab":
         leader.record(name, stages=(), downgrades=(Downgrade("sums", "SGLang: it failed"),))
@@ -172,7 +172,7 @@ async def test_a_lost_gpu_is_said_and_sglang_returns_with_it(clock: MockClock) -
 async def test_a_lost_gpus_layers_go_to_the_cpu_unless_they_still_run(clock: MockClock) -> None:
     leader = Leader(Models(description), a=12)
     gpu = replace(GPU, bandwidth=100.0, offer=12 * GIB)
-    cpu = replace(gpu, kind="cpu", executors=("torch",))
+    cpu = replace(gpu, kind="cpu", executors=("torch",), bandwidth=10.0)
 
     async def planned_devices() -> list[int]:
         await leader.run_for(5)

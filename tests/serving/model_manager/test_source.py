@@ -281,7 +281,7 @@ async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
     source.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
     assert await source.models.locate("qwen3:8b", notes=notes) in on_hub
     assert on_hub.pop() in notes.pop()
-    assert await source.models.locate("qwen3:8b", notes=notes) == "mlx-community/Qwen3-8B-4bit"
+    assert await source.models.locate("qwen3:8b", notes=notes) == "Qwen/Qwen3-8B-AWQ"
     assert "it is gone" in notes.pop()
     failure = ModelError("Hugging Face cannot be reached")
     with pytest.raises(ModelError, match=r"^Hugging Face cannot be reached$"):

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.cluster.records import Device, NodeRecord, StageReport
+from pxd.cluster.records import NodeRecord, StageReport
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.requests.routing.candidates import pick_pipeline
@@ -125,6 +125,6 @@ def test_a_retiring_pipeline_is_taken_only_if_there_is_no_other() -> None:
 
 def test_a_far_slower_replica_gets_requests_only_while_the_fast_one_is_busy() -> None:
     seen, router = members(c="dead"), Router()
-    for node, bandwidth in (("a", 270), ("b", 1000)):
-        seen[node].record = replace(seen[node].record, devices=(Device(bandwidth=bandwidth),))
-    assert [pick(seen, router=router) for _ in range(3)] == ["b", "b", "a"]
+    on_a, *others = MODEL.pipelines
+    model = replace(MODEL, pipelines=(replace(on_a, slowdown=2.5), *others))
+    assert [pick(seen, model=model, router=router) for _ in range(3)] == ["b", "b", "a"]
