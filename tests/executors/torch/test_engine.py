@@ -109,8 +109,8 @@ def test_attention_that_this_executor_does_not_know_is_noticed(
     path = make_torch_model("gpt_oss", tmp_path / "gpt_oss")
     known = attention.AttentionParams
 
-    def ignorant(scale: Any, window: Any, softcap: Any, sinks: Any, *rest: Any) -> Any:
-        return known(scale, window, softcap, None, *rest)
+    def ignorant(**params: Any) -> Any:
+        return known(**params | {"sinks": None})
 
     monkeypatch.setattr(attention, "AttentionParams", ignorant)
     with pytest.raises(ExecutorError, match="differs from its own code"):
@@ -141,7 +141,9 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
         with pytest.raises(ExecutorError, match="differs from its own code"):
             load(path)
     known = attention.AttentionParams
-    monkeypatch.setattr(attention, "AttentionParams", lambda _scale, *rest: known(None, *rest))
+    monkeypatch.setattr(
+        attention, "AttentionParams", lambda **params: known(**params | {"scale": None})
+    )
     with pytest.raises(ExecutorError, match="differs from its own code"):
         load(path)
 
