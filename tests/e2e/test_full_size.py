@@ -10,7 +10,7 @@ import pytest
 from tests.simulated_card.card import SimulatedCard, skip_without_card
 from tests.simulated_card.shapes import random_text, write_shape
 
-from .daemons import DEADLINE_S, Daemon, serving_on
+from .daemons import DEADLINE_S, Daemon, pipelines, serving_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
@@ -83,7 +83,7 @@ class Conversation:
         pytest.param("gemma4-31b", 10_500, id="gemma4"),
         pytest.param("qwen3.6-35b-mtp", 4500, id="qwen3.6"),
         pytest.param("gpt-oss-20b", 7000, id="gpt-oss"),
-        pytest.param("deepseek-v4-flash", 5000, id="deepseek-v4"),
+        pytest.param("deepseek-v4-flash", 6200, id="deepseek-v4"),
         pytest.param("small-hybrid", 4500, id="small-hybrid"),
     ],
 )
@@ -120,12 +120,16 @@ def test_wide_hidden_states_cross_between_two_cards(
     options = ("--executor", "llama.cpp", "--max-layers", "23", "--model", str(model))
     with ExitStack() as stack:
         ticket = None
+        cards = {}
         for name in ("anna", "ben"):
             card = SimulatedCard(tmp_path / f"{name}-card", 4000, computes=False, ms_per_graph=6)
             daemon = Daemon(tmp_path, name, *options, join=ticket, environment=card.environment())
             stack.callback(daemon.end)
             ticket = daemon.ticket()
-        daemon.wait_status(serving_on(2), "the model is split")
+            cards[daemon.id] = card
+        status = daemon.wait_status(serving_on(2), "the model is split")
+        # Only on the first stage is the first RoPE of a graph that of its tokens.
+        card = cards[pipelines(status)[0][0]["node"]]
         card.new_events()
         chat = Conversation(daemon, card)
         for message_tokens in (MAX_MESSAGE_TOKENS, *LAST_MESSAGES):

@@ -38,3 +38,8 @@ def test_a_stage_must_have_room_for_the_state_of_one_request() -> None:
     sizes, budget = StageSizes(model, 128), Budget(weights=1 << 50, kv=1256, layers=4)
     assert [sizes.fits(budget, start, 4) for start in range(3)] == [False, True, True]
     assert not sizes.fits(budget, 0, 3)
+
+
+def test_a_gguf_models_wide_hidden_state_costs_no_kv() -> None:
+    model = replace(MODEL, kv_bytes_per_token=(0, 0, 3, 2), hidden_size=16_384, gguf=True)
+    assert StageSizes(model, 640).min_kv(0, 4) == 640 * 5
