@@ -243,6 +243,9 @@ def _check_stage(
     inputs = run.fill_inputs(_sample_tokens(run) if reads_tokens else _PLACEHOLDER_TOKENS)
     if not inputs <= whole.inputs:
         raise JobFailed("a stage would get other inputs than the whole model, or lack the tokens")
+    if not is_last:
+        # This aborts if the stage's last layer cannot drop the rows that are no outputs.
+        graph_reserve(run.context.pointer, NUM_TOKENS, 1, 1)
     if reads_tokens:
         # Rebuild the graph with one sequence and one output; the port must still have all tokens.
         run.context.keep_all_rows()

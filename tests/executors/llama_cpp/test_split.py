@@ -30,7 +30,7 @@ MIN_STAGES = {
     "deepseek-v3": 55, "deepseek4": 20, "gemma3": 22, "gemma4": 24, "gemma4-experts": 15,
     "glm-4.7-flash": 43, "glm-5.2": 21, "gpt-oss": 12, "kimi-linear": 6, "minicpm-v": 6,
     "minimax-m3": 57, "mistral4": 32, "nemotron_h": 8, "nemotron_h_moe": 7, "qwen35": 8,
-    "qwen35moe": 10, "qwen3next": 12, "qwen3vl": 34, "qwen3vlmoe": 46, "smollm3": 9,
+    "qwen35moe": 10, "qwen3next": 12, "qwen3vl": 33, "qwen3vlmoe": 45, "smollm3": 9,
 }  # fmt: skip
 """The stages into which a family must be divisible. The others are cut before any layer."""
 CHUNKS = (0, SHORT_WINDOW + 8, 2 * SHORT_WINDOW + 9, 2 * SHORT_WINDOW + 10, 2 * SHORT_WINDOW + 11)
@@ -160,6 +160,7 @@ def test_the_proof_rejects_a_wrong_stage(
     [
         pytest.param("qwen35", 8, (0, 3), "aborted", id="hybrid-without-attention"),
         pytest.param("smollm3", 8, (1, 8), "differently", id="rope-by-index"),
+        pytest.param("qwen3vl", 6, (0, 3), "aborted", id="deepstack-in-the-last-layer"),
         pytest.param("deepseek-v3", 30, (2, 28), "cannot load", id="taken-for-lite"),
         pytest.param("deepseek4", 8, (2, 8), "differently", id="experts-by-token"),
         pytest.param("glm-5.2", 12, (3, 12), "crosses", id="shared-indexer"),
