@@ -53,7 +53,7 @@ UNNOTICED = {
     *("_MAX_SETS", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
     *("MAX_SHORT", "MAX_NOTICE", "_MAX_ERROR", "MAX_REASON", "MAX_KEPT"),
     # Nothing real comes near them.
-    *("MAX_EOS_TOKENS", "MAX_FALSE_ENDS", "MAX_MARKER_LENGTH", "MAX_EXPIRES_S", "MAX_DEVICES"),
+    *("MAX_EOS_TOKENS", "MAX_MARKER_LENGTH", "MAX_EXPIRES_S", "MAX_DEVICES"),
 }
 """Bounds that do not change what a client gets."""
 
