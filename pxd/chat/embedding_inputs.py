@@ -8,7 +8,7 @@ from pxd.chat.conversation import TextPair
 from pxd.models.errors import ModelError
 
 CHARACTERS_PER_TOKEN = 8
-"""A generous first guess of how much text to tokenize. If it falls short, more is taken."""
+"""A generous estimate of how much text to tokenize. If it falls short, more is taken."""
 CUT_MARGIN_TOKENS = 64
 """When a text is cut, this many tokens before the cut may differ from those of the whole text."""
 EXACT_COUNT_CHARS = 1 << 14

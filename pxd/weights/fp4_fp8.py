@@ -66,17 +66,24 @@ def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None
     scales_shape = tensors.claim(scale_name, (*FLOATS, *EXPONENTS))
     has_one_scale = math.prod(scales_shape) == 1
     if has_one_scale or scales_shape == (*stack, 1, 1):
-        height, width = rows, columns  # A block is a whole matrix.
+        # A block is a whole matrix.
+        block_height = rows
+        block_width = columns
     elif scales_shape in ((*stack, rows), (*stack, rows, 1)):
-        height, width = 1, columns  # A block is a row.
+        # A block is a row.
+        block_height = 1
+        block_width = columns
     else:
         # Without a configured size, the scales divide each row evenly.
-        height, width = block or (1, columns // scales_shape[-1])
-        check(scales_shape == (*stack, cdiv(rows, height), cdiv(columns, width)), scale_name)
-    height = min(height, rows)
-    width = min(width, columns)
-    blocks_per_row = cdiv(columns, width)
-    grid = cdiv(rows, height), blocks_per_row
+        block_height, block_width = block or (1, columns // scales_shape[-1])
+        check(
+            scales_shape == (*stack, cdiv(rows, block_height), cdiv(columns, block_width)),
+            scale_name,
+        )
+    block_height = min(block_height, rows)
+    block_width = min(block_width, columns)
+    blocks_per_row = cdiv(columns, block_width)
+    grid = cdiv(rows, block_height), blocks_per_row
 
     def decode(codes: Array, scales: Array) -> QuantizedWeight:
         xp = namespace(codes)
@@ -85,12 +92,12 @@ def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None
         grid_shape = grid if has_one_scale else (*leading_axes, *grid)
         # `QuantizedWeight` wants scales for each row. Repeat a block's scale for all its rows, and
         # trim the excess of the last block.
-        scales = xp.repeat(scales.reshape(grid_shape), height, axis=-2)
+        scales = xp.repeat(scales.reshape(grid_shape), block_height, axis=-2)
         scales = xp.broadcast_to(scales[..., :rows, :], (*leading_axes, rows, blocks_per_row))
-        return QuantizedWeight(codes, scales, bits=8, group_size=width, table=xp.array(_E4M3))
+        return QuantizedWeight(codes, scales, bits=8, group_size=block_width, table=xp.array(_E4M3))
 
     # To `StoredWeight`, 0 means that the last group of a row is smaller than the others.
-    uniform_group_size = 0 if columns % width else width
+    uniform_group_size = 0 if columns % block_width else block_width
     return StoredWeight(
         "fp8", shape, bits=8, group_size=uniform_group_size, parts=(name, scale_name), decode=decode
     )

@@ -71,7 +71,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
 
     def _encode(self, text: str, *, add_special: bool = False) -> list[int]:
         data = text.encode()
-        capacity = len(data) + 8  # a guess: one token per byte, and a few special ones
+        capacity = len(data) + 8  # an estimate: one token per byte, and a few special ones
         while True:
             tokens = (ctypes.c_int32 * capacity)()
             # The last argument, parse_special, turns the texts of control tokens into their ids.

@@ -87,7 +87,7 @@ class SplitProver:
         return run_forked(partial(_trace_whole, self._header), _Reference)
 
     def find_splits(self) -> Splits:
-        """Return the cuts for which both halves are proven, and the layers since the last cut.
+        """Return the cuts whose two halves pass the proof, as does the stage from the cut before.
 
         Other stages between these cuts are likely to pass, but need their own proof.
         """

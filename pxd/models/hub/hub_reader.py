@@ -87,6 +87,7 @@ class HubReader:
                 response.headers.get("content-range") == f"bytes {start}-{end - 1}/{file.size}"
             )
         else:
+            # Without a partial response, the body must be the whole file.
             start, end = 0, file.size
             has_expected_range = response.headers.get("content-length") == str(file.size)
         if not has_expected_range:

@@ -52,7 +52,7 @@ Role = Literal["dialer", "listener"]
 _DOMAIN = b"pxd cluster key proof 2"
 _HELLO = struct.Struct(">32s16sH")
 """The fields of `Hello`: nonce, instance and version."""
-# The listener's verdicts, padded with dots to the same length.
+# The listener's replies, padded with dots to the same length.
 _OK = b"ok......"
 _STATUS_BYTES = len(_OK)
 _REFUSALS = {

@@ -196,7 +196,7 @@ def _weights(formats: WeightSizes, dense: int, routed: int) -> LayerWeights:
 
 
 def _assumed_sharding(fields: ConfigFields) -> Sharding:
-    """Guess the sharding from the head counts. Only an executor knows if it shards the family."""
+    """Infer the sharding from the head counts. Only an executor knows if it shards the family."""
     heads = fields.maybe("num_attention_heads") or 0
     is_latent = bool(fields.maybe("kv_lora_rank"))
     units = heads if is_latent else fields.maybe("num_key_value_heads") or heads

@@ -125,9 +125,9 @@ class LinkProber:
             for peer, member in self._cluster.members.items()
             if member.live and member.rtt is not None and peer != self._cluster.me
         ]
-        most_important = sorted(links, key=rank)[:MAX_LINKS]
+        top_links = sorted(links, key=rank)[:MAX_LINKS]
         # A fixed order lets `_have_changed` compare old and new links pairwise.
-        return tuple(sorted(most_important, key=lambda link: link.peer))
+        return tuple(sorted(top_links, key=lambda link: link.peer))
 
     async def _measure(self, peer: str) -> None:
         last = self._measurements[peer]
