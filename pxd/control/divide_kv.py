@@ -25,7 +25,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import DEFAULT_CONTEXT, longest
 from pxd.planning.model import covers
-from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 from pxd.scheduler.cache_sizes import MAX_RUNNING
 
 
@@ -58,7 +58,7 @@ def divide_kv(models: Sequence[ModelPlan], usable: Reservations) -> list[ModelPl
     caches = {
         pipeline.id: _Cache(
             [rank_sizes(model, sizes, stage) for stage in pipeline.stages],
-            whole_blocks(model.max_context or DEFAULT_CONTEXT),
+            round_up_to_blocks(model.max_context or DEFAULT_CONTEXT),
             is_preallocated=sizes.model.gguf,
         )
         for model in models

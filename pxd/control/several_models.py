@@ -42,7 +42,7 @@ from pxd.planning.result import Basis, ClusterPlan
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import GroupingGoal
 from pxd.planning.tensor_parallel.requested import choose_groups
-from pxd.scheduler.blocks import whole_blocks
+from pxd.scheduler.blocks import round_up_to_blocks
 
 MAX_CACHED_PLANS = 128
 NOTICEABLE_RATIO = 1.3
@@ -120,7 +120,7 @@ def longest_context(request: PlanRequest, taken: Reservations) -> int:
 def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
     """Raise the request's minimum context to `tokens`, but not beyond its maximum."""
     settings = request.basis.inputs.settings
-    low = max(settings.min_kv_tokens, min(whole_blocks(tokens), settings.max_kv_tokens))
+    low = max(settings.min_kv_tokens, min(round_up_to_blocks(tokens), settings.max_kv_tokens))
     return _with_settings(request, min_kv_tokens=low)
 
 

@@ -18,7 +18,7 @@ from pxd.planning.model import AGENT_CONTEXT, ModelCost, Placement, PlanSettings
 from pxd.planning.result import PlanInputs
 from pxd.planning.strategies.farthest import farthest_placement
 from pxd.planning.working_memory import working_bytes
-from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 
 MIN_CONTEXT = 1024
 """Unless people ask for less, a model waits for more memory rather than serve a shorter one."""
@@ -36,8 +36,8 @@ def settings_for(model: ModelCost, requested: int = 0) -> PlanSettings:
     # Where an encoder truncates texts must not depend on the memory that happens to be free.
     min_tokens = max_tokens if requested or model.encoder else min(MIN_CONTEXT, max_tokens)
     return PlanSettings(
-        min_kv_tokens=whole_blocks(min_tokens),
-        max_kv_tokens=whole_blocks(max_tokens),
+        min_kv_tokens=round_up_to_blocks(min_tokens),
+        max_kv_tokens=round_up_to_blocks(max_tokens),
         working_bytes=working_bytes(model),
     )
 

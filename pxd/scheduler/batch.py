@@ -39,14 +39,14 @@ DOUBLING_CONTEXT = 4096
 """At this context length, a token takes about twice as long to compute as the first one."""
 
 
-def work_at(position: int) -> float:
+def token_work_at(position: int) -> float:
     """Return the cost of the token at `position`, relative to a prompt's first token."""
     return 1 + position / DOUBLING_CONTEXT
 
 
-def work_of(rows: Iterable[Row]) -> float:
+def total_work(rows: Iterable[Row]) -> float:
     """Return the cost of computing `rows`, relative to a prompt's first token."""
-    return sum(row.count * work_at(row.position) for row in rows)
+    return sum(row.count * token_work_at(row.position) for row in rows)
 
 
 @dataclass(slots=True)
@@ -72,11 +72,11 @@ class PlannedStep:
     num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
     num_vectors: int = 0  # embeddings that the step's reply will carry
 
-    def accepts(self, sequence: Sequence) -> bool:
+    def has_header_space_for(self, sequence: Sequence) -> bool:
         """Whether the headers can hold the sequence's `NewRequest` and embedding, if it has any."""
-        if self.num_vectors >= MAX_VECTORS and _gives_vector(sequence):
+        if self.num_vectors >= MAX_VECTORS and _returns_embedding(sequence):
             return False
-        return sequence.announced or self.new_request_bytes < MAX_NEW_REQUEST_BYTES
+        return sequence.is_announced or self.new_request_bytes < MAX_NEW_REQUEST_BYTES
 
     @property
     def is_empty(self) -> bool:
@@ -85,21 +85,23 @@ class PlannedStep:
     def announce(self, sequence: Sequence) -> None:
         """Send the stages what they do not know yet: the request, and its new blocks."""
         number = sequence.number
-        if not sequence.announced:
-            sequence.announced = True
+        if not sequence.is_announced:
+            sequence.is_announced = True
             request = sequence.request
             new_request = NewRequest(
                 number,
                 request.sampling,
                 cached=sequence.num_sent,
-                hits=sequence.hits,
-                history=sequence.history(),
+                hits=sequence.prefix_hit_blocks,
+                history=sequence.build_history(),
                 task=request.task,
-                state_blocks=tuple(sequence.restore_from) if sequence.must_load_checkpoint else (),
+                state_blocks=tuple(sequence.restore_blocks)
+                if sequence.must_load_checkpoint
+                else (),
                 images=sequence.images,
             )
             self.new_requests.append(new_request)
-            self.new_request_bytes += _max_bytes(new_request)
+            self.new_request_bytes += _max_encoded_size(new_request)
         if sequence.num_announced_blocks < len(sequence.blocks):
             blocks = tuple(sequence.blocks[sequence.num_announced_blocks :])
             self.new_blocks.append(NewBlocks(number, blocks))
@@ -114,18 +116,18 @@ class PlannedStep:
         total = count + len(draft_tokens)
         reaches_end = start + count == len(sequence.tokens)
         num_samples = 1 + len(draft_tokens) if reaches_end else 0
-        if sequence.unscored:
+        if sequence.is_scoring_prompt:
             self.num_scored += num_samples
-        if _gives_vector(sequence):
+        if _returns_embedding(sequence):
             self.num_vectors += num_samples
         self.rows.append(Row(sequence.number, start, total, num_samples))
         self.tokens += sequence.tokens[start : start + count]
         self.tokens += draft_tokens
         sequence.num_sent += total
         sequence.draft_tokens = list(draft_tokens)
-        sequence.awaiting_token = num_samples > 0
+        sequence.is_awaiting_token = num_samples > 0
 
-    def frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
+    def to_frame(self, pipeline: str, session: int) -> tuple[Step, bytes]:
         """Return the message for the first stage, and its payload: the token ids as int32."""
         # Later stages get only hidden states, but the last needs ids to verify or make drafts.
         needs_ids = self.mtp_tokens is not None or any(row.num_samples > 1 for row in self.rows)
@@ -151,11 +153,11 @@ class PlannedStep:
         return step, array("i", self.tokens).tobytes()
 
 
-def _gives_vector(sequence: Sequence) -> bool:
+def _returns_embedding(sequence: Sequence) -> bool:
     return isinstance(sequence.request.task, Embed | EncoderPass)
 
 
-def _max_bytes(new_request: NewRequest) -> int:
+def _max_encoded_size(new_request: NewRequest) -> int:
     """Return an upper bound on the msgpack size of a `NewRequest`'s variable-length fields."""
     sampling = new_request.sampling
     history = new_request.history or History()

@@ -1,11 +1,8 @@
-"""Divides the memory of a stage's KV cache between blocks and the state of running requests.
+"""Divides the memory of a stage's KV cache between KV blocks and per-request state.
 
-Live state lies outside the pool of blocks, on every executor. Checkpoints of it take free blocks,
-except on llama.cpp, which divides the memory beyond its context by itself.
-
-"State" is what recurrent and sliding-window layers keep for a request. Unlike KV, it does not grow
-with the tokens. A checkpoint is a saved copy of it. `kv_bytes` is the budget for blocks and live
-state together: a fifth is for state, or more if a single state needs more.
+Recurrent and sliding-window layers keep a state of fixed size for each running request. If a model
+has such layers, a fifth of the budget `kv_bytes` is reserved for these states, or more if a single
+state needs more. The rest is divided into blocks.
 """
 
 from typing import NamedTuple

@@ -14,7 +14,7 @@ from pxd.wire import Count
 
 def lowest_limit(limits: Iterable[int]) -> int:
     """Return the lowest of `limits`, where 0 stands for no limit."""
-    return min(filter(None, limits), default=0)
+    return min((limit for limit in limits if limit != 0), default=0)
 
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -61,6 +61,11 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The max tokens that a step samples or scores, each of which needs logits; 0 for no limit."""
     takes_images: Annotated[bool, all] = False
     """Whether requests may contain images."""
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the model has recurrent or sliding-window state, and so needs checkpoints."""
+        return self.state_blocks > 0
 
     @classmethod
     def combine(cls, stages: Sequence[Self]) -> Self:

@@ -1,38 +1,36 @@
 """Chooses the chunk size at which a pipeline prefills fastest while no request decodes.
 
-A step takes a + b * tokens on each stage. Large chunks pay `a` less often, which for GPUs and
-experts is most of a small step. But with several stages, all others idle while the first chunk and
-the last one pass, as in GPipe (https://arxiv.org/abs/1811.06965).
-
-So `a` is the fixed cost of a step and `b` the cost of a token, both in seconds. Only their ratio
-matters: `fixed_tokens` = a / b. "Work" counts tokens weighted by their position, because later
-tokens take longer.
+On each stage, a step takes `seconds_per_token * (overhead_tokens + tokens)`. Large chunks pay the
+fixed overhead less often, and on GPUs it is most of a small step. But large chunks also mean large
+pipeline bubbles: the other stages idle while the first and the last chunk pass, as in GPipe
+(https://arxiv.org/abs/1811.06965).
 """
 
 import math
 from collections import deque
 from statistics import median_low
 
-from pxd.scheduler.batch import work_at
+from pxd.scheduler.batch import token_work_at
 
 MAX_STEP_S = 10.0
 """How long a step may occupy all stages together. A new request waits about this long."""
-MIN_FIXED_SHARE = 0.01
-"""Once `a` is this small a share of a step, a larger step is not worth the longer wait."""
-MIN_FIXED_PER_TOKEN = 0.001
-"""A floor on a / b, for each token of the prompts. One slow step can make `a` seem zero, and equal
-chunks never measure it again. If it really is zero, stages idle a few percent of the time."""
-MIN_RATIO = 1.5
-"""`a` is estimated from two steps whose sizes differ by at least this factor. They must be
+MIN_OVERHEAD_SHARE = 0.01
+"""Once the overhead is this small a share of a step, a larger step is not worth the longer wait."""
+MIN_OVERHEAD_PER_TOKEN = 0.001
+"""A floor on `overhead_tokens`, for each token of the prompts. One slow step can make the overhead
+seem zero, and equal chunks never measure it again. If it really is zero, stages idle a few percent
+of the time."""
+MIN_SIZE_RATIO = 1.5
+"""The overhead is estimated from two steps whose sizes differ by at least this factor. They must be
 successive, because a token's cost drifts."""
 TRIAL_GROWTH = 2
-"""Until `a` is known, chunks grow by this factor, to get such a pair of steps."""
-FIRST_SHARE = 1 / 48
+"""Until the overhead is known, chunks grow by this factor, to get such a pair of steps."""
+FIRST_CHUNK_SHARE = 1 / 48
 """Before anything is measured, a step takes this share of the prompts: little, at any speed."""
 MAX_FIRST_CHUNK = 512
 MAX_IDLE_SHARE = 0.08
-"""Until `a` is known, chunks may leave stages idle for this share of the time."""
-ROUNDING = 1.2
+"""Until the overhead is known, chunks may leave stages idle for this share of the time."""
+ROUNDING_MARGIN = 1.2
 """Scales up the optimal chunk, because the scheduler will round it down."""
 
 
@@ -40,30 +38,34 @@ class ChunkSizer:
     """Estimates a step's fixed cost from timed prefill steps, and derives the best chunk size."""
 
     def __init__(self, stages: int) -> None:
-        self._stages = stages
+        self._num_stages = stages
         # The latest step. Its time is that of one stage. All are 0 until a step has been timed.
         self._last_tokens = 0
         self._last_work = 0
         self._last_stage_s = 0.0
-        self._fixed_estimates: deque[float] = deque(maxlen=5)  # of a / b, in tokens
+        self._overhead_estimates: deque[float] = deque(maxlen=5)  # in tokens
 
-    def add(self, tokens: int, work: int, seconds: float, *, was_idle: bool) -> None:
+    def record_step(self, tokens: int, work: int, seconds: float, *, was_idle: bool) -> None:
         """Note that a step came back `seconds` after the one before, or after it was sent if the
-        pipeline `was_idle`. `work` is in the unit of `batch.work_of`."""
+        pipeline `was_idle`. `work` is in the unit of `batch.total_work`."""
         # A step that is longer than the one before falls behind it at every stage.
-        overlap = 0.0 if was_idle else (self._stages - 1) * self._last_stage_s
-        stage_s = min(seconds, (seconds + overlap) / self._stages)
-        sizes_differ = max(tokens, self._last_tokens) >= MIN_RATIO * min(tokens, self._last_tokens)
+        overlap = 0.0 if was_idle else (self._num_stages - 1) * self._last_stage_s
+        stage_s = min(seconds, (seconds + overlap) / self._num_stages)
+        sizes_differ = max(tokens, self._last_tokens) >= MIN_SIZE_RATIO * min(
+            tokens, self._last_tokens
+        )
         if self._last_tokens and sizes_differ:
             # Fit a line through both steps. If the larger took no longer, all cost is fixed.
             token_s = (stage_s - self._last_stage_s) / (tokens - self._last_tokens)
-            fixed_tokens = max(stage_s / token_s - tokens, 0.0) if token_s > 0 else math.inf
-            self._fixed_estimates.append(fixed_tokens)
+            overhead_tokens = max(stage_s / token_s - tokens, 0.0) if token_s > 0 else math.inf
+            self._overhead_estimates.append(overhead_tokens)
         self._last_tokens = tokens
         self._last_work = work
         self._last_stage_s = stage_s
 
-    def best(self, total: int, position: int = 0, decode_s: float = 0.0) -> float:
+    def choose_chunk_size(
+        self, total_tokens: int, position: int = 0, decode_s: float = 0.0
+    ) -> float:
         """Return the best number of tokens for the next step.
 
         Args:
@@ -73,23 +75,23 @@ class ChunkSizer:
         """
         if not self._last_stage_s:
             # No step has been timed yet.
-            return min(FIRST_SHARE * total / work_at(position), MAX_FIRST_CHUNK)
-        step_s = self._last_stage_s * self._stages
-        bubbles = self._stages - 1  # the steps for which each stage idles during a prefill
+            return min(FIRST_CHUNK_SHARE * total_tokens / token_work_at(position), MAX_FIRST_CHUNK)
+        step_s = self._last_stage_s * self._num_stages
+        bubbles = self._num_stages - 1  # the steps for which each stage idles during a prefill
         # The tokens that fit in `MAX_STEP_S` at the last step's speed. Larger steps are no slower
         # per token, so this errs on the safe side.
-        limit = MAX_STEP_S / step_s * self._last_work / work_at(position)
-        if not (self._fixed_estimates or decode_s):
-            # Nothing is known about `a` yet.
-            affordable_tokens = MAX_IDLE_SHARE * total / max(bubbles, 1)
+        limit = MAX_STEP_S / step_s * self._last_work / token_work_at(position)
+        if not (self._overhead_estimates or decode_s):
+            # Nothing is known about the overhead yet.
+            affordable_tokens = MAX_IDLE_SHARE * total_tokens / max(bubbles, 1)
             return min(limit, max(TRIAL_GROWTH * self._last_tokens, affordable_tokens))
         # A decode is nearly all fixed cost, so it gives a second estimate.
-        fixed_tokens = max(
-            median_low(self._fixed_estimates or [0.0]), decode_s / step_s * self._last_tokens
+        overhead_tokens = max(
+            median_low(self._overhead_estimates or [0.0]), decode_s / step_s * self._last_tokens
         )
-        fixed_tokens = max(fixed_tokens, MIN_FIXED_PER_TOKEN * total)
-        limit = min(limit, fixed_tokens / MIN_FIXED_SHARE)
+        overhead_tokens = max(overhead_tokens, MIN_OVERHEAD_PER_TOKEN * total_tokens)
+        limit = min(limit, overhead_tokens / MIN_OVERHEAD_SHARE)
         if not bubbles:
             return limit
         # The square root minimizes (total / chunk + bubbles) * (fixed_tokens + chunk).
-        return min(limit, ROUNDING * math.sqrt(total * fixed_tokens / bubbles))
+        return min(limit, ROUNDING_MARGIN * math.sqrt(total_tokens * overhead_tokens / bubbles))

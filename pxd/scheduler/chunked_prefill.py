@@ -4,17 +4,13 @@ A long prompt is prefilled in chunks, one per step, so that it does not stall ot
 has two budgets:
 - Tokens limit its memory.
 - Work limits its time. A prompt's first token costs one unit of work, and later tokens cost more
-  (`work_at`), since they attend to more context.
-
-Of each `Sequence`, this module reads `num_sent` (the position at which its next chunk starts),
-`prompt_left` (the tokens that are ready to run) and `max_chunk` (those of them that come before its
-next state checkpoint, where a chunk must end). It changes no sequence.
+  (`token_work_at`), since they attend to more context.
 """
 
 import math
 from collections.abc import Sequence as Items
 
-from pxd.scheduler.batch import work_at
+from pxd.scheduler.batch import token_work_at
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import Sequence
 from pxd.wire import bidirectional_around
@@ -24,7 +20,7 @@ OLDEST_SHARE = 0.5
 LLAMA_CPP_BATCH_TOKENS = 512
 
 
-def prefill_chunks(
+def plan_prefill_chunks(
     prompts: Items[Sequence], work_left: float, tokens_left: int, max_per_prompt: int
 ) -> list[tuple[Sequence, int]]:
     """Return (prompt, number of tokens) for each prompt that gets a chunk in this step.
@@ -40,17 +36,17 @@ def prefill_chunks(
         return []
     # Always allow one block of any prompt, so that prefill makes progress.
     work_left = max(
-        work_left, BLOCK_TOKENS * max(work_at(sequence.num_sent) for sequence in prompts)
+        work_left, BLOCK_TOKENS * max(token_work_at(sequence.num_sent) for sequence in prompts)
     )
     chunk_sizes: dict[Sequence, int] = {}
     oldest = min(prompts, key=lambda sequence: sequence.admission_order)
-    shortest_first = sorted(prompts, key=lambda sequence: sequence.prompt_left)
+    shortest_first = sorted(prompts, key=lambda sequence: sequence.num_prompt_left)
     # Each turn may take a share of the remaining budget. The oldest prompt gets two turns.
     turns = [(oldest, OLDEST_SHARE)] + [(sequence, 1.0) for sequence in shortest_first]
     for sequence, share in turns:
         num_planned = chunk_sizes.get(sequence, 0)
-        work_per_token = work_at(sequence.num_sent)
-        num_wanted = min(sequence.max_chunk, max_per_prompt) - num_planned
+        work_per_token = token_work_at(sequence.num_sent)
+        num_wanted = min(sequence.max_chunk_size, max_per_prompt) - num_planned
         max_by_tokens = math.ceil(tokens_left * share)
         max_by_work = work_left * share / work_per_token
         count = int(min(num_wanted, max_by_tokens, max_by_work))
@@ -78,16 +74,16 @@ def align_chunk(sequence: Sequence, count: int) -> int:
     would cost a whole extra tile or batch.
     """
     # Rounding could end the chunk inside an image, or split a remainder that fits in one step.
-    if sequence.images or count == sequence.max_chunk:
+    if sequence.images or count == sequence.max_chunk_size:
         return count
     for multiple in (LLAMA_CPP_BATCH_TOKENS, BLOCK_TOKENS):
         if count >= multiple:
             count -= count % multiple
             break
-    return without_short_rest(count, sequence.max_chunk)
+    return avoid_short_tail(count, sequence.max_chunk_size)
 
 
-def without_short_rest(count: int, total: int) -> int:
+def avoid_short_tail(count: int, total: int) -> int:
     """Return the size for a chunk of up to `count` of the `total` remaining tokens.
 
     If less than a block would remain, the chunk leaves one more block to the next chunk. On a CPU,

@@ -21,7 +21,7 @@ class Deadlines:
     def remove(self, request: EngineRequest) -> None:
         del self._entries[bisect_left(self._entries, (request.deadline, request.number))]
 
-    def due(self, now: float) -> list[int]:
+    def find_expired(self, now: float) -> list[int]:
         """The numbers of the requests whose deadline has passed."""
         # Infinity sorts after every request number, so a deadline of exactly `now` is due.
         count = bisect_right(self._entries, (now, math.inf))

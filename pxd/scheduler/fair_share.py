@@ -6,15 +6,16 @@ from collections.abc import Container, Iterable, Mapping
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import Sequence
 
-SHARED_DECODES = 16
+MAX_DECODES_PER_SOURCE = 16
 """The max decodes of one source in a step, while others use the pipeline."""
 
 
-def for_shared_step(running: Iterable[Sequence]) -> list[Sequence]:
+def select_for_shared_step(running: Iterable[Sequence]) -> list[Sequence]:
     """Return the sequences that the next step may serve while several sources use the pipeline.
 
     If a source's only sequence is close to its first token, it is served ahead of the others.
-    Otherwise each source is limited to `SHARED_DECODES` decodes. Keeps the order of `running`.
+    Otherwise each source is limited to `MAX_DECODES_PER_SOURCE` decodes. Keeps the order of
+    `running`.
     """
     sequences = list(running)
     num_running = Counter(seq.request.source for seq in sequences)
@@ -31,7 +32,7 @@ def for_shared_step(running: Iterable[Sequence]) -> list[Sequence]:
         if sequence.can_decode:
             source = sequence.request.source
             num_decodes[source] += 1
-            if num_decodes[source] > SHARED_DECODES:
+            if num_decodes[source] > MAX_DECODES_PER_SOURCE:
                 continue
         served.append(sequence)
     return served
@@ -46,14 +47,14 @@ class PromptCredit:
     """
 
     def __init__(self) -> None:
-        self._debts: dict[str, float] = {}  # by source, in the unit of `batch.work_of`
+        self._debts: dict[str, float] = {}  # by source, in the unit of `batch.total_work`
 
-    def debtors(self, running: Iterable[Sequence]) -> Container[str]:
+    def sources_in_debt(self, running: Iterable[Sequence]) -> Container[str]:
         """Forgive the debts that delay nobody, and return the sources whose prompts must wait."""
         decoding = {
             seq.request.source
             for seq in running
-            if (seq.awaiting_token or seq.can_decode) and not seq.unscored
+            if (seq.is_awaiting_token or seq.can_decode) and not seq.is_scoring_prompt
         }
         # Keep a debt only while some other source decodes.
         self._debts = {source: debt for source, debt in self._debts.items() if decoding - {source}}
@@ -71,6 +72,6 @@ class PromptCredit:
 def _is_near_first_token(sequence: Sequence) -> bool:
     """Whether a sequence is ready to run, and at most two short steps from its first token."""
     has_output = len(sequence.tokens) > len(sequence.request.tokens)
-    if has_output or sequence.unscored or not sequence.blocks:
+    if has_output or sequence.is_scoring_prompt or not sequence.blocks:
         return False
-    return sequence.can_decode or 0 < sequence.prefill_left <= BLOCK_TOKENS
+    return sequence.can_decode or 0 < sequence.num_prefill_left <= BLOCK_TOKENS

@@ -5,12 +5,7 @@ prefill. Encodings stay until they are evicted, least recently used first, becau
 end inside an image. Modeled on vLLM's `EncoderCacheManager`.
 
 An encoding is the vision encoder's output for one image. The first stage stores it; this module
-tracks only its key and size. An encoding is *reachable* if a request's prefill can get to it
-without waiting for another image.
-
-Turns are fair at three levels, called *parties*: the source (tenant), its client, and the request.
-A party draws a rising ticket number when it begins to wait, and loses the ticket when it is served.
-The lowest tickets go first.
+tracks only its key and size.
 """
 
 import hashlib
@@ -42,7 +37,7 @@ class ImageJob(msgspec.Struct, frozen=True):
     keep: tuple[bytes, ...]
 
 
-def keyed_spans(request: EngineRequest) -> tuple[ImageSpan, ...]:
+def assign_encoding_keys(request: EngineRequest) -> tuple[ImageSpan, ...]:
     """The request's spans, each with the key of its encoding in place of the file's digest.
 
     Only requests with the same `cache_salt` share encodings, so none can tell from its speed
@@ -57,11 +52,49 @@ def keyed_spans(request: EngineRequest) -> tuple[ImageSpan, ...]:
     return tuple(msgspec.structs.replace(span, digest=key(span)) for span in request.images)
 
 
+class _RoundRobin:
+    """Takes turns among tenants, then among a tenant's clients, then among a client's requests.
+
+    At each level, whoever starts to wait draws a ticket number, and the lowest ticket goes first.
+    """
+
+    def __init__(self) -> None:
+        self._tickets: dict[tuple[object, ...], int] = {}
+        self._ticket_counter = count()
+
+    def set_waiting(self, sequences: Iterable[Sequence]) -> None:
+        """Issue tickets to newcomers, and drop the tickets of those that no longer wait."""
+        old_tickets = self._tickets
+        self._tickets = {}
+        for sequence in sequences:
+            for key in self._level_keys(sequence.request):
+                if key in old_tickets:
+                    self._tickets[key] = old_tickets[key]
+                elif key not in self._tickets:
+                    self._tickets[key] = next(self._ticket_counter)
+
+    def sort_key(self, sequence: Sequence) -> list[int]:
+        return [self._tickets[key] for key in self._level_keys(sequence.request)]
+
+    def mark_served(self, request: EngineRequest) -> None:
+        """Send the request, its client and its tenant to the back of their lines."""
+        for key in self._level_keys(request):
+            self._tickets.pop(key, None)
+
+    @staticmethod
+    def _level_keys(request: EngineRequest) -> list[tuple[object, ...]]:
+        return [
+            (request.source,),
+            (request.source, request.client),
+            (request.source, request.client, request.number),
+        ]
+
+
 class ImageCache:
     """Keeps up to `capacity` bytes of encodings, and the newest one on top.
 
-    Reachable encodings are never evicted. Prefill soon passes them, which makes them evictable, so
-    waiting for memory always ends.
+    An encoding is pinned while a prefill can reach it without waiting for another image. The
+    prefill soon passes and unpins it, so waiting for memory always ends.
     """
 
     def __init__(self, capacity: int) -> None:
@@ -69,56 +102,44 @@ class ImageCache:
         self.sizes: OrderedDict[bytes, int] = OrderedDict()
         """The bytes of each encoding by its key, in the order of eviction."""
         self._job: ImageJob | None = None
-        # When each source, client and request began to wait for its turn.
-        self._tickets: dict[tuple[object, ...], int] = {}
-        self._next_ticket = count()
+        self._round_robin = _RoundRobin()
 
     def next_job(self, sequences: Items[Sequence]) -> ImageJob | None:
-        """Return the image to encode now, if any. A call to `done` or `failed` must follow.
+        """Return the image to encode now, if any. A call to `finish_job` or `abort_job` must
+        follow.
 
         `sequences` are those that have images left, and wait for nothing else.
         """
-        reachable: dict[bytes, None] = {}  # an ordered set of keys
-        wanted: dict[Sequence, ImageSpan] = {}  # the next image to encode for each
+        pinned: dict[bytes, None] = {}  # an ordered set of keys
+        next_spans: dict[Sequence, ImageSpan] = {}  # the next image to encode for each
         for sequence in sequences:
             keys = [span.digest for span in sequence.images_left]
             ready = list(takewhile(lambda key: key in self.sizes, keys))
-            reachable.update(dict.fromkeys(ready))
+            pinned.update(dict.fromkeys(ready))
             if len(ready) < min(len(keys), LOOKAHEAD):
-                wanted[sequence] = sequence.images_left[len(ready)]
-        for key in reachable:
+                next_spans[sequence] = sequence.images_left[len(ready)]
+        for key in pinned:
             self.sizes.move_to_end(key)
-        self._update_tickets(wanted)
+        self._round_robin.set_waiting(next_spans)
 
-        reachable_bytes = sum(self.sizes[key] for key in reachable)
-        if self._job or not wanted or not self._fits(reachable_bytes, len(reachable)):
+        pinned_bytes = sum(self.sizes[key] for key in pinned)
+        if self._job or not next_spans or not self._fits(pinned_bytes, len(pinned)):
             return None
-        first = min(wanted, key=self._tickets_of)
+        first = min(next_spans, key=self._round_robin.sort_key)
         needed_later = {span.digest for sequence in sequences for span in sequence.images_left}
         # Evict those that nobody needs first, then those needed later; each kind oldest first.
-        self._evict(sorted(self.sizes, key=lambda key: (key in reachable, key in needed_later)))
-        span = wanted[first]
+        self._evict(sorted(self.sizes, key=lambda key: (key in pinned, key in needed_later)))
+        span = next_spans[first]
         self._job = ImageJob(
             first.request, index=first.images.index(span), key=span.digest, keep=tuple(self.sizes)
         )
         return self._job
 
-    def _update_tickets(self, waiting: Iterable[Sequence]) -> None:
-        """Give tickets to parties that begin to wait, and drop those that no longer do."""
-        parties = dict.fromkeys(party for seq in waiting for party in _parties(seq.request))
-        self._tickets = {
-            party: self._tickets.get(party, next(self._next_ticket)) for party in parties
-        }
-
-    def _tickets_of(self, sequence: Sequence) -> list[int]:
-        """Return the sort key by which sources take turns, then their clients, then requests."""
-        return [self._tickets[party] for party in _parties(sequence.request)]
-
-    def done(self, size: int) -> None:
+    def finish_job(self, size: int) -> None:
         """Record that the first stage holds the job's encoding, of `size` bytes."""
         self.sizes[self._end_job().key] = size
 
-    def failed(self) -> None:
+    def abort_job(self) -> None:
         """Give up the job. Other requests with the same image get jobs of their own."""
         self._end_job()
 
@@ -127,8 +148,7 @@ class ImageCache:
         self._job = None
         if job is None:
             raise ValueError("no image is being encoded")
-        for party in _parties(job.request):
-            self._tickets.pop(party, None)
+        self._round_robin.mark_served(job.request)
         return job
 
     def _fits(self, size: int, encodings: int) -> bool:
@@ -141,9 +161,3 @@ class ImageCache:
             if self._fits(size, len(self.sizes)):
                 return
             size -= self.sizes.pop(key)
-
-
-def _parties(request: EngineRequest) -> list[tuple[object, ...]]:
-    """Return keys for those that take turns: the request's source, its client, and itself."""
-    path = request.source, request.client, request.number
-    return [path[:1], path[:2], path]

@@ -12,13 +12,13 @@ A *slot* is the place of one block on disk. Slots are managed by a `BlockPool` t
 `slots.block_of` returns a slot. A *store* copies blocks to slots, and a *load* copies them back.
 Methods only plan a copy: the caller sends the returned `BlockCopy` with a step.
 
-A block's hash moves from `_unstored` (after `used`) to `_storing` (in flight) to `slots` (after
-`done`), where `find` sees it.
+A block's hash moves from `_unstored` (after `add_candidates`) to `_storing` (in flight) to `slots`
+(after `record_copy_done`), where `find` sees it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -29,7 +29,7 @@ LONG_CONVERSATION_BLOCKS = 32
 """A conversation of this many blocks takes far longer to compute again than to store."""
 
 _UNNUMBERED = 0
-"""A placeholder for a copy's event number, which `_send` assigns."""
+"""A placeholder for a copy's event number, which `_track_copy` assigns."""
 
 
 class LoadPart(msgspec.Struct, frozen=True):
@@ -41,18 +41,26 @@ class LoadPart(msgspec.Struct, frozen=True):
     slots: tuple[int, ...]
 
 
-class _Event:
+class _BlockToStore(NamedTuple):
+    block: int
+    slot: int
+    block_hash: BlockHash
+
+
+class _InFlightCopy:
     """A copy in flight."""
 
-    __slots__ = ("copy", "failed", "leaving", "parts", "waiting")
+    __slots__ = ("copy", "failed", "is_before_eviction", "parts", "pending_stages")
 
     def __init__(
-        self, copy: BlockCopy, parts: Sequence[LoadPart] = (), *, leaving: bool = False
+        self, copy: BlockCopy, parts: Sequence[LoadPart] = (), *, is_before_eviction: bool = False
     ) -> None:
         self.copy = copy
         self.parts = parts  # only for a load
-        self.leaving = leaving  # whether a store's blocks are about to be evicted
-        self.waiting: set[int] = set()  # the stages that have yet to report
+        self.is_before_eviction = (
+            is_before_eviction  # whether a store's blocks are about to be evicted
+        )
+        self.pending_stages: set[int] = set()  # the stages that have yet to report
         self.failed: set[int] = set()  # the slots that some stage could not copy
 
     @property
@@ -75,39 +83,39 @@ class OffloadManager:
         self, device: BlockPool, host: BlockPool | None = None, *, slots: int = 0, stages: int = 1
     ) -> None:
         self.slots = BlockPool(slots)
-        self._device = device
-        self._host = host or device
+        self._device_pool = device
+        self._host_pool = host or device
         self._stages = range(stages)
         # What each stage's slots held when the session began; all report before anything is stored.
         self._initial_slots: dict[int, Mapping[int, BlockHash]] = {}
         # The blocks that were used since the last idle time, in the order of eviction from slots.
-        self._recent: dict[BlockHash, None] = {}
+        self._recently_used: dict[BlockHash, None] = {}
         # The recent blocks that have no slot yet. True means that even a busy pipeline stores one.
         self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
         self.num_written = 0
         """How many blocks were given a slot. The caller resets this once it has counted them."""
-        self._events: dict[int, _Event] = {}
-        self._lost: list[_Event] = []  # copies that wait for `resend`
+        self._in_flight: dict[int, _InFlightCopy] = {}
+        self._lost: list[_InFlightCopy] = []  # copies that wait for `resend`
         self._next_event = 0
 
     @property
-    def copying(self) -> bool:
+    def is_copying(self) -> bool:
         """Whether a copy holds blocks that come back when it is done."""
-        return bool(self._events or self._lost)
+        return bool(self._in_flight or self._lost)
 
     @property
-    def oldest(self) -> int | None:
+    def oldest_event(self) -> int | None:
         """The unfinished event that was sent first."""
-        return next(iter(self._events), None)
+        return next(iter(self._in_flight), None)
 
     @property
     def is_pending(self) -> bool:
-        """Whether `store_ahead` has work left, or a copy is in flight."""
-        return bool(self._recent or self._events)
+        """Whether `plan_idle_store` has work left, or a copy is in flight."""
+        return bool(self._recently_used or self._in_flight)
 
     @property
-    def restoring(self) -> bool:
+    def is_awaiting_slot_reports(self) -> bool:
         """Whether a stage has yet to say what its slots hold from earlier sessions."""
         return bool(self.slots.capacity) and len(self._initial_slots) < len(self._stages)
 
@@ -129,27 +137,28 @@ class OffloadManager:
                 loadable[slot] = block_hash
         self.slots.restore(loadable)
 
-    def used(self, hashes: Sequence[BlockHash], length: int = 0) -> None:
+    def add_candidates(self, hashes: Sequence[BlockHash], length: int = 0) -> None:
         """Make the blocks of an ended request candidates for storing.
 
         In `hashes`, a block precedes those that depend on it. `length` is the request's, in blocks.
         """
         hashes = hashes[: self.slots.capacity]
         self.touch(hashes)
-        # Move each to the end of `_recent`. A prefix's first block comes last, to stay longest.
+        # Move each to the end of `_recently_used`. A prefix's first block comes last, to stay
+        # longest.
         for block_hash in reversed(hashes):
-            self._recent.pop(block_hash, None)
-            self._recent[block_hash] = None
+            self._recently_used.pop(block_hash, None)
+            self._recently_used[block_hash] = None
             if self.slots.block_of(block_hash) is None:
                 is_reused = self._unstored.pop(block_hash, None) is not None
                 self._unstored[block_hash] = is_reused or length >= LONG_CONVERSATION_BLOCKS
-        num_excess = max(0, len(self._recent) - self.slots.capacity)
-        self.skip(list(islice(self._recent, num_excess)))
+        num_excess = max(0, len(self._recently_used) - self.slots.capacity)
+        self.remove_candidates(list(islice(self._recently_used, num_excess)))
 
-    def skip(self, hashes: Iterable[BlockHash]) -> None:
+    def remove_candidates(self, hashes: Iterable[BlockHash]) -> None:
         """Do not store these blocks, unless a request uses them again."""
         for block_hash in hashes:
-            self._recent.pop(block_hash, None)
+            self._recently_used.pop(block_hash, None)
             self._unstored.pop(block_hash, None)
 
     def touch(self, hashes: Iterable[BlockHash]) -> None:
@@ -161,133 +170,149 @@ class OffloadManager:
         """The slots of the longest prefix of `hashes` that can be loaded."""
         return self.slots.find(hashes)
 
-    def store(self, limit: int, allocated: int) -> BlockCopy | None:
-        """Choose blocks to store, among those that allocating `allocated` blocks would evict.
+    def plan_store_before_eviction(self, limit: int, num_to_allocate: int) -> BlockCopy | None:
+        """Choose blocks to store, among those that allocating `num_to_allocate` blocks would evict.
 
         Call this before the step allocates any. At most `limit` blocks are being stored at a time.
         """
-        next_evicted = (block_hash for _, block_hash in self._device.next_evicted(allocated))
-        wanted = filter(self.stores_before_eviction, next_evicted)
-        return self._store(wanted, limit - len(self._storing), leaving=True)
+        next_evicted = (
+            block_hash for _, block_hash in self._device_pool.next_evicted(num_to_allocate)
+        )
+        wanted = filter(self.should_store_before_eviction, next_evicted)
+        return self._plan_store(wanted, limit - len(self._storing), is_before_eviction=True)
 
-    def stores_before_eviction(self, block_hash: BlockHash) -> bool:
+    def should_store_before_eviction(self, block_hash: BlockHash) -> bool:
         """Whether a block has yet to be stored, and is worth that even in a busy pipeline."""
         return self._unstored.get(block_hash, False) and not self._has_slot(block_hash)
 
     def _has_slot(self, block_hash: BlockHash) -> bool:
         return block_hash in self._storing or self.slots.block_of(block_hash) is not None
 
-    def store_victims(self, hashes: Iterable[BlockHash], limit: int) -> BlockCopy | None:
+    def plan_blocking_store(self, hashes: Iterable[BlockHash], limit: int) -> BlockCopy | None:
         """Store up to `limit` blocks that a request waits to evict, after earlier stores."""
         if self._storing:
             return None
-        return self._store(filter(self.stores_before_eviction, hashes), limit, leaving=True)
+        return self._plan_store(
+            filter(self.should_store_before_eviction, hashes), limit, is_before_eviction=True
+        )
 
-    def store_ahead(self, limit: int) -> BlockCopy | None:
+    def plan_idle_store(self, limit: int) -> BlockCopy | None:
         """Choose up to `limit` blocks to store with a step that computes nothing.
 
-        When all have a slot, they are refreshed, in the order of eviction. Stages then only
-        note the time of use, by which they divide a disk among models, and replace lost files.
+        Once all candidates are stored, this returns refreshes instead.
         """
-        if self._events or self.restoring:
+        if self._in_flight or self.is_awaiting_slot_reports:
             return None
-        if copy := self._store([*reversed(self._unstored)], limit, leaving=False):
+        if copy := self._plan_store([*reversed(self._unstored)], limit, is_before_eviction=False):
             return copy
-        # Nothing more can be stored, so go on to refresh.
         self._unstored.clear()
-        chosen: list[tuple[int, int, BlockHash]] = []
-        while self._recent and len(chosen) < limit:
-            block_hash = next(iter(self._recent))
-            del self._recent[block_hash]
+        return self._plan_refresh(limit)
+
+    def _plan_refresh(self, limit: int) -> BlockCopy | None:
+        """Have the stages touch the files of recently used blocks, and rewrite missing ones.
+
+        All models of a node share one disk quota, from which the oldest files are deleted first.
+        """
+        chosen: list[_BlockToStore] = []
+        while self._recently_used and len(chosen) < limit:
+            block_hash = next(iter(self._recently_used))
+            del self._recently_used[block_hash]
             block = self._block_of(block_hash)
             slot = self.slots.block_of(block_hash)
             if block is not None and slot is not None:
-                self.slots.hold(slot)
-                chosen.append((block, slot, block_hash))
+                self.slots.acquire(slot)
+                chosen.append(_BlockToStore(block, slot, block_hash))
         # A copy's last slot is evicted first, so the oldest must come last.
-        return self._send_store(chosen[::-1], is_refresh=True)
+        return self._start_store(chosen[::-1], is_refresh=True)
 
-    def _store(self, hashes: Iterable[BlockHash], limit: int, *, leaving: bool) -> BlockCopy | None:
+    def _plan_store(
+        self, hashes: Iterable[BlockHash], limit: int, *, is_before_eviction: bool
+    ) -> BlockCopy | None:
         """Give slots to up to `limit` of `hashes`, and start their store. Each hash that is
         considered is removed from `_unstored`.
         """
-        if self.restoring:
+        if self.is_awaiting_slot_reports:
             return None
-        chosen: list[tuple[int, int, BlockHash]] = []
+        chosen: list[_BlockToStore] = []
         for block_hash in hashes:
-            if len(chosen) >= limit or not self.slots.free:
+            if len(chosen) >= limit or not self.slots.num_free:
                 break
             del self._unstored[block_hash]
             block = self._block_of(block_hash)
             if block is not None and not self._has_slot(block_hash):
-                chosen.append((block, self.slots.allocate(1)[0], block_hash))
+                chosen.append(_BlockToStore(block, self.slots.allocate(1)[0], block_hash))
         self.num_written += len(chosen)
-        return self._send_store(chosen, leaving=leaving)
+        return self._start_store(chosen, is_before_eviction=is_before_eviction)
 
-    def _send_store(
+    def _start_store(
         self,
-        chosen: Sequence[tuple[int, int, BlockHash]],
+        chosen: Sequence[_BlockToStore],
         *,
-        leaving: bool = False,
+        is_before_eviction: bool = False,
         is_refresh: bool = False,
     ) -> BlockCopy | None:
-        """Start a store of the `chosen` (block, slot, hash). The slots must already be held."""
+        """Start a store of the `chosen` blocks. Their slots must already be held."""
         if not chosen:
             return None
         blocks, slots, hashes = zip(*chosen, strict=True)
         for block in blocks:
-            self._pool_of(block).hold(block)
+            self._pool_of(block).acquire(block)
         self._storing.update(hashes)
-        return self._send(
-            _Event(BlockCopy(_UNNUMBERED, blocks, slots, hashes, is_refresh), leaving=leaving)
+        return self._track_copy(
+            _InFlightCopy(
+                BlockCopy(_UNNUMBERED, blocks, slots, hashes, is_refresh),
+                is_before_eviction=is_before_eviction,
+            )
         )
 
-    def load(self, parts: Sequence[LoadPart]) -> BlockCopy:
+    def plan_load(self, parts: Sequence[LoadPart]) -> BlockCopy:
         """Fill held blocks from slots that `find` has returned."""
         blocks = tuple(block for part in parts for block in part.blocks)
         slots = tuple(slot for part in parts for slot in part.slots)
         for block in blocks:
-            self._pool_of(block).hold(block)
+            self._pool_of(block).acquire(block)
         for slot in slots:
-            self.slots.hold(slot)
-        return self._send(_Event(BlockCopy(_UNNUMBERED, blocks, slots), parts))
+            self.slots.acquire(slot)
+        return self._track_copy(_InFlightCopy(BlockCopy(_UNNUMBERED, blocks, slots), parts))
 
-    def held_blocks(self) -> set[int]:
+    def blocks_being_copied(self) -> set[int]:
         """The blocks that unfinished copies read or fill."""
-        return {block for entry in self._unfinished_events() for block in entry.copy.blocks}
+        return {block for entry in self._unfinished_copies() for block in entry.copy.blocks}
 
     def num_loading(self) -> int:
         """The number of blocks being loaded."""
         return sum(
-            len(entry.copy.blocks) for entry in self._unfinished_events() if not entry.is_store
+            len(entry.copy.blocks) for entry in self._unfinished_copies() if not entry.is_store
         )
 
-    def done(self, event: int, stage: int, failed: Iterable[int]) -> list[tuple[LoadPart, bool]]:
+    def record_copy_done(
+        self, event: int, stage: int, failed: Iterable[int]
+    ) -> list[tuple[LoadPart, bool]]:
         """Record a stage's report. Returns a finished load's parts, and whether each worked."""
-        entry = self._events.get(event)
-        if entry is None or stage not in entry.waiting:
+        entry = self._in_flight.get(event)
+        if entry is None or stage not in entry.pending_stages:
             return []
-        entry.waiting.discard(stage)
+        entry.pending_stages.discard(stage)
         entry.failed.update(set(failed).intersection(entry.copy.slots))
-        if entry.waiting:
+        if entry.pending_stages:
             return []
-        del self._events[event]
+        del self._in_flight[event]
         if entry.is_store:
             self._finish_store(entry)
             return []
-        self._drop(entry.copy.blocks)
+        self._release_blocks(entry.copy.blocks)
         if not entry.parts:
             # The load was sent again after its requests had gone; some stages call that a failure.
             entry.failed.clear()
         self._release_slots(entry)
         return [(part, entry.failed.isdisjoint(part.slots)) for part in entry.parts]
 
-    def lost(self, copy: BlockCopy | None) -> list[LoadPart]:
+    def mark_lost(self, copy: BlockCopy | None) -> list[LoadPart]:
         """Note that some stages may have missed a copy; `resend` resends it. Returns its parts.
 
         Stages copy in order, so one that reports the repeated copy has finished the first one too.
         """
-        entry = self._events.pop(copy.event, None) if copy is not None else None
+        entry = self._in_flight.pop(copy.event, None) if copy is not None else None
         if entry is None:
             return []
         parts = entry.parts
@@ -301,42 +326,42 @@ class OffloadManager:
         for entry in self._lost:
             if entry.is_store == wants_store:
                 self._lost.remove(entry)
-                return self._send(entry)
+                return self._track_copy(entry)
         return None
 
     def _pool_of(self, block: int) -> BlockPool:
-        return self._host if block >= self._host.first else self._device
+        return self._host_pool if block >= self._host_pool.first_block else self._device_pool
 
     def _block_of(self, block_hash: BlockHash) -> int | None:
-        block = self._device.block_of(block_hash)
-        return self._host.block_of(block_hash) if block is None else block
+        block = self._device_pool.block_of(block_hash)
+        return self._host_pool.block_of(block_hash) if block is None else block
 
-    def _drop(self, blocks: Sequence[int], *, soon: bool = False) -> None:
+    def _release_blocks(self, blocks: Sequence[int], *, evict_first: bool = False) -> None:
         for block in reversed(blocks):
-            self._pool_of(block).drop([block], soon=soon)
+            self._pool_of(block).release([block], evict_first=evict_first)
 
-    def _unfinished_events(self) -> Iterator[_Event]:
-        yield from self._events.values()
+    def _unfinished_copies(self) -> Iterator[_InFlightCopy]:
+        yield from self._in_flight.values()
         yield from self._lost
 
-    def _send(self, entry: _Event) -> BlockCopy:
+    def _track_copy(self, entry: _InFlightCopy) -> BlockCopy:
         """Give a copy the next event number, and wait for all stages to report it."""
         entry.copy = msgspec.structs.replace(entry.copy, event=self._next_event)
-        entry.waiting = set(self._stages)
-        self._events[self._next_event] = entry
+        entry.pending_stages = set(self._stages)
+        self._in_flight[self._next_event] = entry
         self._next_event += 1
         return entry.copy
 
-    def _finish_store(self, entry: _Event) -> None:
+    def _finish_store(self, entry: _InFlightCopy) -> None:
         for slot, block_hash in zip(entry.copy.slots, entry.copy.hashes, strict=True):
             self._storing.discard(block_hash)
             if slot not in entry.failed:
                 self.slots.register(slot, block_hash)
         self._release_slots(entry)
         # Those that were about to be evicted stay next in line.
-        self._drop(entry.copy.blocks, soon=entry.leaving)
+        self._release_blocks(entry.copy.blocks, evict_first=entry.is_before_eviction)
 
-    def _release_slots(self, entry: _Event) -> None:
+    def _release_slots(self, entry: _InFlightCopy) -> None:
         for slot in entry.failed:
-            self.slots.forget(slot)
-        self.slots.drop(entry.copy.slots)
+            self.slots.uncache(slot)
+        self.slots.release(entry.copy.slots)

@@ -1,9 +1,9 @@
 """Makes steps smaller after a stage has run out of memory, and larger again after a while."""
 
 MIN_STEP_TOKENS = 16
-EASE_STEPS = 32
+RECOVERY_STEPS = 32
 """The successful steps after which the limits rise. Each `shrink` doubles the number."""
-MAX_EASE_STEPS = 4096
+MAX_RECOVERY_STEPS = 4096
 
 
 class MemoryPressure:
@@ -16,7 +16,7 @@ class MemoryPressure:
         self._configured_tokens = max_tokens
         self._configured_running = max_running
         self._good_steps = 0
-        self._steps_needed = EASE_STEPS
+        self._steps_needed = RECOVERY_STEPS
 
     def configure(self, max_running: int) -> None:
         """Change the configured limit on running requests, without undoing a `shrink`."""
@@ -37,10 +37,10 @@ class MemoryPressure:
         else:
             return False
         self._good_steps = 0
-        self._steps_needed = min(2 * self._steps_needed, MAX_EASE_STEPS)
+        self._steps_needed = min(2 * self._steps_needed, MAX_RECOVERY_STEPS)
         return True
 
-    def ease(self) -> None:
+    def record_success(self) -> None:
         """Count a successful step; enough of them in a row raise the limits.
 
         Every `shrink` doubles that number, so that a full device is tested ever less often.

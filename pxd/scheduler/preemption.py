@@ -19,16 +19,16 @@ def rank(sequence: Sequence) -> tuple[int, int]:
 
     Every preemption lowers a sequence's rank, so that urgent requests cannot starve it.
     """
-    return sequence.request.priority - sequence.preemptions, sequence.admission_order
+    return sequence.request.priority - sequence.num_preemptions, sequence.admission_order
 
 
-def victim_for_growth(sequence: Sequence, running: Items[Sequence]) -> Sequence | None:
+def choose_victim_for_decode(sequence: Sequence, running: Items[Sequence]) -> Sequence | None:
     """Choose a sequence to preempt so that `sequence` gets another block; perhaps itself.
 
     Returns None if it has to wait for steps in flight. One sequence is always spared, so the
     pipeline makes progress.
     """
-    sources = _by_source(running)
+    sources = _group_by_source(running)
     largest = max(sources.values(), key=_count_blocks)
     if len(sources) > 1 and len(largest) > 1:
         # The source with the most blocks gives way, except for its first sequence.
@@ -39,7 +39,7 @@ def victim_for_growth(sequence: Sequence, running: Items[Sequence]) -> Sequence 
     return max((seq for seq in candidates if seq.is_idle), key=rank, default=None)
 
 
-def victims_for_admission(
+def choose_victims_for_admission(
     running: Iterable[Sequence],
     source: str,
     blocks: int,
@@ -53,7 +53,7 @@ def victims_for_admission(
     Returns none unless they free all that is missing. A slot is a place among the running
     sequences. `ref_count` says how many sequences share a block.
     """
-    sources = _by_source(running)
+    sources = _group_by_source(running)
     same_source = sources.pop(source, [])
     chosen: list[Sequence] = []
     while missing_blocks > 0 or missing_slots > 0:
@@ -83,7 +83,7 @@ def victims_for_admission(
     return chosen
 
 
-def _by_source(running: Iterable[Sequence]) -> dict[str, list[Sequence]]:
+def _group_by_source(running: Iterable[Sequence]) -> dict[str, list[Sequence]]:
     """Each source's sequences, by rank."""
     sources = defaultdict(list)
     for sequence in sorted(running, key=rank):

@@ -71,44 +71,48 @@ class Sequence:
     request: EngineRequest
     hashes: BlockHashes
     images: tuple[ImageSpan, ...] = ()  # the request's, with the keys of encodings as digests
-    encoded: Container[bytes] = ()  # the keys of the encodings that the first stage has now
+    encoded_image_keys: Container[
+        bytes
+    ] = ()  # the keys of the encodings that the first stage has now
     number: int = field(init=False)
     tokens: list[int] = field(init=False)  # the prompt and the output so far
     max_length: int = field(init=False)
     admission_order: int = 0
-    preemptions: int = 0
+    num_preemptions: int = 0
     num_cached: int = 0  # tokens from the prefix cache, until the first result has reported them
 
     num_sent: int = 0  # tokens that are in flight or computed, including draft tokens
     num_computed: int = 0  # tokens that have been through every stage
-    awaiting_token: bool = False  # a step in flight will sample its next token
+    is_awaiting_token: bool = False  # a step in flight will sample its next token
     draft_tokens: list[int] = field(default_factory=list)  # those in that step
     mtp_tokens: tuple[int, ...] = ()  # what the MTP head expects to follow `tokens`
-    announced: bool = False  # the stages have been sent its `NewRequest`
-    loading: bool = False  # offloaded KV is being loaded, and no step has rows of it
+    is_announced: bool = False  # the stages have been sent its `NewRequest`
+    is_loading_kv: bool = False  # offloaded KV is being loaded, and no step has rows of it
     blocks: list[int] = field(default_factory=list)  # its block table
     num_announced_blocks: int = 0  # how many of them the stages know
     num_committed_blocks: int = 0  # how many of them are in the prefix cache
-    hits: tuple[int, ...] = ()  # the cached blocks that it starts from
-    pinned: list[int] = field(default_factory=list)  # hits to copy from, held until it is announced
+    prefix_hit_blocks: tuple[int, ...] = ()  # the cached blocks that it starts from
+    copy_source_blocks: list[int] = field(
+        default_factory=list
+    )  # hits to copy from, held until it is announced
     num_matched: int = 0  # blocks of its prefix that were cached; with state, not all are hits
 
-    # Only if the model has recurrent or sliding-window state, of which a checkpoint is a saved
-    # copy. Positions are counted in blocks, and 0 means that there is no checkpoint.
-    restore_at: int = 0  # the position of the checkpoint to start from, until its first row
-    restored_at: int = 0  # the same position, while that row is in flight
-    restore_from: list[int] = field(default_factory=list)  # its blocks, held until that row is done
-    must_load_checkpoint: bool = False  # these blocks have yet to be filled from offloaded ones
-    has_snapshot: bool = False  # the stages keep its state from before its last draft tokens
-    save_at: list[int] = field(default_factory=list)  # the positions that it has yet to save
-    saving: dict[int, list[int]] = field(default_factory=dict)  # blocks of saves in flight
+    # The rest is for models with recurrent or sliding-window state; see `checkpoint_manager.py`.
+    # Positions count blocks, so position 0 is the empty state, which needs no checkpoint.
+    restore_position: int = 0  # the checkpoint that the first row will resume from
+    inflight_restore_position: int = 0  # takes over that value while the first row is in flight
+    restore_blocks: list[int] = field(default_factory=list)  # the blocks of that checkpoint
+    must_load_checkpoint: bool = False  # those blocks have yet to be loaded from disk
+    has_snapshot: bool = False  # the stages keep the state from before the last draft tokens
+    save_positions: list[int] = field(default_factory=list)  # the checkpoints still to be saved
+    inflight_saves: dict[int, list[int]] = field(default_factory=dict)  # position -> blocks
 
     def __post_init__(self) -> None:
         self.number = self.request.number
         self.tokens = list(self.request.tokens)
-        self.limit_to(MAX_CONTEXT)
+        self.cap_max_length(MAX_CONTEXT)
 
-    def limit_to(self, capacity: int) -> None:
+    def cap_max_length(self, capacity: int) -> None:
         """Cap the sequence at `capacity` tokens, unless its request ends it earlier."""
         self.max_length = min(len(self.request.tokens) + self.request.max_new, capacity)
 
@@ -116,36 +120,60 @@ class Sequence:
         """Forget all progress, once no stage holds anything of the sequence."""
         self.num_sent = self.num_computed = 0
         self.num_announced_blocks = self.num_committed_blocks = 0
-        self.awaiting_token = self.announced = self.loading = self.has_snapshot = False
+        self.is_awaiting_token = self.is_announced = self.is_loading_kv = self.has_snapshot = False
         self.draft_tokens = []
         self.blocks = []
-        self.hits = ()
-        self.pinned = []
+        self.prefix_hit_blocks = ()
+        self.copy_source_blocks = []
 
-    def history(self) -> History | None:
+    def build_history(self) -> History | None:
         """The tokens so far, for the last stage; None if it does not need them."""
         if scored := scored_tokens(self.request.task):
             prompt_length = 1 + len(scored)
         else:
             prompt_length = max(len(self.request.tokens) - self.request.generated, 0)
-        return history_of(self.request.sampling, [*self.tokens, *self.unscored], prompt_length)
+        return build_sampling_history(
+            self.request.sampling, [*self.tokens, *self.tokens_to_score], prompt_length
+        )
+
+    def check_stop(self, next_token: int) -> Finish | None:
+        """Return the finish reason that appending `next_token` would cause, if any.
+
+        Stop strings are not checked here, since they need the detokenized text.
+        """
+        # An EOS token in the middle of a prompt that is being scored does not end the request.
+        if next_token in self.request.eos and not self.is_scoring_prompt:
+            return "stop"
+        if len(self.tokens) + 1 >= self.max_length:
+            return "length"
+        return None
 
     @property
-    def held(self) -> tuple[list[int], ...]:
+    def referenced_block_lists(self) -> tuple[list[int], ...]:
         """The lists of all blocks that the sequence has a reference to."""
-        return self.blocks, self.pinned, self.restore_from, *self.saving.values()
+        return (
+            self.blocks,
+            self.copy_source_blocks,
+            self.restore_blocks,
+            *self.inflight_saves.values(),
+        )
 
     @property
-    def unscored(self) -> tuple[int, ...]:
+    def tokens_to_score(self) -> tuple[int, ...]:
         """The prompt tokens that a `Score` task has yet to score; they follow `tokens`."""
         task = self.request.task
         # `task.tokens` leaves out the prompt's first token, which has no logprob.
         return task.tokens[len(self.tokens) - 1 :] if isinstance(task, Score) else ()
 
     @property
-    def num_known(self) -> int:
+    def is_scoring_prompt(self) -> bool:
+        """Whether the sequence is still computing prompt logprobs, rather than generating."""
+        return bool(self.tokens_to_score)
+
+    @property
+    def num_known_tokens(self) -> int:
         """How many tokens the sequence is certain to have."""
-        return len(self.tokens) + len(self.unscored)
+        return len(self.tokens) + len(self.tokens_to_score)
 
     @property
     def images_left(self) -> Items[ImageSpan]:
@@ -158,56 +186,65 @@ class Sequence:
     def missing_image(self) -> ImageSpan | None:
         """The first of `images_left` that is not encoded yet."""
         for span in self.images_left:
-            if span.digest not in self.encoded:
+            if span.digest not in self.encoded_image_keys:
                 return span
         return None
 
     @property
-    def prefill_left(self) -> int:
+    def num_prefill_left(self) -> int:
         """How many tokens before the last one a step may run now."""
-        if self.loading:
+        if self.is_loading_kv:
             return 0
         if self.images and (missing := self.missing_image):
             return max(missing.start - self.num_sent, 0)
         return len(self.tokens) - 1 - self.num_sent
 
     @property
-    def prompt_left(self) -> int:
+    def num_prompt_left(self) -> int:
         """How many prompt tokens a step may run now, to prefill or else to score them."""
-        prefill_left = self.prefill_left
-        if prefill_left > 0:
-            return prefill_left
-        unscored = self.unscored
-        if unscored and self.can_decode:
-            return 1 + len(unscored)
+        num_prefill_left = self.num_prefill_left
+        if num_prefill_left > 0:
+            return num_prefill_left
+        tokens_to_score = self.tokens_to_score
+        if tokens_to_score and self.can_decode:
+            return 1 + len(tokens_to_score)
         return 0
 
     @property
-    def max_chunk(self) -> int:
-        """How much of `prompt_left` fits in one row, which must end at the next checkpoint."""
-        if not self.save_at:
-            return self.prompt_left
-        until_checkpoint = self.save_at[0] * BLOCK_TOKENS - self.num_sent
-        return min(until_checkpoint, self.prompt_left)
+    def max_chunk_size(self) -> int:
+        """How much of `num_prompt_left` fits in one row, which must end at the next checkpoint."""
+        if not self.save_positions:
+            return self.num_prompt_left
+        until_checkpoint = self.save_positions[0] * BLOCK_TOKENS - self.num_sent
+        return min(until_checkpoint, self.num_prompt_left)
 
     @property
     def can_decode(self) -> bool:
         """Whether only the last token is left to feed before the next one is sampled."""
-        return not (self.awaiting_token or self.loading) and self.num_sent == len(self.tokens) - 1
+        return (
+            not (self.is_awaiting_token or self.is_loading_kv)
+            and self.num_sent == len(self.tokens) - 1
+        )
 
     @property
     def is_idle(self) -> bool:
         """Whether the sequence has no rows in flight, and nothing is being loaded for it."""
-        return not (self.awaiting_token or self.loading) and self.num_sent == self.num_computed
+        return (
+            not (self.is_awaiting_token or self.is_loading_kv)
+            and self.num_sent == self.num_computed
+        )
 
 
-def history_of(sampling: SamplingParams, tokens: list[int], prompt: int) -> History | None:
-    """What the last stage needs of `tokens`, of which the first `prompt` are the prompt."""
+def build_sampling_history(
+    sampling: SamplingParams, tokens: list[int], prompt_length: int
+) -> History | None:
+    """Select the tokens that penalties and grammars depend on; None if neither is used."""
     if not sampling.needs_history:
         return None
     if sampling.penalty_window:
-        first = max(len(tokens) - sampling.penalty_window, 0)
+        start = max(len(tokens) - sampling.penalty_window, 0)
+    elif sampling.repetition_penalty != 1:
+        start = 0  # This is the only penalty that counts prompt tokens.
     else:
-        # Without a window, only the repetition penalty looks at the prompt.
-        first = 0 if sampling.repetition_penalty != 1 else prompt
-    return History(prompt=tuple(tokens[first:prompt]), output=tuple(tokens[prompt:]))
+        start = prompt_length
+    return History(prompt=tuple(tokens[start:prompt_length]), output=tuple(tokens[prompt_length:]))

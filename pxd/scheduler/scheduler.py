@@ -7,14 +7,9 @@ A request is admitted once its prompt fits in the KV cache. When blocks run out,
 request is preempted and recomputed later. A prefill pauses at an image until the image is encoded.
 The scheduler is a state machine without I/O or a clock.
 
-Terms:
-- A step is one batch. It is in flight from `schedule` until it is back from the last stage.
-- A row is one request's run of tokens in a step.
-- A sequence is a request with its progress. It is announced once the stages have been told of it,
-  and a release tells them to free it.
-- A session is the life of one scheduler, as the stages see it.
-- A source is a tenant. Sources get fair shares.
-- A snapshot is a copy of a request's recurrent state, kept to roll back draft tokens.
+A step is one batch, with a row of consecutive tokens for each request in it. Several steps are in
+flight at once, one per stage. Steps also tell the stages which requests to open (announce) and to
+free (release). A request's `source` is its tenant, and tenants get fair shares.
 """
 
 import math
@@ -25,11 +20,11 @@ from collections.abc import Sequence as Items
 import msgspec
 
 from pxd.scheduler import fair_share, preemption
-from pxd.scheduler.batch import PlannedStep, work_of
+from pxd.scheduler.batch import PlannedStep, total_work
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
-from pxd.scheduler.chunked_prefill import align_chunk, prefill_chunks
+from pxd.scheduler.chunked_prefill import align_chunk, plan_prefill_chunks
 from pxd.scheduler.deadlines import Deadlines
-from pxd.scheduler.image_cache import ImageCache, ImageJob, keyed_spans
+from pxd.scheduler.image_cache import ImageCache, ImageJob, assign_encoding_keys
 from pxd.scheduler.kv_cache import KVCacheManager
 from pxd.scheduler.memory_pressure import MemoryPressure
 from pxd.scheduler.prompt_lookup import PromptLookup
@@ -65,7 +60,7 @@ class Scheduler:
         self.image_cache = ImageCache(config.image_cache_bytes)
         self.pressure = MemoryPressure(config.step_tokens, config.max_running)
         self._speculator = Speculator(proposer)
-        self._credit = fair_share.PromptCredit()
+        self._prefill_credit = fair_share.PromptCredit()
         self._deadlines = Deadlines()
         self._waiting = WaitingQueue(config.max_waiting)
         # By request number, in the order in which to serve them.
@@ -73,23 +68,21 @@ class Scheduler:
         self._in_flight: dict[int, PlannedStep] = {}
         self._releases: list[int] = []  # the requests that the next step tells the stages to free
         self._lost_releases: list[int] = []  # releases that were in a failed step
-        # After a stage ran out of memory: the requests that restarted, the steps in flight that
-        # include them and must fail, and whether to wait until nothing is in flight.
-        self._restarted: set[int] = set()
-        self._stale_steps: set[int] = set()
-        self._draining = False
+        self._oom_requests: set[int] = set()  # requests requeued after an out-of-memory error
+        self._stale_steps: set[int] = set()  # steps in flight that still include those requests
+        self._is_draining = False  # whether to send nothing until all steps in flight are back
         self._force_step = False  # whether to send the next step even if it is empty
         # Sent with every step. After `resize`, the limits drop only once the requests are in them.
         self._cache_limits = CacheLimits(self.kv_cache.pool.capacity, config.max_running)
-        self._resized = False  # whether `_preempt_excess` has work left
+        self._is_resize_pending = False  # whether `_preempt_excess` has work left
         self._num_steps = self._num_admitted = 0
 
     @property
-    def waiting(self) -> int:
+    def num_waiting(self) -> int:
         return len(self._waiting)
 
     @property
-    def running(self) -> int:
+    def num_running(self) -> int:
         """The number of admitted requests, including those that are loading offloaded blocks."""
         return len(self._running)
 
@@ -111,11 +104,11 @@ class Scheduler:
         these requests has left prefill.
         """
         sequences = list(self._running.values())
-        if not sequences and (next_waiting := self._waiting.first()):
+        if not sequences and (next_waiting := self._waiting.peek()):
             sequences = [next_waiting]
-        if not sequences or any(seq.prefill_left <= 0 for seq in sequences):
+        if not sequences or any(seq.num_prefill_left <= 0 for seq in sequences):
             return 0, 0
-        tokens = sum(seq.num_sent + seq.prefill_left - seq.num_cached for seq in sequences)
+        tokens = sum(seq.num_sent + seq.num_prefill_left - seq.num_cached for seq in sequences)
         return tokens, max(seq.num_sent for seq in sequences)
 
     @property
@@ -137,12 +130,12 @@ class Scheduler:
         if not request.tokens or request.max_new < 1:
             raise ValueError("a request needs at least one token, and must allow one more")
         hashes = self.kv_cache.hashes(request.cache_salt, request.images)
-        sequence = Sequence(request, hashes, keyed_spans(request), self.image_cache.sizes)
-        known = sequence.num_known
+        sequence = Sequence(request, hashes, assign_encoding_keys(request), self.image_cache.sizes)
+        known = sequence.num_known_tokens
         capacity = self.kv_cache.capacity
         if known >= capacity:
             raise NeverFits(f"it has {known} tokens, but this pipeline's KV cache holds {capacity}")
-        sequence.limit_to(capacity)
+        sequence.cap_max_length(capacity)
         self._waiting.push(sequence)
         self._deadlines.add(request)
 
@@ -158,7 +151,7 @@ class Scheduler:
 
     def expire(self, now: float) -> list[int]:
         """End the requests whose deadline has passed; returns their numbers."""
-        expired = self._deadlines.due(now)
+        expired = self._deadlines.find_expired(now)
         for request_id in expired:
             self.cancel(request_id)
         return expired
@@ -180,12 +173,12 @@ class Scheduler:
             max(self._cache_limits.num_blocks, self.kv_cache.pool.capacity),
             max(self._cache_limits.max_running, max_running),
         )
-        self._resized = True
+        self._is_resize_pending = True
         ended = []
         capacity = self.kv_cache.capacity
         for sequence in (*self._running.values(), *self._waiting.sequences):
-            sequence.limit_to(capacity)
-            if sequence.num_known >= capacity:
+            sequence.cap_max_length(capacity)
+            if sequence.num_known_tokens >= capacity:
                 self.cancel(sequence.number)
                 ended.append(sequence.number)
         return ended
@@ -194,19 +187,19 @@ class Scheduler:
         """Preempt what exceeds the capacity after `resize`, and then let the stages know. Returns
         False if steps in flight have to come back first."""
         ranked = sorted(self._running.values(), key=preemption.rank)
-        over_capacity = [seq for seq in ranked if self.kv_cache.holds_excess(seq)]
+        over_capacity = [seq for seq in ranked if self.kv_cache.has_excess_blocks(seq)]
         remaining = [seq for seq in ranked if seq not in over_capacity]
         victims = over_capacity + remaining[self.config.max_running :]
         # A sequence that is loading is preempted later, once the load is done.
-        victims = [seq for seq in victims if not seq.loading]
+        victims = [seq for seq in victims if not seq.is_loading_kv]
         if victims and self._in_flight:
             return False
         for victim in reversed(victims):
             self._preempt(victim)
         pool = self.kv_cache.pool
-        if not pool.excess and len(self._running) <= self.config.max_running:
+        if not pool.excess_blocks and len(self._running) <= self.config.max_running:
             self._cache_limits = CacheLimits(pool.capacity, self.config.max_running)
-            self._resized = False
+            self._is_resize_pending = False
             self._force_step = True
         return True
 
@@ -217,40 +210,40 @@ class Scheduler:
         goes through all stages, in order.
         """
         max_in_flight = self.config.max_in_flight + limits.spare_steps
-        if len(self._in_flight) >= max_in_flight or (self._draining and self._in_flight):
+        if len(self._in_flight) >= max_in_flight or (self._is_draining and self._in_flight):
             return None
-        self._draining = False
+        self._is_draining = False
         # Finish a resize before other work: first move blocks, then preempt what did not fit.
         if self.kv_cache.unsent_moves:
-            return self._send(self._move_blocks())
-        if self._resized and not self._preempt_excess():
+            return self._finalize_step(self._plan_block_moves())
+        if self._is_resize_pending and not self._preempt_excess():
             return None
         step = PlannedStep(self._num_steps, cache_limits=self._cache_limits)
         step.max_tokens = self.pressure.max_tokens
         self.kv_cache.begin_step(step, self._running.values(), limits.stores)
         # The stages answer a session's first step with the blocks that they have offloaded.
         # That step admits nothing, since a request could not find its prefix among them yet.
-        asks_for_offloaded = self._force_step and self.kv_cache.offload.restoring
+        asks_for_offloaded = self._force_step and self.kv_cache.offload.is_awaiting_slot_reports
         if not asks_for_offloaded:
             self._admit()
         for sequence in self.kv_cache.start_loads(step):
             self._preempt(sequence)
             self._force_step = True  # or `schedule` might never run again to readmit it
-        self._fill(step, limits, max_in_flight)
+        self._fill_step(step, limits, max_in_flight)
         is_idle = limits.stores == "all" and not (self._running or self._in_flight)
         self.kv_cache.end_step(step, idle=is_idle)
         if step.is_empty and not self._releases and not self._force_step:
             return None
-        return self._send(step)
+        return self._finalize_step(step)
 
     def next_image(self) -> ImageJob | None:
         """The image to encode now, if any. Ask once the steps of `schedule` are sent, and tell
         `image_cache` the result."""
         with_images = (seq for seq in self._running.values() if seq.images and seq.images_left)
-        ready = [seq for seq in with_images if self.kv_cache.knows_start(seq)]
+        ready = [seq for seq in with_images if self.kv_cache.is_prefix_resolved(seq)]
         return self.image_cache.next_job(ready)
 
-    def prefilled(self, request_id: int) -> int:
+    def num_prefilled_tokens(self, request_id: int) -> int:
         """How many tokens of a request's prompt are computed or cached: at least 1 once it runs,
         and 0 again once all are."""
         sequence = self._running.get(request_id)
@@ -261,19 +254,19 @@ class Scheduler:
     def awaited_image(self, request_id: int) -> int:
         """Return which of its images a request is waiting for, counted from 1; 0 if none."""
         sequence = self._running.get(request_id)
-        if sequence is None or sequence.loading or sequence.prefill_left:
+        if sequence is None or sequence.is_loading_kv or sequence.num_prefill_left:
             return 0
         span = sequence.missing_image
         return sequence.images.index(span) + 1 if span else 0
 
-    def _move_blocks(self) -> PlannedStep:
+    def _plan_block_moves(self) -> PlannedStep:
         """Plan a step that only moves blocks.
 
         No step follows until it is back, because a stage that missed it would use the wrong blocks.
         """
         source_by_target = self.kv_cache.unsent_moves
         self.kv_cache.unsent_moves = {}
-        self._draining = True
+        self._is_draining = True
         moves = tuple((source, target) for target, source in source_by_target.items())
         return PlannedStep(self._num_steps, cache_limits=self._cache_limits, moves=moves)
 
@@ -281,7 +274,7 @@ class Scheduler:
         """Whether the session can go on, with `step_failed`, if a stage has missed this step."""
         return step_id not in self._in_flight or not self._in_flight[step_id].moves
 
-    def _send(self, step: PlannedStep) -> PlannedStep:
+    def _finalize_step(self, step: PlannedStep) -> PlannedStep:
         self._force_step = False
         releases = self._releases
         self._releases = []
@@ -322,9 +315,11 @@ class Scheduler:
                     self._finish(sequence)
         self._stale_steps.discard(step_id)
         # Steps may grow again only once all requests that ran out of memory have ended.
-        self._restarted = {n for n in self._restarted if n in self._running or n in self._waiting}
-        if not self._restarted:
-            self.pressure.ease()
+        self._oom_requests = {
+            n for n in self._oom_requests if n in self._running or n in self._waiting
+        }
+        if not self._oom_requests:
+            self.pressure.record_success()
         return results
 
     def step_failed(
@@ -338,13 +333,7 @@ class Scheduler:
         lost = list(also)
         step = self._in_flight.pop(step_id, None)
         if step is not None:
-            lost += [row.request for row in step.rows]
-            lost += self.kv_cache.step_lost(step)
-            # Stages after the failed one missed these. Resending a release is harmless, unless the
-            # request has been resubmitted since. Those stages reject it as a duplicate, so it fails
-            # too.
-            self._lost_releases += step.releases
-            lost += [n for n in step.releases if n in self._running and self._running[n].announced]
+            lost += self._handle_lost_step(step)
         sequences = [self._running[n] for n in dict.fromkeys(lost) if n in self._running]
         num_tokens = min(len(step.tokens), step.max_tokens) if step is not None else 0
         # A stale step fails because of an earlier one, so it does not shrink the limits again.
@@ -352,12 +341,24 @@ class Scheduler:
         if not can_restart and out_of_memory and num_tokens:
             can_restart = self.pressure.shrink(num_tokens, len(self._running))
         if can_restart:
-            self._restart(step_id, sequences)
+            self._requeue_after_oom(step_id, sequences)
             return []
         for sequence in sequences:
             self.kv_cache.invalidate(sequence)
             self._finish(sequence)
         return [sequence.number for sequence in sequences]
+
+    def _handle_lost_step(self, step: PlannedStep) -> list[int]:
+        """Queue a failed step's releases and copies for resending. Return the affected requests."""
+        affected = [row.request for row in step.rows]
+        affected += self.kv_cache.handle_lost_step(step)
+        self._lost_releases += step.releases
+        for request_id in step.releases:
+            # If a preempted request has been announced again since, the stages that missed its
+            # release reject it as a duplicate.
+            if request_id in self._running and self._running[request_id].is_announced:
+                affected.append(request_id)
+        return affected
 
     def copy_done(self, event: int, stage: int, failed: Iterable[int] = ()) -> None:
         """Record that a stage has finished an offloading copy, except for the slots `failed`.
@@ -369,99 +370,120 @@ class Scheduler:
 
     def _admit(self) -> None:
         """Move waiting requests to running, as long as their prompts fit."""
-        while (first := self._waiting.first()) is not None:
+        while (first := self._waiting.peek()) is not None:
             sequence = first
-            if not self._allocate(first):
-                if self.kv_cache.awaits_store:
+            if not self._try_allocate(first):
+                if self.kv_cache.is_waiting_for_store:
                     return
                 # A tenant whose request does not fit must not block one that was served less.
-                sequence = self._waiting.least_served(first)
-                victims = self._victims_for(sequence)
+                sequence = self._waiting.peek_least_served(first)
+                victims = self._choose_victims(sequence)
                 for victim in victims:
                     self._preempt(victim)
                 nothing_changed = sequence is first and not victims
-                if nothing_changed or not self._allocate(sequence):
+                if nothing_changed or not self._try_allocate(sequence):
                     return
-            self._waiting.take(sequence, in_turn=sequence is first)
+            self._waiting.admit(sequence, in_turn=sequence is first)
             self._num_admitted += 1
             sequence.admission_order = self._num_admitted
             self._running[sequence.number] = sequence
 
-    def _allocate(self, sequence: Sequence) -> bool:
+    def _try_allocate(self, sequence: Sequence) -> bool:
         # Leave a block for each running request, or admitting this one would soon preempt another.
-        return self._num_free_places > 0 and self.kv_cache.allocate(sequence, len(self._running))
+        return self._num_free_request_slots > 0 and self.kv_cache.allocate(
+            sequence, len(self._running)
+        )
 
     @property
-    def _num_free_places(self) -> int:
+    def _num_free_request_slots(self) -> int:
         """How many more requests may run. A snapshot for draft tokens takes as much as one."""
         num_free = self.pressure.max_running - len(self._running)
-        if self.config.capabilities.state_blocks:
+        if self.config.capabilities.has_state:
             num_free -= sum(1 for seq in self._running.values() if seq.has_snapshot)
         return num_free
 
-    def _victims_for(self, sequence: Sequence) -> list[Sequence]:
+    def _choose_victims(self, sequence: Sequence) -> list[Sequence]:
         """Choose sequences to preempt for `sequence`, among sources over their fair share."""
-        num_blocks = blocks_for(sequence.num_known)
+        num_blocks = blocks_for(sequence.num_known_tokens)
         num_running = len(self._running)
-        return preemption.victims_for_admission(
+        return preemption.choose_victims_for_admission(
             self._running.values(),
             sequence.request.source,
             num_blocks,
-            missing_blocks=num_blocks + num_running - self.kv_cache.pool.free,
+            missing_blocks=num_blocks + num_running - self.kv_cache.pool.num_free,
             missing_slots=num_running + 1 - self.pressure.max_running,
             ref_count=self.kv_cache.pool.ref_count,
         )
 
-    def _fill(self, step: PlannedStep, limits: StepLimits, max_in_flight: int) -> None:
+    def _fill_step(self, step: PlannedStep, limits: StepLimits, max_in_flight: int) -> None:
         """Add decodes to a step, and then prefill chunks."""
         sequences = list(self._running.values())
         if any(isinstance(seq.request.task, EncoderPass) for seq in sequences):
             self._add_whole_prompts(step, sequences, limits)
             return
-        token_budget = self.pressure.max_tokens
-        if any(sequence.prompt_left > 0 for sequence in sequences):
-            # However many requests decode, prompts get their part of each step.
-            token_budget -= token_budget // 2
-        num_decoding = sum(1 for seq in sequences if seq.awaiting_token or seq.can_decode)
-        # Spread the decodes evenly over the steps in flight, so that every stage has work.
-        max_decodes = min(math.ceil(num_decoding / max_in_flight), token_budget)
-        # Logits for one token are left for prompts that are scored.
-        max_decodes = min(max_decodes, self.config.step_samples - 1)
+        token_budget, max_decodes = self._compute_decode_budget(sequences, max_in_flight)
         if limits.shared:
             sequences = self._select_fair_share(sequences)
-        for sequence in sequences:
-            if len(step.rows) >= max_decodes:
-                break
-            if self._can_decode(sequence, step) and self._grow(sequence):
-                # Speculate only in a step with one decode, so that draft tokens delay no other.
-                spare = token_budget - len(step.tokens) - 1 if max_decodes == 1 else 0
-                draft_tokens = self._propose(sequence, spare, limits)
-                sequence.has_snapshot = bool(draft_tokens)
-                self._add_row(step, sequence, 1, draft_tokens)
+        self._add_decodes(step, sequences, limits, token_budget, max_decodes)
         self._add_prefills(step, sequences, limits)
         if self.config.capabilities.has_mtp and limits.max_draft_tokens and len(step.rows) == 1:
             self._speculator.plan_mtp(step, self._running[step.rows[0].request], limits)
 
+    def _compute_decode_budget(
+        self, sequences: Items[Sequence], max_in_flight: int
+    ) -> tuple[int, int]:
+        """Return how many tokens, drafts included, and how many rows a step's decodes may take."""
+        token_budget = self.pressure.max_tokens
+        if any(sequence.num_prompt_left > 0 for sequence in sequences):
+            # However many requests decode, prompts get their part of each step.
+            token_budget -= token_budget // 2
+        num_decoding = sum(1 for seq in sequences if seq.is_awaiting_token or seq.can_decode)
+        # Spread the decodes evenly over the steps in flight, so that every stage has work.
+        max_decodes = min(math.ceil(num_decoding / max_in_flight), token_budget)
+        # Logits for one token are left for prompts that are scored.
+        max_decodes = min(max_decodes, self.config.step_samples - 1)
+        return token_budget, max_decodes
+
+    def _add_decodes(
+        self,
+        step: PlannedStep,
+        sequences: Items[Sequence],
+        limits: StepLimits,
+        token_budget: int,
+        max_decodes: int,
+    ) -> None:
+        for sequence in sequences:
+            if len(step.rows) >= max_decodes:
+                break
+            if self._can_decode(sequence, step) and self._append_slot_or_preempt(sequence):
+                # Speculate only in a step with one decode, so that draft tokens delay no other.
+                draft_budget = token_budget - len(step.tokens) - 1 if max_decodes == 1 else 0
+                draft_tokens = self._propose_draft_tokens(sequence, draft_budget, limits)
+                sequence.has_snapshot = bool(draft_tokens)
+                self._add_row(step, sequence, 1, draft_tokens)
+
     def _select_fair_share(self, sequences: Items[Sequence]) -> list[Sequence]:
         """Return the sequences that may run in a step that several sources share."""
-        debtors = self._credit.debtors(sequences)
+        sources_in_debt = self._prefill_credit.sources_in_debt(sequences)
         eligible = []
         for sequence in sequences:
             if self.kv_cache.claim_or_await_prefix(sequence):
                 continue
-            if sequence.prompt_left and sequence.request.source in debtors:
+            if sequence.num_prompt_left and sequence.request.source in sources_in_debt:
                 continue
             eligible.append(sequence)
-        return fair_share.for_shared_step(eligible)
+        return fair_share.select_for_shared_step(eligible)
 
-    def _propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
+    def _propose_draft_tokens(
+        self, sequence: Sequence, budget: int, limits: StepLimits
+    ) -> list[int]:
         """Return up to `budget` draft tokens, and give them KV slots that no request needs."""
         if not budget or not self._can_snapshot(sequence):
             return []
         pool = self.kv_cache.pool
         free_slots = len(sequence.blocks) * BLOCK_TOKENS - len(sequence.tokens)
         # If blocks are scarce, draft tokens may only fill the sequence's last block.
-        if self._waiting or pool.free < len(self._running):
+        if self._waiting or pool.num_free < len(self._running):
             budget = min(budget, free_slots)
         draft_tokens = self._speculator.propose(sequence, min(budget, MAX_DRAFT_TOKENS), limits)
         if len(draft_tokens) > free_slots:
@@ -476,63 +498,73 @@ class Scheduler:
         budget = min(self.pressure.max_tokens, max(limits.work_budget, MIN_ENCODER_TOKENS))
         waiting = [seq for seq in sequences if not seq.num_sent]
         if limits.shared:
-            waiting = fair_share.for_shared_step(waiting)
+            waiting = fair_share.select_for_shared_step(waiting)
         for sequence in waiting:
             count = len(sequence.tokens)
             fits = not step.rows or len(step.tokens) + count <= budget
-            if fits and step.accepts(sequence):
+            if fits and step.has_header_space_for(sequence):
                 self._add_row(step, sequence, count)
 
     def _can_snapshot(self, sequence: Sequence) -> bool:
         """Whether the stages can snapshot a sequence's state without blocking a waiting request."""
-        if not self.config.capabilities.state_blocks:
+        if not self.config.capabilities.has_state:
             return True
-        num_free = self._num_free_places
+        num_free = self._num_free_request_slots
         if sequence.has_snapshot:
             num_free += 1  # The new snapshot replaces the old one.
         num_reserved = 1 if self._waiting else 0
         return num_free > num_reserved
 
     def _can_decode(self, sequence: Sequence, step: PlannedStep) -> bool:
-        ready = sequence.can_decode and not sequence.unscored and step.accepts(sequence)
-        # An earlier sequence's `_grow` may have preempted this one.
+        ready = (
+            sequence.can_decode
+            and not sequence.is_scoring_prompt
+            and step.has_header_space_for(sequence)
+        )
+        # An earlier sequence's `_append_slot_or_preempt` may have preempted this one.
         return ready and sequence.number in self._running
 
     def _add_prefills(
         self, step: PlannedStep, sequences: Items[Sequence], limits: StepLimits
     ) -> None:
         """Fill the rest of a step with chunks of prompts, and charge their sources for them."""
-        prompts = [
-            seq
-            for seq in sequences
-            if seq.number in self._running
-            and not self.kv_cache.claim_or_await_prefix(seq)
-            and seq.prompt_left > 0
-        ]
-        work = limits.work_budget - work_of(step.rows)
+        prompts = []
+        for sequence in sequences:
+            if sequence.number not in self._running:
+                continue  # A decode has just preempted it.
+            must_wait = self.kv_cache.claim_or_await_prefix(sequence)
+            if not must_wait and sequence.num_prompt_left > 0:
+                prompts.append(sequence)
+        work = limits.work_budget - total_work(step.rows)
         tokens = self.pressure.max_tokens - len(step.tokens)
         num_decodes = len(step.rows)
         max_scored = min(MAX_SCORED, self.config.step_samples - len(step.tokens))
-        for sequence, count in prefill_chunks(prompts, work, tokens, self.config.prefill_chunk):
-            if not step.accepts(sequence) or self.kv_cache.awaits_checkpoint_room(sequence, count):
+        for sequence, count in plan_prefill_chunks(
+            prompts, work, tokens, self.config.prefill_chunk
+        ):
+            if not step.has_header_space_for(
+                sequence
+            ) or self.kv_cache.must_wait_for_checkpoint_blocks(sequence, count):
                 continue
-            if sequence.prefill_left > 0 and len(self._running) == 1:
-                self._add_row(step, sequence, self._lone_chunk(sequence, count))
-            elif sequence.prefill_left > 0:
+            if sequence.num_prefill_left > 0 and len(self._running) == 1:
+                self._add_row(step, sequence, self._size_solo_chunk(sequence, count))
+            elif sequence.num_prefill_left > 0:
                 self._add_row(step, sequence, count)
             elif (num_scored := min(count, max_scored - step.num_scored)) > 0:
                 # Prompt tokens that need logprobs run like draft tokens that are always accepted.
-                self._add_row(step, sequence, 1, sequence.unscored[: num_scored - 1])
+                self._add_row(step, sequence, 1, sequence.tokens_to_score[: num_scored - 1])
         if limits.shared and step.rows:
             spent: defaultdict[str, float] = defaultdict(float)
             for row in step.rows[num_decodes:]:
-                spent[self._running[row.request].request.source] += work_of([row])
-            self._credit.charge(spent, limits.work_budget)
+                spent[self._running[row.request].request.source] += total_work([row])
+            self._prefill_credit.charge(spent, limits.work_budget)
 
-    def _lone_chunk(self, sequence: Sequence, count: int) -> int:
+    def _size_solo_chunk(self, sequence: Sequence, count: int) -> int:
         """Return the size of a chunk that runs alone. It may include the prompt's last token."""
         end = sequence.num_sent + count
-        ends_at_checkpoint = end % BLOCK_TOKENS == 0 and end // BLOCK_TOKENS in sequence.save_at
+        ends_at_checkpoint = (
+            end % BLOCK_TOKENS == 0 and end // BLOCK_TOKENS in sequence.save_positions
+        )
         includes_last_token = (
             self.config.capabilities.samples_with_prefill
             and end == len(sequence.tokens) - 1
@@ -547,18 +579,18 @@ class Scheduler:
     ) -> None:
         self.kv_cache.announce(sequence, step)
         step.add_row(sequence, count, draft_tokens)
-        self.kv_cache.add_checkpoints(sequence, step)
+        self.kv_cache.checkpoints.add_to_step(sequence, step)
         # Sequences that were not served come first next time.
         self._running[sequence.number] = self._running.pop(sequence.number)
 
-    def _grow(self, sequence: Sequence) -> bool:
+    def _append_slot_or_preempt(self, sequence: Sequence) -> bool:
         """Get a slot for the next token, preempting others if need be. Returns False if the
         sequence must wait or was preempted itself."""
         while not self.kv_cache.append_slot(sequence):
-            if self.kv_cache.offload.copying:
+            if self.kv_cache.offload.is_copying:
                 # That copy will free blocks.
                 return False
-            victim = preemption.victim_for_growth(sequence, list(self._running.values()))
+            victim = preemption.choose_victim_for_decode(sequence, list(self._running.values()))
             if victim is None:
                 return False
             self._preempt(victim)
@@ -569,26 +601,25 @@ class Scheduler:
     def _preempt(self, sequence: Sequence) -> None:
         """Free a sequence's blocks and requeue it; its output so far becomes part of its prompt."""
         self._stop_running(sequence)
-        sequence.preemptions += 1
+        sequence.num_preemptions += 1
         sequence.reset()
-        self._waiting.put_back(sequence)
+        self._waiting.requeue_preempted(sequence)
 
-    def _restart(self, failed_step_id: int, sequences: Items[Sequence]) -> None:
+    def _requeue_after_oom(self, failed_step_id: int, sequences: Items[Sequence]) -> None:
         """Requeue sequences, and send nothing until all later steps have come back.
 
         A stage no longer knows these requests, and must not see them announced again before that.
         """
         self._stale_steps.discard(failed_step_id)
-        self._draining = True
+        self._is_draining = True
         request_ids = {sequence.number for sequence in sequences}
         for sequence in sequences:
             self.kv_cache.invalidate(sequence)
             self._preempt(sequence)
-        self._restarted |= request_ids
+        self._oom_requests |= request_ids
         for step in self._in_flight.values():
-            if step.number > failed_step_id and any(
-                row.request in request_ids for row in step.rows
-            ):
+            has_restarted_request = any(row.request in request_ids for row in step.rows)
+            if step.number > failed_step_id and has_restarted_request:
                 self._stale_steps.add(step.number)
 
     def _finish(self, sequence: Sequence) -> None:
@@ -599,7 +630,7 @@ class Scheduler:
         """Free a sequence's blocks. The stages get its release after the steps now in flight."""
         del self._running[sequence.number]
         self.kv_cache.free(sequence)
-        if sequence.announced:
+        if sequence.is_announced:
             self._releases.append(sequence.number)
 
     def _forget(self, sequence: Sequence) -> None:

@@ -12,7 +12,7 @@ from pxd.wire import MAX_SAMPLES
 
 MAX_STEP_TOKENS = 4096
 
-Stores = Literal["nothing", "evicted", "all"]
+OffloadMode = Literal["nothing", "evicted", "all"]
 """Which blocks KV offloading may write now: none, those about to be evicted, or also all others
 while the pipeline is idle."""
 
@@ -50,7 +50,7 @@ class StepLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Limits for the next step, which the head derives from its timings."""
 
     work_budget: float = math.inf
-    """Prefill chunks fill the step up to this much work, in the unit of `batch.work_of`."""
+    """Prefill chunks fill the step up to this much work, in the unit of `batch.total_work`."""
     spare_steps: int = 0
     """How many steps may be in flight beyond `SchedulerConfig.max_in_flight`."""
     shared: bool = False
@@ -59,4 +59,4 @@ class StepLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The max draft tokens of a request; 0 unless all stages can roll back."""
     speculation: SpeculationPolicy | None = None
     """Decides how many draft tokens pay. Without it, all are verified."""
-    stores: Stores = "all"
+    stores: OffloadMode = "all"

@@ -14,14 +14,13 @@ step's result, and the next step verifies them. Costs are times relative to a pl
 from collections.abc import Callable, Iterable
 from collections.abc import Sequence as Items
 from itertools import takewhile
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from pxd.scheduler.batch import PlannedStep
-from pxd.scheduler.finish_reason import finish_reason
 from pxd.scheduler.requests import Generated, Sequence
 from pxd.scheduler.scheduler_config import StepLimits
 from pxd.scheduler.speculation_policy import AcceptanceRate
-from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Finish, Generate, SampledToken
+from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Failure, Finish, Generate, SampledToken
 
 INITIAL_MTP_RATE = 0.75
 
@@ -46,16 +45,16 @@ class Speculator:
         self._proposers: dict[int, Proposer] = {}
         self._mtp_rates = [AcceptanceRate(INITIAL_MTP_RATE) for _ in range(MAX_MTP_TOKENS)]
         # The expected cost of an output token with the proposer's latest draft, in plain steps.
-        self._lookup_cost = 1.0
+        self._last_lookup_cost = 1.0
 
     def propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
         """Up to `budget` draft tokens: the proposer's or the MTP head's, whichever save more."""
         number = sequence.number
         policy = limits.speculation
-        self._lookup_cost = 1.0
+        self._last_lookup_cost = 1.0
         until_max_length = sequence.max_length - len(sequence.tokens) - 1
         budget = min(budget, limits.max_draft_tokens, until_max_length)
-        if budget <= 0 or (policy is not None and not policy.allows(number)):
+        if budget <= 0 or (policy is not None and not policy.has_baseline(number)):
             return []
         if number not in self._proposers:
             self._proposers[number] = self._new_proposer()
@@ -65,9 +64,13 @@ class Speculator:
         mtp = _cut_at_eos(sequence.mtp_tokens[:budget], eos)
         if policy is None:
             return mtp or lookup
-        lookup_count, self._lookup_cost = policy.best(proposer.acceptance_rates(len(lookup)))
-        mtp_count, mtp_cost = policy.best([rate.value for rate in self._mtp_rates[: len(mtp)]])
-        return mtp[:mtp_count] if mtp_cost < self._lookup_cost else lookup[:lookup_count]
+        lookup_count, self._last_lookup_cost = policy.choose_draft_length(
+            proposer.acceptance_rates(len(lookup))
+        )
+        mtp_count, mtp_cost = policy.choose_draft_length(
+            [rate.value for rate in self._mtp_rates[: len(mtp)]]
+        )
+        return mtp[:mtp_count] if mtp_cost < self._last_lookup_cost else lookup[:lookup_count]
 
     def plan_mtp(self, step: PlannedStep, sequence: Sequence, limits: StepLimits) -> None:
         """Set `step.mtp_tokens`, how many tokens the MTP head drafts, for a step with one row."""
@@ -75,27 +78,27 @@ class Speculator:
         policy = limits.speculation
         # The MTP head's context holds only the end of a long prompt. A quarter of it is left for
         # the output. Returning early leaves `mtp_tokens` None, so the head does not see the row.
-        is_far_back = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
-        if is_far_back or not isinstance(sequence.request.task, Generate):
+        is_outside_mtp_context = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
+        if is_outside_mtp_context or not isinstance(sequence.request.task, Generate):
             return
         count = min(MAX_MTP_TOKENS, limits.max_draft_tokens) if row.num_samples else 0
         if policy is not None:
             rates = [rate.value for rate in self._mtp_rates[:count]]
-            count, cost = policy.best(rates, from_mtp=True)
-            beats_lookup = policy.allows(row.request) and cost < self._lookup_cost
+            count, cost = policy.choose_draft_length(rates, from_mtp=True)
+            beats_lookup = policy.has_baseline(row.request) and cost < self._last_lookup_cost
             if not beats_lookup:
                 count = 0
         # With 0, the head still reads the row, so that it can draft later.
         step.mtp_tokens = count
 
-    def _rate_mtp(self, drafted: Items[int], output: Items[SampledToken]) -> None:
+    def _update_mtp_rates(self, drafted: Items[int], output: Items[SampledToken]) -> None:
         """Learn from the MTP head's draft tokens, also from those that no step has verified."""
         for rate, token, sample in zip(self._mtp_rates, drafted, output, strict=False):
             rate.add(token == sample.token)
             if token != sample.token:
                 break
         for rate in self._mtp_rates[len(drafted) :]:
-            rate.fade()
+            rate.decay_to_initial()
 
     def verify(
         self, sequence: Sequence, sampled: Iterable[SampledToken]
@@ -107,61 +110,69 @@ class Speculator:
         """
         draft_tokens = sequence.draft_tokens
         sequence.draft_tokens = []
-        output: list[SampledToken] = []
-        finish: Finish | None = None
-        failure = None
-        num_accepted = 0
-        start = len(sequence.tokens)
-        for sample in sampled:
-            if sample.position != start + num_accepted:
-                continue
-            sequence.awaiting_token = False
-            if sample.failure:
-                failure = sample.failure
-                break
-            finish = finish_reason(sequence, sample.token)
-            if finish != "stop":
-                output.append(sample)
-                sequence.tokens.append(sample.token)
-            if (
-                finish
-                or num_accepted == len(draft_tokens)
-                or draft_tokens[num_accepted] != sample.token
-            ):
-                break
-            num_accepted += 1
-        else:
-            # The samples ran out early. The last accepted draft token has no sample after it, so
-            # it is rolled back and fed again.
-            num_accepted = max(num_accepted - 1, 0)
-        num_rejected = len(draft_tokens) - num_accepted
-        if sequence.awaiting_token:
+        accepted = _append_accepted_tokens(sequence, draft_tokens, sampled)
+        output = accepted.samples
+        num_rejected = len(draft_tokens) - accepted.num_draft_tokens
+        if sequence.is_awaiting_token:
             # No sample had the expected position.
             return None, num_rejected
-        self._rate_mtp(sequence.mtp_tokens, output)
+        self._update_mtp_rates(sequence.mtp_tokens, output)
         drafts = output[-1].drafts if output else None
         sequence.mtp_tokens = drafts.tokens if drafts else ()
-        tokens = tuple(sample.token for sample in output)
-        logprobs = tuple(sample.logprobs for sample in output if sample.logprobs is not None)
-        cached = sequence.num_cached
-        sequence.num_cached = 0
-        vector = output[0].vector if output else b""
         result = Generated(
             request=sequence.number,
-            tokens=tokens,
-            finish=finish,
-            logprobs=logprobs,
-            cached=cached,
-            failure=failure,
-            vector=vector,
+            tokens=tuple(sample.token for sample in output),
+            finish=accepted.finish,
+            logprobs=tuple(sample.logprobs for sample in output if sample.logprobs is not None),
+            cached=sequence.num_cached,
+            failure=accepted.failure,
+            vector=output[0].vector if output else b"",
             drafts=drafts,
         )
+        sequence.num_cached = 0  # Only the first result reports cached tokens.
         return result, num_rejected
 
     def forget(self, request: int) -> None:
         self._proposers.pop(request, None)
         for rate in self._mtp_rates:
             rate.lower_confidence()
+
+
+class _AcceptedTokens(NamedTuple):
+    samples: list[SampledToken]  # the new output tokens, without EOS
+    num_draft_tokens: int  # how many draft tokens stay in the KV cache
+    finish: Finish | None = None
+    failure: Failure | None = None
+
+
+def _append_accepted_tokens(
+    sequence: Sequence, draft_tokens: Items[int], sampled: Iterable[SampledToken]
+) -> _AcceptedTokens:
+    """Append samples to `sequence` until one differs from its draft token or ends the request.
+
+    For example, with drafts [A, B, C] and samples [A, B, X, Y], this appends A, B and X.
+    """
+    output: list[SampledToken] = []
+    num_accepted = 0
+    start = len(sequence.tokens)
+    for sample in sampled:
+        if sample.position != start + num_accepted:
+            continue
+        sequence.is_awaiting_token = False
+        if sample.failure:
+            return _AcceptedTokens(output, num_accepted, failure=sample.failure)
+        finish = sequence.check_stop(sample.token)
+        if finish != "stop":
+            output.append(sample)
+            sequence.tokens.append(sample.token)
+        if finish:
+            return _AcceptedTokens(output, num_accepted, finish=finish)
+        if num_accepted == len(draft_tokens) or draft_tokens[num_accepted] != sample.token:
+            return _AcceptedTokens(output, num_accepted)
+        num_accepted += 1
+    # The samples ran out early. The last accepted draft token has no sample after it, so it is
+    # rolled back and fed again.
+    return _AcceptedTokens(output, max(num_accepted - 1, 0))
 
 
 def _cut_at_eos(tokens: Iterable[int], eos: frozenset[int]) -> list[int]:

@@ -7,7 +7,6 @@ diverge from this one. Positions are counted in blocks here.
 
 import hashlib
 from collections.abc import Collection, Sequence
-from itertools import islice
 
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash
 from pxd.wire import ImageSpan, bidirectional_around
@@ -25,32 +24,30 @@ INTERVAL_STATES = 8
 """The interval is also at least this many times the size of a checkpoint."""
 
 
-def checkpoint_hashes(prefix: BlockHash, state_blocks: int, count: int = 0) -> list[BlockHash]:
-    """Return the hashes of a checkpoint's `state_blocks` blocks.
-
-    `prefix` is the hash of the KV block that ends at the checkpoint. A `count` other than 0 returns
-    only that many hashes.
-    """
-    return [
-        hashlib.sha256(b"pxd state %d of %d " % (index, state_blocks) + prefix).digest()
-        for index in range(count or state_blocks)
-    ]
+def hash_checkpoint_block(prefix_hash: BlockHash, index: int, num_blocks: int) -> BlockHash:
+    """Hash block `index` of a checkpoint. `prefix_hash` is that of the KV block that ends there."""
+    return hashlib.sha256(b"pxd state %d of %d " % (index, num_blocks) + prefix_hash).digest()
 
 
-def first_message_end(tokens: Sequence[int], ends: Collection[int]) -> int:
+def find_system_prompt_end(tokens: Sequence[int], message_end_ids: Collection[int]) -> int:
     """Return the position at which the system prompt and tools end; 0 if they do not.
 
-    `ends` are the token ids that close a message. Short messages at the beginning do not count:
-    gpt-oss has one with the date there.
+    `message_end_ids` are the token ids that close a message. Short messages at the beginning do not
+    count: gpt-oss has one with the date there.
     """
     for index in range(MIN_GAP * BLOCK_TOKENS, len(tokens)):
-        if tokens[index] in ends:
+        if tokens[index] in message_end_ids:
             return index // BLOCK_TOKENS
     return 0
 
 
-def save_positions(
-    tokens: Sequence[int], ends: Collection[int], *, start: int, matched: int, state_blocks: int
+def choose_save_positions(
+    tokens: Sequence[int],
+    message_end_ids: Collection[int],
+    *,
+    start: int,
+    matched: int,
+    state_blocks: int,
 ) -> list[int]:
     """Return the ascending positions to save at, while a prompt is computed from `start` on.
 
@@ -60,20 +57,39 @@ def save_positions(
     end = (len(tokens) - TAIL_TOKENS) // BLOCK_TOKENS
     if end <= start:
         return []
-    backwards = reversed(range(start * BLOCK_TOKENS, len(tokens)))
-    message_ends = (index for index in backwards if tokens[index] in ends)
-    # The last message begins where the second to last ends.
-    last_message = next(islice(message_ends, 1, None), 0) // BLOCK_TOKENS
+    last_message = _find_last_message_start(tokens, message_end_ids, start)
     interval = max(MIN_INTERVAL, INTERVAL_STATES * state_blocks)
-    wanted = {first_message_end(tokens, ends), last_message, matched, *range(0, end, interval)}
-    chosen = [start]  # only to measure the first gap from; it is not returned
-    for position in sorted(wanted):
-        if chosen[-1] + MIN_GAP <= position < end:
+    candidates = {
+        find_system_prompt_end(tokens, message_end_ids),
+        last_message,
+        matched,
+        *range(0, end, interval),
+    }
+    chosen = []
+    previous = start
+    for position in sorted(candidates):
+        if previous + MIN_GAP <= position < end:
             chosen.append(position)
-    return [*chosen[1:], end]
+            previous = position
+    return [*chosen, end]
 
 
-def outside_images(positions: Sequence[int], images: Sequence[ImageSpan], start: int) -> list[int]:
+def _find_last_message_start(
+    tokens: Sequence[int], message_end_ids: Collection[int], start: int
+) -> int:
+    """Return the position at which the second to last message ends; 0 if it is before `start`."""
+    num_ends = 0
+    for index in reversed(range(start * BLOCK_TOKENS, len(tokens))):
+        if tokens[index] in message_end_ids:
+            num_ends += 1
+            if num_ends == 2:
+                return index // BLOCK_TOKENS
+    return 0
+
+
+def move_out_of_images(
+    positions: Sequence[int], images: Sequence[ImageSpan], start: int
+) -> list[int]:
     """Move positions back out of images that a row cannot split. Keeps only those after `start`."""
     moved = []
     for position in positions:

@@ -24,7 +24,7 @@ from pxd.scheduler.requests import Sequence
 OLDEST_EVERY = 8
 CHARGED_TOKENS = 4096
 """The max output tokens charged to a request. Many clients set no limit, but few need more."""
-_SLACK = 64
+_MAX_STALE_TAGS = 64
 """How many outdated tags may pile up before they are pruned."""
 _PREEMPTED_TAG = -1.0
 """Sorts before all real start tags, which are never negative."""
@@ -34,7 +34,7 @@ class QueueFull(Exception):
     """The queue is full."""
 
 
-class _Key(NamedTuple):
+class _SortKey(NamedTuple):
     """Sorts waiting requests; the smallest key goes first."""
 
     priority: int
@@ -47,35 +47,37 @@ class _Candidate(NamedTuple):
     """The next request of one source."""
 
     source_tag: float  # the source's start tag
-    key: _Key
+    key: _SortKey
 
 
-def _work(sequence: Sequence) -> int:
+def _estimate_work(sequence: Sequence) -> int:
     """Return the tokens to charge for a request: its prompt and its likely max output."""
     return min(sequence.max_length, len(sequence.request.tokens) + CHARGED_TOKENS)
 
 
-class _Shares:
+class _FairQueueClock:
     """Start-time fair queuing: tags count work, on a clock that advances as work starts."""
 
     def __init__(self) -> None:
         self._virtual_time = 0.0
-        self._ends: dict[str, float] = {}  # by name, the tag at which its charged work ends
+        self._finish_tags: dict[str, float] = {}  # by name, the tag at which its charged work ends
 
-    def start(self, name: str) -> float:
+    def start_tag(self, name: str) -> float:
         """Return the start tag of the next request of the source or client `name`."""
-        return max(self._virtual_time, self._ends.get(name, 0.0))
+        return max(self._virtual_time, self._finish_tags.get(name, 0.0))
 
     def charge(self, name: str, work: int) -> None:
-        self._ends[name] = self.start(name) + work
+        self._finish_tags[name] = self.start_tag(name) + work
 
     def advance(self, tag: float) -> None:
         self._virtual_time = max(self._virtual_time, tag)
 
-    def prune(self, wanted: int) -> None:
-        """Drop entries that no longer matter once there are many more than `wanted`."""
-        if len(self._ends) > wanted + _SLACK:
-            self._ends = {name: end for name, end in self._ends.items() if end > self._virtual_time}
+    def prune(self, num_active: int) -> None:
+        """Drop entries that no longer matter once there are many more than `num_active`."""
+        if len(self._finish_tags) > num_active + _MAX_STALE_TAGS:
+            self._finish_tags = {
+                name: end for name, end in self._finish_tags.items() if end > self._virtual_time
+            }
 
 
 class _SourceQueue:
@@ -83,14 +85,14 @@ class _SourceQueue:
 
     def __init__(self, source: str) -> None:
         self.source = source
-        self.clients = _Shares()
-        self.keys: list[_Key] = []
+        self.clients = _FairQueueClock()
+        self.keys: list[_SortKey] = []
 
 
 class _Entry(NamedTuple):
     sequence: Sequence
     queue: _SourceQueue
-    key: _Key
+    key: _SortKey
 
 
 class WaitingQueue:
@@ -101,7 +103,7 @@ class WaitingQueue:
         self._entries: OrderedDict[int, _Entry] = OrderedDict()
         self._queues: dict[str, _SourceQueue] = {}
         self._preempted = _SourceQueue("")
-        self._sources = _Shares()
+        self._sources = _FairQueueClock()
         self._num_turns = 0
         self._num_arrivals = 0
 
@@ -126,20 +128,24 @@ class WaitingQueue:
             raise QueueFull(f"{self._limit} requests are already waiting")
         request = sequence.request
         queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
-        tag = queue.clients.start(request.client)
-        queue.clients.charge(request.client, _work(sequence))
+        tag = queue.clients.start_tag(request.client)
+        queue.clients.charge(request.client, _estimate_work(sequence))
         self._num_arrivals += 1
-        self._put(sequence, queue, _Key(request.priority, tag, self._num_arrivals, request.number))
+        self._insert(
+            sequence, queue, _SortKey(request.priority, tag, self._num_arrivals, request.number)
+        )
 
-    def put_back(self, sequence: Sequence) -> None:
+    def requeue_preempted(self, sequence: Sequence) -> None:
         """Requeue a preempted request ahead of all others of its priority."""
         self._num_arrivals += 1
         # The negated arrival puts the most recently preempted request first.
-        key = _Key(sequence.request.priority, _PREEMPTED_TAG, -self._num_arrivals, sequence.number)
-        self._put(sequence, self._preempted, key)
+        key = _SortKey(
+            sequence.request.priority, _PREEMPTED_TAG, -self._num_arrivals, sequence.number
+        )
+        self._insert(sequence, self._preempted, key)
         self._entries.move_to_end(sequence.number, last=False)
 
-    def first(self) -> Sequence | None:
+    def peek(self) -> Sequence | None:
         """The request to admit next; the same until the queue changes."""
         if not self._entries:
             return None
@@ -147,7 +153,7 @@ class WaitingQueue:
         if turn == OLDEST_EVERY - 1:
             return next(iter(self._entries.values())).sequence
         candidates = [
-            _Candidate(self._sources.start(queue.source), queue.keys[0])
+            _Candidate(self._sources.start_tag(queue.source), queue.keys[0])
             for queue in self._queues.values()
         ]
         if self._preempted.keys:
@@ -159,22 +165,22 @@ class WaitingQueue:
             chosen = min(candidates, key=lambda c: (c.key.priority, c.source_tag, c.key.arrival))
         return self._entries[chosen.key.number].sequence
 
-    def least_served(self, first: Sequence) -> Sequence:
-        """The next request of the source that has received least; `first` if that is its source."""
+    def peek_least_served(self, first: Sequence) -> Sequence:
+        """The next request of the source that has received least; `peek` if that is its source."""
         keys = [*self._preempted.keys, *(queue.keys[0] for queue in self._queues.values())]
         sequences = [first, *(self._entries[key.number].sequence for key in keys)]
-        return min(sequences, key=lambda sequence: self._sources.start(sequence.request.source))
+        return min(sequences, key=lambda sequence: self._sources.start_tag(sequence.request.source))
 
-    def take(self, sequence: Sequence, *, in_turn: bool = True) -> None:
-        """Remove a request that is now admitted: the `first` one, or one that overtakes it."""
+    def admit(self, sequence: Sequence, *, in_turn: bool = True) -> None:
+        """Remove a request that is now admitted: the `peek` one, or one that overtakes it."""
         if in_turn:
             self._num_turns += 1
         entry = self._entries[sequence.number]
         queue = entry.queue
         if queue is not self._preempted:
             queue.clients.advance(entry.key.tag)
-            self._sources.advance(self._sources.start(queue.source))
-            self._sources.charge(queue.source, _work(sequence))
+            self._sources.advance(self._sources.start_tag(queue.source))
+            self._sources.charge(queue.source, _estimate_work(sequence))
         self.remove(sequence.number)
 
     def remove(self, number: int) -> Sequence | None:
@@ -191,6 +197,6 @@ class WaitingQueue:
                 self._sources.prune(len(self._queues))
         return entry.sequence
 
-    def _put(self, sequence: Sequence, queue: _SourceQueue, key: _Key) -> None:
+    def _insert(self, sequence: Sequence, queue: _SourceQueue, key: _SortKey) -> None:
         insort(queue.keys, key)
         self._entries[sequence.number] = _Entry(sequence, queue, key)

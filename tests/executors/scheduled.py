@@ -22,7 +22,7 @@ from pxd.scheduler.image_cache import ImageJob
 from pxd.scheduler.prompt_lookup import PromptLookup
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
-from pxd.scheduler.scheduler_config import StepLimits, Stores
+from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from pxd.wire import CopyDone, ImageSpan, Sampled, SampledToken, SamplingParams
 from tests.scheduler.configs import scheduler_config
 
@@ -110,7 +110,7 @@ class ScheduledPipeline:
         *,
         drafts: int = 0,
         sampling: SamplingParams = GREEDY,
-        stores: Stores = "all",
+        stores: OffloadMode = "all",
         after_step: Callable[[], object] = lambda: None,
         images: Sequence[Sequence[tuple[ImageSpan, ImageInputs]]] = (),
         **request: Any,
@@ -144,17 +144,19 @@ class ScheduledPipeline:
                     output.cached += result.cached
                     output.vector += result.vector
                 after_step()
-            elif self.scheduler.kv_cache.offload.copying:
+            elif self.scheduler.kv_cache.offload.is_copying:
                 self._take_report()
             else:
                 assert not self.scheduler.requests, "the scheduler is stuck"
-                assert self.scheduler.kv_cache.pool.used == 0, "blocks have leaked"
-                assert self.scheduler.kv_cache.checkpoint_pool.used == 0, "checkpoints have leaked"
+                assert self.scheduler.kv_cache.pool.num_used == 0, "blocks have leaked"
+                assert self.scheduler.kv_cache.checkpoint_pool.num_used == 0, (
+                    "checkpoints have leaked"
+                )
                 return list(outputs.values())
 
     def _execute(self, planned: PlannedStep) -> list[SampledToken]:
         self.steps.append(planned)
-        step, body = planned.frame("p", self.session)
+        step, body = planned.to_frame("p", self.session)
         for engine in self.engines[:-1]:
             tensor, hidden = engine.step(step, body)
             step, body = replace(step, tensor=tensor), bytes(hidden)
@@ -165,7 +167,7 @@ class ScheduledPipeline:
     def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:
         first: Any = self.engines[0]
         first.encoded_images[job.key] = embeddings = first.runner.config.encode_image(inputs)
-        self.scheduler.image_cache.done(embeddings.nbytes)
+        self.scheduler.image_cache.finish_job(embeddings.nbytes)
 
     def _take_report(self) -> None:
         stage, report = self.reports.get(timeout=TIMEOUT_S)

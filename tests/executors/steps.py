@@ -30,7 +30,7 @@ async def run_step(
 
 def wire_step(planned: PlannedStep, session: int) -> tuple[Step, bytes]:
     """A scheduler's step as the first stage of pipeline "p" gets it."""
-    return planned.frame("p", session)
+    return planned.to_frame("p", session)
 
 
 def sampled_tokens(planned: PlannedStep, sampled: StepOutput) -> list[SampledToken]:

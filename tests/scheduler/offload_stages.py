@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import Scheduler
-from pxd.scheduler.scheduler_config import StepLimits, Stores
+from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from pxd.wire import BlockCopy, SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import Pipeline, SharingPipeline
@@ -180,7 +180,7 @@ class Offloading:
             self.scheduler.kv_cache.offload.restore_slots(stage, {})
         self.answers: dict[int, list[int]] = {}
         self.steps: list[PlannedStep] = []
-        self.allowed: Stores = "all"
+        self.allowed: OffloadMode = "all"
 
     def step(self) -> PlannedStep | None:
         step = self.scheduler.schedule(StepLimits(stores=self.allowed))
@@ -209,12 +209,12 @@ class Offloading:
         while any(stage.jobs for stage in self.stages.all):
             self.finish()
             self.run()
-        assert not self.offload.copying
+        assert not self.offload.is_copying
 
     @property
     def loading(self) -> int:
         """Requests that wait for offloaded blocks."""
-        return sum(sequence.loading for sequence in self.scheduler._running.values())
+        return sum(sequence.is_loading_kv for sequence in self.scheduler._running.values())
 
     @property
     def stores(self) -> list[BlockCopy]:

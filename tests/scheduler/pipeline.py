@@ -255,7 +255,7 @@ class VisionStage:
             span = job.request.images[job.index]
             self.encoded[job.key] = seen(job.request.tokens, [span])[span.start : span.end]
             self.done.append((job.request.number, job.index))
-            self._scheduler.image_cache.done(span.count)
+            self._scheduler.image_cache.finish_job(span.count)
         return job is not None
 
     def merge(self, step: PlannedStep) -> PlannedStep:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 from hypothesis import strategies as st
 
-from pxd.scheduler.requests import history_of
+from pxd.scheduler.requests import build_sampling_history
 from pxd.scheduler.sampling import SamplingState
 from pxd.wire import SamplingParams
 
@@ -59,7 +59,7 @@ class Case(NamedTuple):
 
     @property
     def state(self) -> SamplingState:
-        history = history_of(self.sampling, self.prompt + self.answer, len(self.prompt))
+        history = build_sampling_history(self.sampling, self.prompt + self.answer, len(self.prompt))
         return SamplingState(self.sampling, len(self.logits), history)
 
 

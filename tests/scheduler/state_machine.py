@@ -116,7 +116,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             images=images,
             deadline=float("inf") if timeout is None else self.now + timeout,
         )
-        full = self.scheduler.waiting >= MAX_WAITING
+        full = self.scheduler.num_waiting >= MAX_WAITING
         never = len(tokens) >= self.scheduler.config.capabilities.kv_tokens
         self.capacities[number] = {self.scheduler.config.capabilities.kv_tokens}
         try:
@@ -158,7 +158,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         used += (block for new in step.new_requests for block in new.hits)
         used += (block for each in self.scheduler._running.values() for block in each.blocks)
         assert max(used, default=0) < self.limits.num_blocks
-        assert self.scheduler.running <= self.limits.max_running
+        assert self.scheduler.num_running <= self.limits.max_running
 
     @rule(shared=st.booleans())
     def keys_come_and_go(self, shared: bool) -> None:
@@ -206,7 +206,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         job = self.vision.job
         if fails:
             self.vision.job = None
-            self.scheduler.image_cache.failed()
+            self.scheduler.image_cache.abort_job()
             if self.scheduler.cancel(job.request.number):
                 self.ended[job.request.number] = "failed"
         self.vision.finish()
@@ -267,9 +267,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         assert len(here) == len(set(here))
         assert set(here) == self.prompts.keys() - self.ended.keys()
         pool = self.scheduler.kv_cache.pool
-        assert pool.free + pool.used == pool.capacity
+        assert pool.num_free + pool.num_used == pool.capacity
         queue = self.scheduler._waiting.sequences  # Preempted requests are never turned away.
-        assert sum(not each.preemptions for each in queue) <= MAX_WAITING
+        assert sum(not each.num_preemptions for each in queue) <= MAX_WAITING
 
     def something_happens(self) -> bool:
         if self.flying:
@@ -285,8 +285,8 @@ class SchedulerMachine(RuleBasedStateMachine):
             if not (self.something_happens() or self.vision.finish()):
                 break
         assert not self.scheduler.requests, "somebody starves"
-        assert self.scheduler.kv_cache.pool.used == 0
-        assert not self.scheduler.kv_cache.pool.excess
+        assert self.scheduler.kv_cache.pool.num_used == 0
+        assert not self.scheduler.kv_cache.pool.excess_blocks
         config = self.scheduler.config
         assert self.limits == CacheLimits(
             config.capabilities.kv_tokens // BLOCK_TOKENS, config.max_running

@@ -12,7 +12,7 @@ GREEDY = SamplingParams(temperature=0)
 
 
 def names(*tokens: int, root: bytes = b"m") -> list[bytes]:
-    return BlockHashes(root, 2).of(tokens, len(tokens) // 2)
+    return BlockHashes(root, 2).hash_prefix(tokens, len(tokens) // 2)
 
 
 def test_a_name_covers_all_that_is_before_it_and_the_model() -> None:
@@ -20,8 +20,8 @@ def test_a_name_covers_all_that_is_before_it_and_the_model() -> None:
     assert names(1, 2, 3, 4)[1] != names(9, 2, 3, 4)[1]
     assert names(1, 2)[0] != names(1, 2, root=b"n")[0]
     growing = BlockHashes(b"m", 2)
-    assert growing.of([1, 2, 3], 1) == names(1, 2)
-    assert growing.of([1, 2, 3, 4], 2) == names(1, 2, 3, 4)
+    assert growing.hash_prefix([1, 2, 3], 1) == names(1, 2)
+    assert growing.hash_prefix([1, 2, 3, 4], 2) == names(1, 2, 3, 4)
 
 
 def test_blocks_that_nobody_holds_are_found_until_they_are_needed() -> None:
@@ -29,15 +29,15 @@ def test_blocks_that_nobody_holds_are_found_until_they_are_needed() -> None:
     first = pool.allocate(2)
     for block, name in zip(first, (b"a", b"b"), strict=True):
         pool.register(block, name)
-    pool.drop(first)
-    assert pool.free == 4
+    pool.release(first)
+    assert pool.num_free == 4
     assert pool.find([b"a", b"b", b"c"]) == first
     blank = pool.allocate(2)
     assert pool.find([b"a", b"b"]) == first
     # The end of a prefix goes first: without its beginning it could not be found.
     pool.allocate(1)
     assert pool.find([b"a", b"b"]) == first[:1]
-    pool.drop(blank)
+    pool.release(blank)
 
 
 def test_the_least_recently_used_prefix_goes_first() -> None:
@@ -45,10 +45,10 @@ def test_the_least_recently_used_prefix_goes_first() -> None:
     for name in (b"a", b"b"):
         [block] = pool.allocate(1)
         pool.register(block, name)
-        pool.drop([block])
+        pool.release([block])
     [found] = pool.find([b"a"])
-    pool.hold(found)
-    pool.drop([found])
+    pool.acquire(found)
+    pool.release([found])
     pool.allocate(1)
     assert pool.find([b"a"])
     assert not pool.find([b"b"])
@@ -57,9 +57,9 @@ def test_the_least_recently_used_prefix_goes_first() -> None:
 def test_held_blocks_are_never_given_away() -> None:
     pool = BlockPool(2)
     held = pool.allocate(1)
-    pool.hold(held[0])
-    pool.drop(held)
-    assert pool.free == 1
+    pool.acquire(held[0])
+    pool.release(held)
+    assert pool.num_free == 1
     with pytest.raises(ValueError, match="2 blocks wanted"):
         pool.allocate(2)
 
@@ -68,10 +68,10 @@ def test_what_was_lost_is_not_found() -> None:
     pool = BlockPool(2)
     [block] = pool.allocate(1)
     pool.register(block, b"a")
-    pool.forget(block)
+    pool.uncache(block)
     assert not pool.find([b"a"])
-    pool.drop([block])
-    assert (pool.free, pool.cached) == (2, 0)
+    pool.release([block])
+    assert (pool.num_free, pool.num_cached) == (2, 0)
 
 
 def _named(pool: BlockPool, block: int) -> bool:
@@ -83,22 +83,24 @@ def test_no_block_leaks_or_has_two_owners(operations: list[tuple[int, int]]) -> 
     pool = BlockPool(8)
     held: list[list[int]] = []
     for kind, number in operations:
-        if kind == 0 and number <= pool.free:
+        if kind == 0 and number <= pool.num_free:
             held.append(pool.allocate(number))
         elif kind == 1 and held:
-            pool.drop(held.pop(number % len(held)))
+            pool.release(held.pop(number % len(held)))
         elif kind == 2 and held and (group := held[number % len(held)]):
             pool.register(group[0], bytes([number]))
         elif kind == 3:
             found = pool.find([bytes([number])])
             for block in found:
-                pool.hold(block)
+                pool.acquire(block)
             held.append(found)
         counts: dict[int, int] = {}
         for block in (block for group in held for block in group):
             counts[block] = counts.get(block, 0) + 1
-        assert pool.used == len(counts)
-        assert pool.cached - pool.idle == sum(b in counts for b in range(8) if _named(pool, b))
+        assert pool.num_used == len(counts)
+        assert pool.num_cached - pool.num_evictable == sum(
+            b in counts for b in range(8) if _named(pool, b)
+        )
         assert all(pool.ref_count(block) == count for block, count in counts.items())
 
 
@@ -152,7 +154,7 @@ def test_what_a_stage_has_lost_is_no_hit() -> None:
 def test_a_huge_pool_costs_nothing_and_gives_its_lowest_blocks_first() -> None:
     pool = BlockPool(1 << 40)
     pool.allocate(5)
-    pool.drop([1, 3, 0])
+    pool.release([1, 3, 0])
     assert pool.allocate(4) == [0, 1, 3, 5]
 
 
@@ -161,10 +163,10 @@ def test_a_pool_that_shrinks_keeps_what_is_held_and_what_was_used_last() -> None
     for block in pool.allocate(7):
         pool.register(block, bytes([block]))
     for block in (0, 6, 2, 5):
-        pool.drop([block])
+        pool.release([block])
     assert pool.resize(4, max_moves=9) == {4: 0, 5: 2}
     assert [pool.block_of(bytes([block])) for block in range(7)] == [None, 1, None, 3, 0, 2, None]
-    assert pool.resize(3, fixed={3}, max_moves=9) == {}
-    assert (pool.excess, pool.free, pool.cached) == ({3}, 1, 2)
+    assert pool.resize(3, immovable={3}, max_moves=9) == {}
+    assert (pool.excess_blocks, pool.num_free, pool.num_cached) == ({3}, 1, 2)
     pool.resize(6)
-    assert pool.allocate(pool.free) == [2, 4, 5]
+    assert pool.allocate(pool.num_free) == [2, 4, 5]

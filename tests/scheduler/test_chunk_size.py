@@ -58,7 +58,9 @@ class Simulation:
             rows = (row for row in step.rows if row.num_samples)
             sampled = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
             results = self.scheduler.step_done(step.number, sampled)
-            self.timings.returned(step.number, results, self.now, running=self.scheduler.running)
+            self.timings.returned(
+                step.number, results, self.now, running=self.scheduler.num_running
+            )
             served += (result.request for result in results)
         return served
 
@@ -139,5 +141,5 @@ def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
 def test_a_step_costs_at_least_a_decode_step() -> None:
     sizer = ChunkSizer(1)
     for work, seconds in ((128, 2.0), (64, 0.9)):
-        sizer.add(work, work, seconds, was_idle=True)
-    assert sizer.best(1000, decode_s=0.1) > 300
+        sizer.record_step(work, work, seconds, was_idle=True)
+    assert sizer.choose_chunk_size(1000, decode_s=0.1) > 300

@@ -36,7 +36,10 @@ def test_a_source_that_takes_everything_gives_way(limits: dict[str, int]) -> Non
     assert run(scheduler, pipeline, 2)[0] == answer(QUESTION, 1), "as soon as if it were alone"
     sequence = scheduler._running[0]
     run(scheduler, pipeline, 210)
-    assert (sequence.tokens[len(QUESTION) :], sequence.preemptions) == (answer(QUESTION, 200), 0)
+    assert (sequence.tokens[len(QUESTION) :], sequence.num_preemptions) == (
+        answer(QUESTION, 200),
+        0,
+    )
 
 
 def test_a_request_that_does_not_fit_holds_up_no_other_source() -> None:

@@ -61,7 +61,7 @@ class System:
 
 def test_a_block_has_the_hash_of_the_images_that_reach_into_it() -> None:
     def hashes(*images: ImageSpan) -> list[bytes]:
-        return BlockHashes(b"m", 4, images=images).of([1] * 12, 3)
+        return BlockHashes(b"m", 4, images=images).hash_prefix([1] * 12, 3)
 
     others = [(), [image(7, 3, 2)], [image(6, 4, 1)], [ImageSpan(7, 3, b"\1" * 32, 1, 3)]]
     found = [hashes(image(7, 3, 1)), *(hashes(*each) for each in others)]

@@ -6,7 +6,7 @@ import pytest
 
 import pxd.scheduler.kv_cache
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.scheduler.scheduler_config import Stores
+from pxd.scheduler.scheduler_config import OffloadMode
 from tests.scheduler.offload_stages import Offloading
 from tests.scheduler.pipeline import answer, request
 
@@ -36,11 +36,11 @@ def evict_everything(system: Offloading, number: int) -> None:
 def is_at_rest(system: Offloading) -> bool:
     """Nobody holds anything, and nothing is missing."""
     assert not system.scheduler.requests
-    return system.pool.used == system.offload.slots.used == 0
+    return system.pool.num_used == system.offload.slots.num_used == 0
 
 
 def names(system: Offloading, tokens: list[int]) -> list[bytes]:
-    return system.scheduler.kv_cache.hashes(b"").of(tokens, len(tokens) // BLOCK_TOKENS)
+    return system.scheduler.kv_cache.hashes(b"").hash_prefix(tokens, len(tokens) // BLOCK_TOKENS)
 
 
 def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None:
@@ -56,7 +56,7 @@ def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None
     assert list(step.load.slots) == system.offload.find(names(system, prompt(1, 2)))
     assert list(step.load.blocks) == list(step.new_blocks[0].blocks[:2])
     assert not step.rows
-    assert (system.loading, system.scheduler.running) == (1, 1)
+    assert (system.loading, system.scheduler.num_running) == (1, 1)
     system.settle()
     assert system.answers[2] == answer(prompt(1, 2, tail=8), 3)
     assert next(r.position for s in system.steps for r in s.rows if r.request == 2) == 128
@@ -76,7 +76,7 @@ def test_new_blocks_are_stored_once_nothing_runs(stages: int) -> None:
     assert not empty.rows
     assert empty.store is not None
     assert len(empty.store.blocks) == len(empty.store.slots) == 2
-    assert system.offload.slots.used == system.pool.used == 2
+    assert system.offload.slots.num_used == system.pool.num_used == 2
     system.settle()
     assert len(system.stores) == 1
     assert is_at_rest(system)
@@ -106,7 +106,7 @@ def test_the_latest_conversation_is_stored_first_and_kept_longest(stages: int) -
 
 
 @pytest.mark.parametrize(("uses", "allowed"), [(1, "evicted"), (2, "evicted"), (2, "nothing")])
-def test_a_busy_pipeline_stores_only_what_was_used_again(uses: int, allowed: Stores) -> None:
+def test_a_busy_pipeline_stores_only_what_was_used_again(uses: int, allowed: OffloadMode) -> None:
     system = Offloading(1, blocks=7)
     system.allowed = allowed
     for number in range(uses):
@@ -154,14 +154,14 @@ def test_an_offloaded_block_takes_no_second_slot(stages: int) -> None:
     system.settle()
     evict_everything(system, 1)
     free, cached, stores = (
-        system.offload.slots.free,
-        system.offload.slots.cached,
+        system.offload.slots.num_free,
+        system.offload.slots.num_cached,
         len(system.stores),
     )
     for number in (2, 3):
         ask(system, number, prompt(1, 2))
         system.settle()
-        assert (system.offload.slots.free, system.offload.slots.cached) == (free, cached)
+        assert (system.offload.slots.num_free, system.offload.slots.num_cached) == (free, cached)
     assert len(system.stores) == stores
     assert len(system.loads) == 1, "the second one found them on the device"
 
@@ -173,8 +173,8 @@ def test_the_least_recently_used_slots_go_first(stages: int, touched: bool) -> N
     system.settle()
     ask(system, 1, prompt(2, 2))
     system.settle()
-    assert system.offload.slots.free == 4, "stored blocks are evictable"
-    assert system.offload.slots.cached == 4, "yet findable"
+    assert system.offload.slots.num_free == 4, "stored blocks are evictable"
+    assert system.offload.slots.num_cached == 4, "yet findable"
     if touched:
         ask(system, 2, prompt(1, 2))
         system.settle()
@@ -182,7 +182,7 @@ def test_the_least_recently_used_slots_go_first(stages: int, touched: bool) -> N
     system.settle()
     left = [len(system.offload.find(names(system, prompt(n, 2)))) for n in (1, 2, 3)]
     assert left == ([2, 0, 2] if touched else [0, 2, 2])
-    assert system.offload.slots.free == 4
+    assert system.offload.slots.num_free == 4
 
 
 def test_blocks_of_who_finishes_during_a_store_stay_until_it_is_done(stages: int) -> None:
@@ -191,7 +191,7 @@ def test_blocks_of_who_finishes_during_a_store_stay_until_it_is_done(stages: int
     system.run()
     assert not system.scheduler.requests
     for stage in range(stages):
-        assert system.pool.used == system.offload.slots.used == 2
+        assert system.pool.num_used == system.offload.slots.num_used == 2
         system.finish(only=[stage])
     assert is_at_rest(system)
 
@@ -209,7 +209,7 @@ def test_blocks_of_who_leaves_during_a_load_stay_until_it_is_done(stages: int, w
     assert not system.scheduler.requests
     system.run()
     for stage in range(stages):
-        assert system.pool.used == system.offload.slots.used == 4
+        assert system.pool.num_used == system.offload.slots.num_used == 4
         system.finish(only=[stage])
     assert is_at_rest(system)
     assert 2 not in system.answers
@@ -283,12 +283,12 @@ def test_blocks_being_stored_are_given_to_nobody(stages: int) -> None:
     system = Offloading(stages, blocks=4)
     ask(system, 0, prompt(1, 2))
     system.run()
-    assert system.pool.free == 2
+    assert system.pool.num_free == 2
     ask(system, 1, [9] * 3 * BLOCK_TOKENS)
     system.run()
     assert system.scheduler.queued == [1]
     system.finish()
-    assert system.pool.free == 4
+    assert system.pool.num_free == 4
     system.settle()
     assert system.answers[1] == answer([9] * 3 * BLOCK_TOKENS, 1)
 
@@ -297,10 +297,10 @@ def test_slots_being_loaded_from_are_given_to_nobody(stages: int) -> None:
     system = Offloading(stages, blocks=16, slots=4)
     ask(system, 0, prompt(1, 3))
     system.settle()
-    system.pool.drop(system.pool.allocate(16))
+    system.pool.release(system.pool.allocate(16))
     ask(system, 1, prompt(1, 3, tail=4))
     system.run()
-    assert system.offload.slots.free == 1
+    assert system.offload.slots.num_free == 1
     for number in (2, 3):
         ask(system, number, prompt(2, 3))
         system.run()
@@ -347,7 +347,7 @@ def test_a_store_that_fails_on_one_stage_is_offloaded_on_none(stages: int) -> No
     by_block = dict(zip(copy.blocks, copy.slots, strict=True))
     middle = system.pool.find(names(system, prompt(1, 3)))[1]
     system.finish(broken=[by_block[middle]])
-    assert system.pool.used == 0
+    assert system.pool.num_used == 0
     assert len(system.offload.find(names(system, prompt(1, 3)))) == 1
     system.settle()
     assert is_at_rest(system)
@@ -359,7 +359,7 @@ def test_when_every_store_fails_it_is_given_up(stages: int) -> None:
     for number in range(12):
         ask(system, number, prompt(number, 3))
         system.run()
-        while system.offload.copying:
+        while system.offload.is_copying:
             system.finish(broken=range(8))
             system.run()
     assert sum(len(copy.slots) for copy in system.stores) == 12 * 3
@@ -390,7 +390,7 @@ def test_copies_of_a_step_that_not_all_stages_saw_are_sent_again(stages: int, re
     system.stages.run(step, min(reached, stages))
     assert system.scheduler.step_failed(step.number) == [2]
     system.run()
-    assert system.pool.used == system.offload.slots.used == 4
+    assert system.pool.num_used == system.offload.slots.num_used == 4
     ask(system, 3, [1] * 10)
     system.settle()
     assert system.answers[3] == answer([1] * 10, 1)
@@ -421,8 +421,8 @@ def test_a_stage_that_is_lost_in_the_middle_of_a_copy(stages: int, kind: str) ->
     tokens = prompt(1, 4, tail=8) if kind == "load" else prompt(5, 4)
     ask(system, 2, tokens)
     system.run()
-    assert system.offload.copying
-    assert system.pool.used >= 4
+    assert system.offload.is_copying
+    assert system.pool.num_used >= 4
     given_up = system.scheduler.requests
     assert given_up == ([2] if kind == "load" else [])
     survivors = system.stages.all[:-1]
@@ -454,7 +454,7 @@ def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
     for _ in range(3):
         system.scheduler.copy_done(copy.event, 0, failed=[999])
     if stages > 1:
-        assert system.pool.used == 2
+        assert system.pool.num_used == 2
     system.settle()
     assert is_at_rest(system)
 
@@ -467,8 +467,8 @@ def test_a_lone_request_waits_for_a_copy_instead_of_being_preempted(
     system.run()
     ask(system, 1, [4] * 100, new=5 * BLOCK_TOKENS - 100)
     system.run()
-    assert system.offload.copying
-    assert system.scheduler.running == 1
+    assert system.offload.is_copying
+    assert system.scheduler.num_running == 1
     system.settle()
     assert system.answers[1] == answer([4] * 100, 5 * BLOCK_TOKENS - 100)
     assert sum(len(s.new_requests) for s in system.steps) == 2, "nobody was preempted"

@@ -3,7 +3,7 @@
 import pytest
 
 from pxd.scheduler.batch import PlannedStep
-from pxd.scheduler.memory_pressure import EASE_STEPS, MIN_STEP_TOKENS, MemoryPressure
+from pxd.scheduler.memory_pressure import MIN_STEP_TOKENS, RECOVERY_STEPS, MemoryPressure
 from pxd.scheduler.scheduler import Scheduler
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import Pipeline, answer, request
@@ -24,7 +24,7 @@ class Cramped:
         self.refused: list[PlannedStep] = []
 
     def has_memory(self, step: PlannedStep, scheduler: Scheduler) -> bool:
-        return len(step.tokens) <= self.most and scheduler.running <= self.crowd
+        return len(step.tokens) <= self.most and scheduler.num_running <= self.crowd
 
     def run(self, scheduler: Scheduler) -> None:
         while (step := scheduler.schedule()) is not None:
@@ -69,11 +69,11 @@ def test_more_is_tried_after_a_while_that_grows() -> None:
     for _ in range(3):
         steps = 0
         while pressure.max_tokens < 4096:
-            pressure.ease()
+            pressure.record_success()
             steps += 1
         waits.append(steps)
         pressure.shrink(4096, 8)
-    assert waits == [4 * EASE_STEPS, 8 * EASE_STEPS, 16 * EASE_STEPS]
+    assert waits == [4 * RECOVERY_STEPS, 8 * RECOVERY_STEPS, 16 * RECOVERY_STEPS]
 
 
 @pytest.mark.parametrize("flights", [1, 3])
@@ -85,7 +85,7 @@ def test_nobody_is_lost_and_every_answer_is_right(flights: int) -> None:
     cramped.run(scheduler)
     assert cramped.failed == []
     assert cramped.answers == {n: answer(tokens, 12) for n, tokens in prompts.items()}
-    assert scheduler.kv_cache.pool.used == 0
+    assert scheduler.kv_cache.pool.num_used == 0
     assert len(cramped.refused) < 6
 
 
@@ -108,7 +108,7 @@ def test_a_request_that_never_fits_in_memory_fails_and_the_others_do_not() -> No
     cramped.run(scheduler)
     assert cramped.failed == [2]
     assert cramped.answers == {n: answer(tokens, 12) for n, tokens in prompts.items() if n != 2}
-    assert scheduler.kv_cache.pool.used == 0
+    assert scheduler.kv_cache.pool.num_used == 0
 
 
 def test_nothing_new_is_sent_before_all_that_is_in_flight_is_back() -> None:

@@ -55,7 +55,7 @@ class OffloadMachine(SchedulerMachine):
     @rule()
     def the_device_is_needed_for_something_else(self) -> None:
         pool = self.scheduler.kv_cache.pool
-        pool.drop(pool.allocate(pool.free))
+        pool.release(pool.allocate(pool.num_free))
 
     @rule()
     def a_prefix_goes_and_comes_back(self) -> None:
@@ -87,9 +87,9 @@ class OffloadMachine(SchedulerMachine):
     def slots_are_counted(self) -> None:
         if hasattr(self, "scheduler"):
             slots = self.offload.slots
-            assert slots.free + slots.used == slots.capacity
-            if not self.offload.copying:
-                assert slots.used == 0
+            assert slots.num_free + slots.num_used == slots.capacity
+            if not self.offload.is_copying:
+                assert slots.num_used == 0
 
     def something_happens(self) -> bool:
         for number, stage in enumerate(self.pipeline.all):
@@ -98,7 +98,7 @@ class OffloadMachine(SchedulerMachine):
                 return True
         if super().something_happens():
             return True
-        if self.offload.copying:
+        if self.offload.is_copying:
             # What was lost with the very last step goes out with somebody else's.
             self.somebody_asks(9, 0, 1, 1, None, 0, "a", None, scored=False, contents=[])
             return True

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.scheduler.requests import history_of
+from pxd.scheduler.requests import build_sampling_history
 from pxd.scheduler.sampling import SamplingState, gumbel_noise, sample
 from pxd.wire import SamplingParams
 from tests.scheduler.sampling_cases import (
@@ -108,14 +108,21 @@ def test_a_bias_of_a_hundred_is_a_must_and_of_minus_a_hundred_a_ban(temperature:
 
 
 def test_only_penalties_need_a_history() -> None:
-    assert history_of(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), [1, 2], 1) is None
-    found = history_of(SamplingParams(frequency_penalty=1), [900, 3, 7, 5, 7], 2)
+    assert (
+        build_sampling_history(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), [1, 2], 1)
+        is None
+    )
+    found = build_sampling_history(SamplingParams(frequency_penalty=1), [900, 3, 7, 5, 7], 2)
     assert found is not None
     assert (found.prompt, found.output) == ((), (7, 5, 7))
-    found = history_of(SamplingParams(repetition_penalty=1.1), [900, 3, 3, 1 << 30, 7], 4)
+    found = build_sampling_history(
+        SamplingParams(repetition_penalty=1.1), [900, 3, 3, 1 << 30, 7], 4
+    )
     assert found is not None
     assert (found.prompt, found.output) == ((900, 3, 3, 1 << 30), (7,))
-    found = history_of(SamplingParams(presence_penalty=1, penalty_window=3), [900, 3, 4, 5, 7], 4)
+    found = build_sampling_history(
+        SamplingParams(presence_penalty=1, penalty_window=3), [900, 3, 4, 5, 7], 4
+    )
     assert found is not None
     assert (found.prompt, found.output) == ((4, 5), (7,))
 

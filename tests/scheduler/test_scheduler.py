@@ -482,7 +482,7 @@ def test_cached_prefixes_make_room_for_the_padding_of_a_batch(shares: bool) -> N
     pool = scheduler.kv_cache.pool
     for block in pool.allocate(16):
         pool.register(block, bytes([block]))
-    pool.drop(range(16))
+    pool.release(range(16))
     scheduler.add(request(1, range(9), 5))
     scheduler.add(request(2, range(100), 5))
     scheduler.step_done(scheduler.schedule().number, ())

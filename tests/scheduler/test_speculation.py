@@ -97,7 +97,7 @@ def test_nothing_is_proposed_beyond_the_last_token_nor_behind_the_end() -> None:
     step, (result,) = run.step()
     assert step.rows[0].num_samples == 3
     assert (list(result.tokens), result.finish) == (answer(PROMPT, 2), "stop")
-    assert run.scheduler.kv_cache.pool.used == 0
+    assert run.scheduler.kv_cache.pool.num_used == 0
 
 
 def test_eos_among_draft_tokens_ends_the_request() -> None:
@@ -128,7 +128,7 @@ def test_with_penalties_the_last_stage_is_told_the_draft_tokens() -> None:
     )
     run.prefill()
     step, _ = run.step()
-    assert step.frame("p", 0)[0].token_ids == (PROMPT[-1], *answer(PROMPT, 4))
+    assert step.to_frame("p", 0)[0].token_ids == (PROMPT[-1], *answer(PROMPT, 4))
 
 
 def test_only_the_single_decode_of_a_step_speculates() -> None:
@@ -168,13 +168,13 @@ def test_blocks_are_cached_only_as_far_as_draft_tokens_were_accepted() -> None:
     run.scheduler.add(request(0, prompt, 20))
     run.prefill()
     run.step()
-    assert run.scheduler.kv_cache.pool.cached == 0
+    assert run.scheduler.kv_cache.pool.num_cached == 0
     run.scheduler.add(request(1, known, 5))
     step, _ = run.step()
     assert [new_request.cached for new_request in step.new_requests] == [0]
     run.scheduler.cancel(1)
     run.step()
-    assert run.scheduler.kv_cache.pool.cached == 1
+    assert run.scheduler.kv_cache.pool.num_cached == 1
     run.scheduler.add(request(2, known, 5))
     step, _ = run.step()
     assert [new_request.cached for new_request in step.new_requests] == [BLOCK_TOKENS]

@@ -71,7 +71,7 @@ class Stages:
             else:
                 break
         assert not scheduler.requests
-        assert scheduler.kv_cache.pool.used == 0
+        assert scheduler.kv_cache.pool.num_used == 0
         return answers
 
 

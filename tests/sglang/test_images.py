@@ -28,7 +28,7 @@ from tests.vision_models import make_vision_model
 class RemotePipeline(ScheduledPipeline):
     def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:
         first: Any = self.engines[0]
-        self.scheduler.image_cache.done(first.encode_image(job.key, inputs, job.keep))
+        self.scheduler.image_cache.finish_job(first.encode_image(job.key, inputs, job.keep))
 
 
 @contextmanager

@@ -38,7 +38,7 @@ from pxd.executors.loading.stage_memory import ADVICE, DEFAULT_KV_TOKENS, RESERV
 from pxd.executors.protocol import CacheTarget, NoMemory
 from pxd.executors.runner import CacheSpec
 from pxd.planning.context import longest
-from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_TOKENS
@@ -134,7 +134,7 @@ class ContextAllocator:
         sizes = CacheSizes(token_bytes, sum(self._sizes.planned_state), self._model.hidden_size)
         kv_bytes = target.kv_bytes or sizes.bytes_for(DEFAULT_KV_TOKENS)
         context = target.context or sizes.num_blocks(kv_bytes) * BLOCK_TOKENS
-        return replace(target, kv_bytes=kv_bytes, context=whole_blocks(context))
+        return replace(target, kv_bytes=kv_bytes, context=round_up_to_blocks(context))
 
     def _choose(self, target: CacheTarget, free_bytes: int) -> CacheLayout:
         """Return the best layout within the plan and `free_bytes`. Raises `NoMemory`."""
@@ -198,7 +198,7 @@ class ContextAllocator:
         yield from (("snapshots", MAX_MTP_TOKENS), ("batch", 1024), ("requests", 4))
         yield from (("batch", 2048), ("checkpoints", 8))
         for quarters in range(1, 5):
-            yield "tokens", whole_blocks(context_tokens + extra_tokens * quarters // 4)
+            yield "tokens", round_up_to_blocks(context_tokens + extra_tokens * quarters // 4)
         for count in (8, 16, 32):
             yield from (("requests", count), ("snapshots", count - 1), ("checkpoints", 2 * count))
         yield "requests", MAX_REQUESTS

@@ -27,7 +27,7 @@ from pxd.executors.protocol import CacheTarget
 from pxd.executors.runner import EncodeImage, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.models.gguf.projector import Projector
-from pxd.scheduler.chunked_prefill import without_short_rest
+from pxd.scheduler.chunked_prefill import avoid_short_tail
 from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
 from pxd.weights.dtypes import to_float32
 from pxd.wire import Buffer, DType, Row, Tensor
@@ -189,7 +189,7 @@ class LlamaRunner:
             if is_pooled or row.count > max_tokens:
                 while start < end:
                     # Avoid a tiny last piece, which is slow on a CPU.
-                    count = without_short_rest(min(max_tokens, end - start), end - start)
+                    count = avoid_short_tail(min(max_tokens, end - start), end - start)
                     yield slice(start, start + count), index if is_pooled else None
                     start += count
                 takes_more_rows = False

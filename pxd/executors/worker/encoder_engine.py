@@ -34,7 +34,7 @@ from pxd.executors.worker.step_errors import NotFinite, code_of
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.pooling import Activation, read_embedding
-from pxd.scheduler.blocks import whole_blocks
+from pxd.scheduler.blocks import round_up_to_blocks
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import Pooler
 from pxd.wire import MAX_VECTORS, Buffer, EncoderPass, Step, Tensor
@@ -116,7 +116,9 @@ class EncoderEngine:
             size = sum(description.layer_bytes) + description.embedding_bytes
             self._model = load_encoder(spec, model_files, size)
         self.info = StageInfo(
-            capabilities=Capabilities(kv_tokens=max(2 * whole_blocks(self._context), MIN_ADMITTED))
+            capabilities=Capabilities(
+                kv_tokens=max(2 * round_up_to_blocks(self._context), MIN_ADMITTED)
+            )
         )
         progress(1.0)
 

@@ -219,11 +219,11 @@ class Head:
             try:
                 size = await self._images.encode(job, client.ingress, client.request, client.tenant)
             except ImageFailed as error:
-                scheduler.image_cache.failed()
+                scheduler.image_cache.abort_job()
                 scheduler.cancel(job.request.number)
                 self._fail_request(job.request.number, error.failure)
             else:
-                scheduler.image_cache.done(size)
+                scheduler.image_cache.finish_job(size)
             timings.encoding_until = trio.current_time()
             self._wake.set()
 
@@ -242,7 +242,7 @@ class Head:
         if isinstance(frame, Sampled):
             results = self._scheduler.step_done(frame.step, frame.tokens)
             now = trio.current_time()
-            running = self._scheduler.running
+            running = self._scheduler.num_running
             self._timings.returned(frame.step, results, now, running=running)
             return results
         if isinstance(frame, (CopyDone, OffloadedBlocks)):
@@ -271,7 +271,7 @@ class Head:
             self.close_session(Failure.of(frame.code, frame.reason))
         elif frame.code == "frames-lost" or not scheduler.survives_loss_of(frame.step):
             # A reply may never come. That matters only if the head is waiting for one.
-            awaits_frames = self._timings.in_flight or scheduler.kv_cache.offload.copying
+            awaits_frames = self._timings.in_flight or scheduler.kv_cache.offload.is_copying
             if awaits_frames:
                 self.close_session(Failure.of(frame.code, frame.reason))
                 # The stages are as ready as before, so no change of a record will open a session.
@@ -303,7 +303,7 @@ class Head:
         # wait for the stages' lists of offloaded blocks; see `RESTORE_S`.
         if self._restores_until is None:
             self._restores_until = now + RESTORE_S
-        elif now < self._restores_until and scheduler.kv_cache.offload.restoring:
+        elif now < self._restores_until and scheduler.kv_cache.offload.is_awaiting_slot_reports:
             return None
         limits = step_limits(
             self._timings,
@@ -315,7 +315,7 @@ class Head:
         step = scheduler.schedule(limits)
         if step is None:
             return None
-        self._is_full = scheduler.waiting > 0
+        self._is_full = scheduler.num_waiting > 0
         now = trio.current_time()
         self._timings.sent(step.number, step.rows, now, scores=step.num_scored > 0)
         for new_request in step.new_requests:
@@ -323,7 +323,7 @@ class Head:
             if client is not None and client.waits_since is not None:
                 self._record_queue_time(now - client.waits_since)
                 client.waits_since = None
-        return step.frame(self.pipeline.id, self._session_id)
+        return step.to_frame(self.pipeline.id, self._session_id)
 
     def _deliver(self, result: Generated) -> None:
         """Send a request's new tokens, or its failure, to its ingress."""
@@ -391,7 +391,7 @@ class Head:
                     request_id, Failure.of("deadline", f"it timed out while {state}")
                 )
         # Restart the copy timer unless the same copy is still the oldest.
-        copy = scheduler.kv_cache.offload.oldest
+        copy = scheduler.kv_cache.offload.oldest_event
         if copy is None or copy != self._oldest_copy:
             self._oldest_copy = copy
             self._oldest_copy_since = now
@@ -570,7 +570,7 @@ class Head:
         """
         scheduler = self._scheduler
         for request_id, client in list(self._clients.items()):
-            prefilled = scheduler.prefilled(request_id) if scheduler else 0
+            prefilled = scheduler.num_prefilled_tokens(request_id) if scheduler else 0
             if only_advances and prefilled <= client.prefilled:
                 continue
             client.prefilled = prefilled
@@ -588,11 +588,11 @@ class Head:
             return HeadReport()
         pool = scheduler.kv_cache.pool
         return HeadReport(
-            running=scheduler.running,
-            waiting=scheduler.waiting,
-            queued=self._is_full and scheduler.waiting > 0,
+            running=scheduler.num_running,
+            waiting=scheduler.num_waiting,
+            queued=self._is_full and scheduler.num_waiting > 0,
             stalled=timings.is_stalled(trio.current_time()),
-            kv=KvUsage(pool.capacity, pool.free, pool.idle),
+            kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),
             metrics=timings.metrics,
         )
 

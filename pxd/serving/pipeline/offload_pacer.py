@@ -9,7 +9,7 @@ import math
 import trio
 
 from pxd.scheduler.scheduler import Scheduler
-from pxd.scheduler.scheduler_config import Stores
+from pxd.scheduler.scheduler_config import OffloadMode
 from pxd.serving.pipeline.stage_host import StageHost
 
 PAUSE_S = 2.0
@@ -36,7 +36,7 @@ class OffloadPacer:
     def note_busy(self) -> None:
         self.pause_at = trio.current_time() + PAUSE_S
 
-    def stores(self, scheduler: Scheduler) -> Stores:
+    def stores(self, scheduler: Scheduler) -> OffloadMode:
         """Charge the latest writes to the budget, and return what the next step may write."""
         offload = scheduler.kv_cache.offload
         now = trio.current_time()

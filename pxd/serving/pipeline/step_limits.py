@@ -3,15 +3,15 @@ speculate.
 
 Long prefill chunks are efficient, but every decoding request waits for them. So a step's prefill is
 limited to a time, which measured speeds convert into *work*. One unit of work is the cost of a
-prompt's first token; a later token costs `work_at(position)`. A *tenant* is an API key.
+prompt's first token; a later token costs `token_work_at(position)`. A *tenant* is an API key.
 """
 
 from collections import Counter
 
-from pxd.scheduler.batch import work_at
+from pxd.scheduler.batch import token_work_at
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import Scheduler
-from pxd.scheduler.scheduler_config import StepLimits, Stores
+from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import MAX_DRAFT_TOKENS
 
@@ -52,7 +52,7 @@ def step_limits(
     *,
     speculate: str,
     shared: bool,
-    stores: Stores,
+    stores: OffloadMode,
 ) -> StepLimits:
     """Return the limits for the scheduler's next step.
 
@@ -65,7 +65,7 @@ def step_limits(
     # Both are 0 if any running request is decoding.
     prefill_tokens, position = scheduler.prefill_progress
     num_stages = config.stages
-    alone = scheduler.running <= 1
+    alone = scheduler.num_running <= 1
     # In a batch, draft tokens would slow down the other requests, and nothing measures that cost.
     speculates = config.capabilities.can_rollback and speculate != "off" and alone
     # With several tenants, prefill gets as much time as a decode, and at most halves its speed.
@@ -73,10 +73,12 @@ def step_limits(
     work = timings.work_within(prefill_s / num_stages) or FIRST_PREFILL
     if prefill_tokens and not shared:
         # No decode and no other tenant is waiting, so use the chunk size that is fastest.
-        chunk_tokens = timings.chunk_sizer.best(prefill_tokens, position, timings.token.value)
+        chunk_tokens = timings.chunk_sizer.choose_chunk_size(
+            prefill_tokens, position, timings.token.value
+        )
         # The scheduler runs at least a block, however slow the pipeline is.
-        work = max(work, max(chunk_tokens, BLOCK_TOKENS) * work_at(position))
-        if prefill_tokens * work_at(position) <= 1.5 * work:
+        work = max(work, max(chunk_tokens, BLOCK_TOKENS) * token_work_at(position))
+        if prefill_tokens * token_work_at(position) <= 1.5 * work:
             work *= 2  # Finish in one step, or a rest of under half a step would cost a whole one.
     return StepLimits(
         work_budget=work,

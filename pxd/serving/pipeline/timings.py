@@ -19,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from pxd.executors.client.watchdog import StepWatchdog
-from pxd.scheduler.batch import work_of
+from pxd.scheduler.batch import total_work
 from pxd.scheduler.chunk_size import ChunkSizer
 from pxd.scheduler.requests import Generated
 from pxd.scheduler.speculation_policy import SpeculationPolicy
@@ -179,7 +179,7 @@ class HeadMetrics(msgspec.Struct, frozen=True):
 class _SentStep(NamedTuple):
     sent_at: float
     work: int
-    """In the unit of `work_of`."""
+    """In the unit of `total_work`."""
     prefill_tokens: int
     """The step's tokens if it counts as prefill, and otherwise 0."""
 
@@ -240,7 +240,7 @@ class PipelineTimings:
         prefill_tokens = 0
         if step not in self._decoding and any(row.count >= PREFILL_POSITIONS for row in rows):
             prefill_tokens = sum(row.count for row in rows)
-        self._sent[step] = _SentStep(now, round(work_of(rows)), prefill_tokens)
+        self._sent[step] = _SentStep(now, round(total_work(rows)), prefill_tokens)
 
     def failed(self, step: int) -> None:
         self._sent.pop(step, None)
@@ -280,7 +280,7 @@ class PipelineTimings:
             self._record_lone_step(results, now - sent.sent_at)
         if sent.prefill_tokens:
             self._seconds_per_work.add(seconds / sent.work)
-            self.chunk_sizer.add(sent.prefill_tokens, sent.work, seconds, was_idle=was_idle)
+            self.chunk_sizer.record_step(sent.prefill_tokens, sent.work, seconds, was_idle=was_idle)
         if self._lone_prompt is not None:
             self._record_first_token(self._lone_prompt, results, now)
 
@@ -321,8 +321,8 @@ class PipelineTimings:
         return now - started > self._watchdog.limit(oldest.work)
 
     def work_within(self, seconds: float) -> float | None:
-        """How much prefill a stage can do in `seconds`, in the unit of `work_of`; None if not known
-        yet."""
+        """How much prefill a stage can do in `seconds`, in the unit of `total_work`; None if not
+        known yet."""
         return seconds / self._seconds_per_work.value if self._seconds_per_work.value else None
 
     @property

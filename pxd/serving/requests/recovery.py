@@ -250,7 +250,7 @@ class RequestStream:
     def _prefix_hashes(self) -> list[bytes]:
         """The hashes of the full KV blocks so far, for cache-aware routing."""
         blocks = min(len(self._tokens) // BLOCK_TOKENS, MAX_PREFIX_BLOCKS)
-        return self._hashes.of(self._tokens, blocks)
+        return self._hashes.hash_prefix(self._tokens, blocks)
 
     async def __aenter__(self) -> "RequestStream":
         return self

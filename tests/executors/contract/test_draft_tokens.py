@@ -10,7 +10,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.executors.worker.engine import Engine
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.scheduler.requests import history_of
+from pxd.scheduler.requests import build_sampling_history
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.contract.loading import in_format_of, needs_safetensors
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine
@@ -182,7 +182,7 @@ def test_windows_roll_back_or_say_that_they_cannot(kind: str, tmp_path: Path) ->
 def test_penalties_need_the_draft_tokens(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
     sampling = SamplingParams(presence_penalty=1.0)
-    new_request = NewRequest(1, sampling, history=history_of(sampling, [1, 2], 1))
+    new_request = NewRequest(1, sampling, history=build_sampling_history(sampling, [1, 2], 1))
     assert "token ids" in refused(engine, [Row(1, 0, 2, 2)], [new_request])
 
 

@@ -16,7 +16,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenW
 from pxd.executors.worker.engine import Engine
 from pxd.models.describe import describe_files
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.scheduler.requests import history_of
+from pxd.scheduler.requests import build_sampling_history
 from pxd.wire import (
     History,
     NewBlocks,
@@ -250,7 +250,7 @@ def test_penalties_are_the_same_alone_in_a_batch_and_after_reopening_in_the_midd
 
         def begin(number: int) -> None:
             tokens, prompt = sequences[number], len(PROMPT) - number
-            history = history_of(PENALTIES[number], tokens, prompt)
+            history = build_sampling_history(PENALTIES[number], tokens, prompt)
             pipeline.prefill(number, tokens, samplings=PENALTIES, histories={number: history})
 
         for number in PENALTIES:

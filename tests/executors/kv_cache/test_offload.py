@@ -113,7 +113,7 @@ class Served:
         elif self.flying:
             for result in self.scheduler.step_done(*self.flying.popleft()):
                 self.answers.setdefault(result.request, []).extend(result.tokens)
-        elif self.scheduler.kv_cache.offload.copying:
+        elif self.scheduler.kv_cache.offload.is_copying:
             self.take_reports(wait=True)
         else:
             return False
@@ -123,7 +123,7 @@ class Served:
         while self.turn():
             pass
         assert not self.scheduler.requests
-        assert self.scheduler.kv_cache.pool.used == 0
+        assert self.scheduler.kv_cache.pool.num_used == 0
 
 
 @pytest.mark.parametrize(("kind", "cuts"), [case for case in CASES if case[0] in KINDS])
@@ -223,7 +223,7 @@ def test_another_variant_of_a_model_has_other_files(model: Path, tmp_path: Path)
         offloading: Any = {"offload_bytes": 1 << 24, "offload_directory": str(tmp_path)}
         served = Served(Engines(model, (), "mlx", variant=variant, **offloading), kv_tokens=256)
         served.settle()
-        while served.scheduler.kv_cache.offload.restoring:
+        while served.scheduler.kv_cache.offload.is_awaiting_slot_reports:
             served.take_reports(wait=True)
         served.scheduler.add(EngineRequest(number=0, tokens=[1] * 70, max_new=1, sampling=GREEDY))
         served.settle()
@@ -337,7 +337,7 @@ def test_a_new_session_finds_what_the_last_one_stored(
     for loads in (0, 5):
         served = Served(engines, kv_tokens=20 * BLOCK_TOKENS)
         served.settle()
-        while served.scheduler.kv_cache.offload.slots.cached < loads:
+        while served.scheduler.kv_cache.offload.slots.num_cached < loads:
             served.take_reports(wait=True)
         served.scheduler.add(EngineRequest(number=1, tokens=prompt, max_new=10, sampling=GREEDY))
         served.settle()

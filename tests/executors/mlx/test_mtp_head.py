@@ -64,7 +64,7 @@ def check_drafts(pipeline: ScheduledPipeline, model: Path, source: str) -> int:
     tokens, expected = json.loads((model / "expected.txt").read_text())[source]
     [output] = pipeline.run([PROMPTS[source]], OUTPUT_TOKENS, drafts=MAX_MTP_TOKENS)
     assert output.tokens == tokens
-    frames = (step.frame("p", 0)[0] for step in pipeline.steps if step.rows)
+    frames = (step.to_frame("p", 0)[0] for step in pipeline.steps if step.rows)
     drafts = [list(frame.token_ids[1:]) for frame in frames if frame.rows[0].num_samples > 1]
     assert len(drafts) > 10
     # The last rounds are cut short.

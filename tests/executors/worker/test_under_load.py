@@ -111,4 +111,4 @@ def test_everybody_gets_what_it_would_get_alone(
     assert answers == dict(enumerate(wanted))
     assert used_again > 0
     assert (0 < knowing.right < knowing.num_draft_tokens) == bool(draft_tokens)
-    assert scheduler.kv_cache.pool.used == 0
+    assert scheduler.kv_cache.pool.num_used == 0

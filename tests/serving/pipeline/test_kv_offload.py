@@ -45,8 +45,8 @@ async def test_a_hit_is_loaded_on_all_stages(size: int, clock: MockClock) -> Non
             assert (await ask(cluster.nodes["c"], text, 5))[0] == expected(text, 5, size)
         assert [executor.loaded for executor in executors(cluster, size)] == [3] * size
         kv_cache = kv_cache_of(cluster)
-        await cluster.until(lambda: not kv_cache.offload.copying)
-        assert kv_cache.pool.used == kv_cache.offload.slots.used == 0
+        await cluster.until(lambda: not kv_cache.offload.is_copying)
+        assert kv_cache.pool.num_used == kv_cache.offload.slots.num_used == 0
         nursery.cancel_scope.cancel()
 
 
@@ -87,7 +87,7 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
                     background.start_soon(copy_all_the_time, cluster, size)
                     await one(LONG)
                     await one(OTHER)
-                    await cluster.until(lambda: not kv_cache_of(cluster).offload.copying)
+                    await cluster.until(lambda: not kv_cache_of(cluster).offload.is_copying)
                     copying.cancel()
             nursery.start_soon(one, LONG)
         else:
@@ -95,8 +95,8 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
         stages = executors(cluster, size)
         await cluster.until(lambda: all(stage.jobs for stage in stages))
         before = kv_cache_of(cluster)
-        assert before.offload.copying
-        assert before.pool.used >= 3
+        assert before.offload.is_copying
+        assert before.pool.num_used >= 3
         victim = cluster.nodes[NAMES[size - 1]]
         victim.executors[-1].die("killed by signal 9")
         await cluster.until(lambda: len(victim.executors) == 2)
@@ -109,8 +109,8 @@ async def test_a_stage_that_is_lost_in_the_middle_of_a_copy(
         assert set(answers) == wanted
         after = kv_cache_of(cluster)
         assert after is not before
-        await cluster.until(lambda: not after.offload.copying)
-        assert after.pool.used == after.offload.slots.used == 0
+        await cluster.until(lambda: not after.offload.is_copying)
+        assert after.pool.num_used == after.offload.slots.num_used == 0
         assert victim.executors[-1].loaded > 0  # type: ignore[attr-defined]
         nursery.cancel_scope.cancel()
 
@@ -136,7 +136,7 @@ async def test_a_restart_finds_offloaded_blocks(
             assert (await ask(cluster.nodes["c"], LONG, 5))[0] == expected(LONG, 5, 2)
             offload = kv_cache_of(cluster).offload
             await cluster.until(
-                lambda offload=offload: offload.slots.idle >= 3 and not offload.copying
+                lambda offload=offload: offload.slots.num_evictable >= 3 and not offload.is_copying
             )  # type: ignore[misc]
             loaded.append(disks["b"].loaded)
             nursery.cancel_scope.cancel()
@@ -173,7 +173,7 @@ async def test_a_copy_that_never_ends_is_not_waited_for(clock: MockClock) -> Non
         await cluster.ready(cluster.publish("a", "b"))
         await ask(cluster.nodes["c"], LONG, 5)
         before = kv_cache_of(cluster)
-        await cluster.until(lambda: before.offload.copying)
+        await cluster.until(lambda: before.offload.is_copying)
         await trio.sleep(STEP_DEADLINE_S - 5)
         assert kv_cache_of(cluster) is before
         # The next session may open in the instant in which this one closes.

@@ -16,7 +16,7 @@ from mlx_lm.models.cache import BatchKVCache, KVCache
 
 from pxd.executors.mlx.cache.state import compact, kv_of, leaves
 from pxd.executors.mlx.stage import Caches
-from pxd.scheduler.blocks import BLOCK_TOKENS, whole_blocks
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 
 
 @dataclass(eq=False)
@@ -141,7 +141,7 @@ def grow_by_blocks(caches: Caches, count: int) -> None:
     for cache in leaves(caches):
         if type(cache) is KVCache:
             # `offset` is the cache's length, and `step` how much mlx-lm allocates when it is full.
-            cache.step = whole_blocks(cache.offset + count) - cache.offset
+            cache.step = round_up_to_blocks(cache.offset + count) - cache.offset
             if cache.keys is not None and cache.offset < cache.keys.shape[2] < cache.offset + count:
                 # It is about to grow. Drop its unused tail first, so it ends at a block boundary.
                 cache.keys, cache.values = cache.keys_and_values()

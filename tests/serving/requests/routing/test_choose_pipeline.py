@@ -37,7 +37,7 @@ def pool(**loads: int) -> list[PipelineCandidate]:
 
 
 def prefix(text: Iterable[int], blocks: int) -> list[bytes]:
-    return BlockHashes(b"m", 1).of(list(text), blocks)
+    return BlockHashes(b"m", 1).hash_prefix(list(text), blocks)
 
 
 def choose(
