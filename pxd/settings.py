@@ -381,6 +381,7 @@ class DataFiles:
         self.api_keys = root / "api-keys.json"
         self.model_settings = root / "model-settings.json"
         self.launch_key = root / "launch.key"
+        self.browser_sessions = root / "browser-sessions.json"
         self.sharing = root / "sharing.json"
         self.state = root / "state.json"
         self.peers = root / "peers.json"

@@ -41,7 +41,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     salt = secrets.token_bytes(16)
     dialects = [module.dialect() for module in DIALECTS]
     status = StatusRoutes(daemon)
-    sign_in = SignIn(daemon.control_token)
+    sign_in = SignIn(daemon.control_token, daemon.settings.files.browser_sessions)
     model_files = PullAndDelete(daemon)
     routes = []
     for dialect in dialects:

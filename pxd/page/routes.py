@@ -23,7 +23,7 @@ from starlette.types import Receive, Scope, Send
 from pxd.api.access.callers import caller_of
 from pxd.api.access.model_permissions import usable_models
 from pxd.api.access.rules import ASKS_FOR_KEY, CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
-from pxd.api.access.sign_in import SignIn, cookie_name, is_encrypted
+from pxd.api.access.sign_in import SESSION_S, SignIn, cookie_name, is_encrypted
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NOT_STORED, ApiError, json_response
 from pxd.api.http.request_body import MAX_BODY, read_json_body
@@ -174,7 +174,7 @@ class Page:
     async def enter(self, request: Request) -> Response:
         """Sign in the browser that opens the link of `pxd open`."""
         try:
-            session = self._sign_in.enter(request, request.query_params.get("code", ""))
+            session = await self._sign_in.enter(request, request.query_params.get("code", ""))
         except ApiError as error:
             return self._html("refused.html", error.status, reason=error.message)
         # Nobody but the browser sees what follows the `#`.
@@ -182,6 +182,7 @@ class Page:
         response.set_cookie(
             cookie_name(request),
             session.cookie,
+            max_age=SESSION_S,
             secure=is_encrypted(request),
             httponly=True,
             samesite="strict",

@@ -2,11 +2,17 @@
 
 The browser keeps two secrets: a cookie, and a key that the page sends in a header. Browsers send a
 cookie to all ports of a host, so another program's server on this machine could learn it. The key
-stays with the pages of this very port.
+stays with the pages of this very port. The node saves hashes of both, which outlive a restart.
 """
 
+import hashlib
 import hmac
+import logging
 import secrets
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -21,26 +27,31 @@ from pxd.api.access.control_token import (
 )
 from pxd.api.access.proxies import forwarded_clients, is_forwarded, is_forwarded_from_tls
 from pxd.api.errors import ApiError, forbidden
+from pxd.identity import write_private
+from pxd.wire import DECODE_ERRORS
+
+log = logging.getLogger("pxd.api")
 
 PAGE_HEADER = "X-Pxd-Page"
 LINK_S = 300.0
 """How long a sign-in link is valid."""
-UNUSED_S = 86400.0
-"""A session expires after being unused for this long."""
+SESSION_S = 90 * 86400
+"""How long a browser stays signed in."""
 
 
-class BrowserSession(msgspec.Struct):
-    """The two secrets of a signed-in browser. It expires at `ends`, on trio's clock."""
-
-    ends: float
+class BrowserSecrets(NamedTuple):
     cookie: str
     key: str
 
 
-class _Link(msgspec.Struct):
-    ends: float
-    session: BrowserSession | None = None
-    """The session that this link has opened; None while it is unused."""
+class _Session(msgspec.Struct, frozen=True):
+    """A signed-in browser, as it is saved on disk."""
+
+    created_at: float
+    """Unix time."""
+    link_hash: str
+    cookie_hash: str
+    key_hash: str
 
 
 def cookie_name(request: Request) -> str:
@@ -51,45 +62,54 @@ def cookie_name(request: Request) -> str:
 class SignIn:
     """Keeps the sign-in links and browser sessions, and recognizes the owner's requests."""
 
-    def __init__(self, token: str) -> None:
+    def __init__(self, token: str, path: Path, clock: Callable[[], float] = time.time) -> None:
+        """Load the sessions that are saved at `path`. `token` is the daemon's control token."""
         self._token = token
-        self._links: dict[str, _Link] = {}
-        self._sessions: dict[str, BrowserSession] = {}
+        self._path = path
+        self._clock = clock
+        self._link_deadlines: dict[str, float] = {}
+        """When each unused link expires, by its code."""
+        self._sessions = _load_sessions(path)
+        self._save_lock = trio.Lock()
 
     def link(self) -> str:
         """Create a sign-in link, and return its code."""
-        now = trio.current_time()
-        self._links = {code: link for code, link in self._links.items() if link.ends > now}
+        now = self._clock()
+        self._link_deadlines = {
+            code: deadline for code, deadline in self._link_deadlines.items() if deadline > now
+        }
         code = secrets.token_urlsafe(24)
-        self._links[code] = _Link(now + LINK_S)
+        self._link_deadlines[code] = now + LINK_S
         return code
 
-    def enter(self, request: Request, code: str) -> BrowserSession:
+    async def enter(self, request: Request, code: str) -> BrowserSecrets:
         """Redeem a link's code for a session. Raises `ApiError` (403) if it is used or expired."""
         _require_private(request)
-        now = trio.current_time()
-        link = self._links.get(code)
-        if link is None or link.ends <= now:
+        now = self._clock()
+        for session in self._sessions:
+            if session.link_hash == _hash(code) and now < session.created_at + LINK_S:
+                # Other users can see a browser's arguments, and one of them may have been first.
+                self._sessions.remove(session)
+                await self._save_sessions()
+                raise forbidden(
+                    "this link was already used, and that session is now signed out; `pxd open` "
+                    "creates a new one"
+                )
+        deadline = self._link_deadlines.pop(code, None)
+        if deadline is None or deadline <= now:
             raise forbidden("this link has expired; `pxd open` creates a new one")
-        if link.session is not None:
-            # Other users can see a browser's arguments, and one of them may have been first.
-            self._sessions.pop(link.session.cookie, None)
-            raise forbidden(
-                "this link was already used, and that session is now signed out; `pxd open` "
-                "creates a new one"
-            )
-        self._sessions = {
-            cookie: session for cookie, session in self._sessions.items() if session.ends > now
-        }
-        session = BrowserSession(
-            ends=now + UNUSED_S, cookie=secrets.token_urlsafe(32), key=secrets.token_urlsafe(32)
+        cookie = secrets.token_urlsafe(32)
+        key = secrets.token_urlsafe(32)
+        session = _Session(
+            created_at=now, link_hash=_hash(code), cookie_hash=_hash(cookie), key_hash=_hash(key)
         )
-        link.session = self._sessions[session.cookie] = session
-        return session
+        self._sessions = [*self._unexpired_sessions(), session]
+        await self._save_sessions()
+        return BrowserSecrets(cookie, key)
 
     def is_signed_in(self, request: Request) -> bool:
         """Whether the request comes from a browser that is signed in."""
-        return self._session(request) is not None
+        return self._find_session(request) is not None
 
     def controls(self, request: Request) -> bool:
         """Whether the request is the owner's, as `require` demands."""
@@ -108,9 +128,11 @@ class SignIn:
             require_control(request, self._token)
             return
         _require_private(request)
-        session = self._session(request)
+        session = self._find_session(request)
         key = request.headers[PAGE_HEADER]
-        if session is None or not hmac.compare_digest(key.encode(), session.key.encode()):
+        if session is None or not hmac.compare_digest(
+            _hash(key).encode(), session.key_hash.encode()
+        ):
             raise forbidden("this browser is not signed in; run `pxd open`")
         node_origin = f"{request.url.scheme}://{request.headers.get('host', '')}"
         # A proxy changes what this node takes for its origin, but not what the browser says.
@@ -121,14 +143,40 @@ class SignIn:
         if not is_same_origin:
             raise forbidden("only the node's own web page may do this")
 
-    def _session(self, request: Request) -> BrowserSession | None:
-        """Return the session of the request's cookie, if it is valid, and extend it."""
-        now = trio.current_time()
-        session = self._sessions.get(request.cookies.get(cookie_name(request), ""))
-        if session is None or session.ends <= now:
-            return None
-        session.ends = now + UNUSED_S
-        return session
+    def _find_session(self, request: Request) -> _Session | None:
+        """Return the session of the request's cookie, if it is valid."""
+        cookie_hash = _hash(request.cookies.get(cookie_name(request), ""))
+        for session in self._unexpired_sessions():
+            if session.cookie_hash == cookie_hash:
+                return session
+        return None
+
+    def _unexpired_sessions(self) -> list[_Session]:
+        now = self._clock()
+        return [session for session in self._sessions if now < session.created_at + SESSION_S]
+
+    async def _save_sessions(self) -> None:
+        async with self._save_lock:
+            content = msgspec.json.encode(self._sessions)
+            try:
+                await trio.to_thread.run_sync(write_private, self._path, content)
+            except OSError as error:
+                # The owner must be able to sign in with a full disk, in order to remove models.
+                log.warning("cannot save the browser sessions for the next start: %s", error)
+
+
+def _load_sessions(path: Path) -> list[_Session]:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=list[_Session])
+    except FileNotFoundError:
+        return []
+    except (OSError, *DECODE_ERRORS) as error:
+        log.warning("cannot read %s, so all browsers are signed out: %s", path, error)
+        return []
+
+
+def _hash(secret: str) -> str:
+    return hashlib.sha256(secret.encode()).hexdigest()
 
 
 def is_encrypted(request: Request) -> bool:

@@ -60,7 +60,7 @@ export async function request(url, body, signal) {
   const response = await fetch(BASE + url, { method: body ? 'POST' : 'GET', headers, body: body && JSON.stringify(body), signal })
   if (response.ok) return response
   const result = await response.json().catch(() => null)
-  // The node has started again, or nobody used the page for a day.
+  // The session has expired.
   if (response.status === 403 && !url.startsWith('/v1/')) forget(OWNER)
   if (response.status === 401) {
     askForKey(apiKey() && 'This key does not work: it may have expired or been revoked.')

@@ -24,6 +24,6 @@ showRole()
 showView()
 watchActions()
 watchModelSettings()
-if (isSignedIn()) request('/cluster/bans').catch(() => {}) // Or not any more: the node may have started again.
+if (isSignedIn()) request('/cluster/bans').catch(() => {}) // Finds out whether the session has expired.
 openChats()
 watchCluster()

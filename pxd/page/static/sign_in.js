@@ -1,8 +1,9 @@
 // Fetches the page with this browser's API key, which a browser does not send by itself.
 
-import { apiKey, askForKey, request } from './node.js'
+import { apiKey, askForKey, isSignedIn, request } from './node.js'
 
-if (apiKey()) {
+// The owner gets here by a link on another site, with which a browser sends no cookie.
+if (apiKey() || isSignedIn()) {
   try {
     const page = new DOMParser().parseFromString(await (await request('/page/whole')).text(), 'text/html')
     document.title = page.title
@@ -11,6 +12,6 @@ if (apiKey()) {
     await import('./page.js').finally(() => { document.body.style.visibility = '' })
     document.querySelector('[autofocus]').focus()
   } catch (error) {
-    if (apiKey()) askForKey(error.message)
+    askForKey(apiKey() && error.message)
   }
 } else askForKey()

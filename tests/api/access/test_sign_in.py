@@ -1,13 +1,14 @@
 """What a browser may do that was signed in, and that nobody else can use what it has."""
 
 from contextlib import closing
+from pathlib import Path
 
 import httpx
 import pytest
 import trio
 from starlette.requests import Request
 
-from pxd.api.access.sign_in import LINK_S, UNUSED_S, SignIn
+from pxd.api.access.sign_in import LINK_S, SESSION_S, SignIn
 from pxd.api.errors import ApiError
 from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer, live_server
 
@@ -33,7 +34,7 @@ def test_the_link_of_pxd_open(server: LiveServer) -> None:
     browser, answer = enter(url)
     assert (answer.status_code, answer.headers["cache-control"]) == (303, "no-store")
     cookie = answer.headers["set-cookie"]
-    for attribute in ("HttpOnly", "SameSite=strict", "Path=/"):
+    for attribute in ("HttpOnly", "SameSite=strict", "Path=/", f"Max-Age={SESSION_S}"):
         assert attribute in cookie
     assert "Domain" not in cookie
     with closing(browser):
@@ -118,25 +119,43 @@ def asks(client: str, scheme: str) -> Request:
     return Request({"type": "http", "client": (client, 5), "scheme": scheme, "path": "/", **host})
 
 
-async def test_links_and_sign_ins_end(autojump_clock: trio.testing.MockClock) -> None:
-    sign_in, here = SignIn(TOKEN), asks("192.0.2.1", "http")
+async def test_links_and_sign_ins_end(
+    autojump_clock: trio.testing.MockClock, tmp_path: Path
+) -> None:
+    sign_in = SignIn(TOKEN, tmp_path / "sessions", trio.current_time)
+    here = asks("192.0.2.1", "http")
     old = sign_in.link()
     await trio.sleep(LINK_S + 1)
     with pytest.raises(ApiError, match="has expired"):
-        sign_in.enter(here, old)
-    session = sign_in.enter(here, sign_in.link())
+        await sign_in.enter(here, old)
+    session = await sign_in.enter(here, sign_in.link())
     here._cookies = {"pxd-8470": session.cookie}
-    await trio.sleep(UNUSED_S - 1)
+    await trio.sleep(SESSION_S - 1)
     assert sign_in.is_signed_in(here)
-    await trio.sleep(UNUSED_S - 1)
-    assert sign_in.is_signed_in(here)
-    await trio.sleep(UNUSED_S + 1)
+    await trio.sleep(2)
     assert not sign_in.is_signed_in(here)
 
 
-async def test_from_other_machines_only_with_tls() -> None:
-    sign_in = SignIn(TOKEN)
+async def test_signing_in_and_out_survives_restarts(tmp_path: Path) -> None:
+    path = tmp_path / "sessions"
+    path.write_text("corrupt")
+    sign_in = SignIn(TOKEN, path)
+    here = asks("192.0.2.1", "http")
+    code = sign_in.link()
+    session = await sign_in.enter(here, code)
+    here._cookies = {"pxd-8470": session.cookie}
+    assert not any(secret in path.read_text() for secret in session)
+
+    restarted = SignIn("another token", path)
+    assert restarted.is_signed_in(here)
+    with pytest.raises(ApiError, match="already used"):
+        await restarted.enter(here, code)
+    assert not SignIn(TOKEN, path).is_signed_in(here)
+
+
+async def test_from_other_machines_only_with_tls(tmp_path: Path) -> None:
+    sign_in = SignIn(TOKEN, tmp_path / "sessions")
     code = sign_in.link()
     with pytest.raises(ApiError, match="--tls-cert"):
-        sign_in.enter(asks("192.0.2.9", "http"), code)
-    assert sign_in.enter(asks("192.0.2.9", "https"), code).key
+        await sign_in.enter(asks("192.0.2.9", "http"), code)
+    assert (await sign_in.enter(asks("192.0.2.9", "https"), code)).key
