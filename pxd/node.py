@@ -77,6 +77,7 @@ from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.hints import hints, turned_away
 from pxd.serving.status.link_probe import LinkProber
+from pxd.serving.status.local_models import list_unused_local_models
 from pxd.serving.status.recommendations import better_files, recommend
 from pxd.serving.status.search import search_models
 from pxd.serving.status.view import (
@@ -93,7 +94,14 @@ from pxd.startup import StoredIdentity, with_offers
 from pxd.units import parse_layers
 from pxd.views.events import WARNING_EVENTS, event_sentence, latest
 from pxd.views.formats import unique_names
-from pxd.views.status_types import ClusterStatus, Event, Recommendation, SearchResult, Started
+from pxd.views.status_types import (
+    ClusterStatus,
+    Event,
+    LocalModelView,
+    Recommendation,
+    SearchResult,
+    Started,
+)
 from pxd.wire import Buffer, Filler, Frame, Weights
 
 log = logging.getLogger("pxd.node")
@@ -474,6 +482,7 @@ class Node:
                 connected=bool(peers),
                 expects_peers=self._expects_peers
                 and not self.operations.former_members.all_left_on_purpose,
+                former_members=self.cluster.record.former_members,
                 uptime=uptime,
                 now=time.time(),
             ),
@@ -513,6 +522,10 @@ class Node:
         settings = self.cluster.model_settings
         names = [name for name in settings.models if settings.of(name).kv_bits == 8]
         return msgspec.structs.replace(inputs, kv_8_bit=names)
+
+    async def local_models(self) -> list[LocalModelView]:
+        scan = partial(list_unused_local_models, self.status().stored)
+        return await trio.to_thread.run_sync(scan, abandon_on_cancel=True)
 
     async def recommendations(self) -> list[Recommendation]:
         return await trio.to_thread.run_sync(recommend, dict(self.cluster.members))

@@ -16,7 +16,13 @@ from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.view import Planning
 from pxd.settings import Settings
-from pxd.views.status_types import ClusterStatus, Recommendation, SearchResult, Started
+from pxd.views.status_types import (
+    ClusterStatus,
+    LocalModelView,
+    Recommendation,
+    SearchResult,
+    Started,
+)
 
 
 class Daemon(Protocol):
@@ -60,6 +66,9 @@ class Daemon(Protocol):
 
     def planning(self) -> Planning | None:
         """Return the planner's current inputs, or None while the cluster is forming."""
+
+    async def local_models(self) -> list[LocalModelView]:
+        """Return the models of other programs on this machine that the cluster does not list."""
 
     async def recommendations(self) -> list[Recommendation]:
         """Return well-known models, and what to expect of them on these machines."""

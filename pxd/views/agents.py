@@ -211,10 +211,11 @@ def context_warning(agent: Agent, model: ModelView) -> str:
     price = model.agent_context_price
     is_set = 0 < model.options.context < AGENT_CONTEXT
     if model.max_context < AGENT_CONTEXT and not is_set:
-        remedy = (
-            f"The model's maximum is {model.max_context:,}; `pxd search` recommends others. If "
-            f"the model supports RoPE scaling, {command} extends it"
-        )
+        remedy = f"The model's maximum is {model.max_context:,}; `pxd search` recommends others"
+        if model.is_gguf:
+            price = None
+        else:
+            remedy += f". If the model supports RoPE scaling, {command} extends it"
     elif is_set:
         remedy = f"That is its current setting; {command} raises it"
     else:

@@ -21,6 +21,8 @@ class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
     label: str
     name: str
     memory_gib: float
+    memory_used_gib: float = 0.0
+    """What its models reserve for weights, KV cache and buffers. Planned, not measured."""
     tflops: float = 0.0
     bandwidth_gbs: float = 0.0
 
@@ -90,6 +92,10 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """How often its clients' requests were resumed after a failure, since it started."""
     devices: list[DeviceView] = []
     lost_answers: LostAnswers | None = None
+
+    @property
+    def memory_used_gib(self) -> float:
+        return sum(device.memory_used_gib for device in self.devices)
 
     @property
     def live(self) -> bool:
@@ -256,6 +262,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """The directory or hub id that it was chosen by; empty if that was its name."""
     size: int = 0
     """Bytes of its weights."""
+    is_gguf: bool = False
     capabilities: list[str] = []
     """As Ollama names them."""
     why_no_images: str = ""
@@ -315,6 +322,15 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
     files_digest: str = ""
     """Changes whenever its files do."""
     details: ModelDetails = ModelDetails()
+
+
+class LocalModelView(msgspec.Struct, frozen=True, kw_only=True):
+    """A model that another program, such as Ollama, keeps on this machine. `size` is in bytes."""
+
+    name: str
+    program: str
+    format: str
+    size: int
 
 
 class AddedView(msgspec.Struct, frozen=True, kw_only=True):

@@ -57,6 +57,7 @@ from pxd.views.progress import Progress
 from pxd.views.status_types import (
     AddedView,
     ClusterStatus,
+    LocalModelView,
     ModelView,
     NodeView,
     PipelineStageView,
@@ -466,7 +467,7 @@ def resolve_fake(wanted: str) -> NodeRef:
 
 class FakeDaemon:
     def __init__(self, **settings: Any) -> None:
-        self.settings = Settings(**{"data_dir": Path(), "name": "anna"} | settings)
+        self.settings = Settings(**{"data_dir": Path("/nonexistent"), "name": "anna"} | settings)
         self.sharing = Sharing(self.settings)
         self.access = FakeAccessControl()
         self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.access)
@@ -481,6 +482,7 @@ class FakeDaemon:
         self.loader = FakeLoader()
         self.cluster = serving_status()
         self.examined = report()
+        self.other_programs_models: list[LocalModelView] = []
         self.plans: Planning | None = None
         self.stopped = threading.Event()
         self.ends_when_stopped = True
@@ -513,6 +515,10 @@ class FakeDaemon:
     async def started(self) -> Started:
         await trio.lowlevel.checkpoint()
         return Started("http://127.0.0.1:8470", ("demo",), "qwen3:8b")
+
+    async def local_models(self) -> list[LocalModelView]:
+        await trio.lowlevel.checkpoint()
+        return self.other_programs_models
 
     async def recommendations(self) -> list[Recommendation]:
         await trio.lowlevel.checkpoint()

@@ -17,7 +17,7 @@ import pxd as package
 from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app
 from pxd.serving.status.recommendations import recommend
-from pxd.views.status_types import Recommendation
+from pxd.views.status_types import LocalModelView, Recommendation
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
 from tests.serving.status.machines import machine
 
@@ -37,6 +37,35 @@ def test_status_as_json(server: LiveServer, default_instance: Path) -> None:
     content = json.loads(result.stdout)
     assert content == json.loads(msgspec.json.encode(serving_status()))
     assert {"self", "leader", "term", "epoch", "nodes", "models"} <= content.keys()
+
+
+def test_list_shows_other_programs_models_to_the_owner(
+    server: LiveServer, default_instance: Path
+) -> None:
+    write_daemon_file(default_instance, server.url)
+    model = LocalModelView(name="big-Q8_0", program="LM Studio", format="GGUF", size=1 << 30)
+    server.daemon.other_programs_models = [model]
+    assert "big-Q8_0 1.0 GiB GGUF LM Studio" in " ".join(pxd("list").stdout.split())
+    assert "big-Q8_0" not in pxd("list", "demo").stdout
+    as_guest = pxd("list", "--node", server.url)
+    assert as_guest.exit_code == 0
+    assert "big-Q8_0" not in as_guest.stdout
+
+
+@pytest.mark.parametrize("arguments", [["list"], ["open", "--url", "https://anna.example"]])
+def test_list_and_open_start_a_node(
+    server: LiveServer,
+    default_instance: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    arguments: list[str],
+) -> None:
+    def start_detached(*_: object) -> None:
+        write_daemon_file(default_instance, server.url)
+
+    monkeypatch.setattr("pxd.cli.commands.cluster.join.start_detached", start_detached)
+    result = pxd(*arguments)
+    assert result.exit_code == 0
+    assert "Started a node" in result.stderr
 
 
 def test_status_of_a_named_data_dir(server: LiveServer, tmp_path: Path) -> None:

@@ -79,6 +79,11 @@ def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: s
     assert context_warning(AGENTS["claude"], model(context=65_536)) == ""
 
 
+def test_no_longer_context_is_suggested_for_a_gguf_model_at_its_maximum() -> None:
+    warning = context_warning(AGENTS["claude"], model(max_context=8192, is_gguf=True))
+    assert warning.endswith("maximum is 8,192; `pxd search` recommends others.")
+
+
 def test_agents_get_loaded_chat_models_and_the_default_one_first() -> None:
     models = [model("demo"), model("encoder", capabilities=["embedding"]), model("barred")]
     models += [model("waits", context=0), model("idle", on_demand=True), model("pinned")]

@@ -254,6 +254,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         read("ticket", ticket),
         read("started", lambda: daemon.started()),
         read("recommendations", lambda: daemon.recommendations()),
+        read("models/local", lambda: daemon.local_models()),
         read("invited", invited),
         change("invite", EmptyBody, invite),
         change("join", JoinBody, join),

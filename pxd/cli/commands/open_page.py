@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
+from pxd.cli.commands.cluster.join import start_if_needed
 from pxd.cli.find_daemon import as_url, find_controlled
-from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Node, with_examples
 
 HELP = with_examples(
@@ -33,8 +33,9 @@ def open_page(
     node: Node = None,
     data_dir: DataDir = None,
 ) -> None:
+    client = start_if_needed(node, data_dir)
     base = as_url(url) if url else find_controlled(node, data_dir).url
-    path = Client(node, data_dir).control("sign-in", dict[str, str], {})["path"]
+    path = client.control("sign-in", dict[str, str], {})["path"]
     # Where there is no desktop, Python may start a browser that takes the terminal.
     desktop = sys.platform == "darwin" or os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY"}
     if desktop and not url and webbrowser.open(base + path):

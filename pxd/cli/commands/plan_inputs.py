@@ -111,10 +111,24 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
         )
     sources = {stored.name: stored.source or stored.name for stored in client.status().stored}
     stored_name = None if os.path.exists(model) else resolve_model_name(model, sources)
-    query = _build_query(sources[stored_name] if stored_name else model, live.nodes)
+    source = sources[stored_name] if stored_name else _resolve_local_model(model)
+    query = _build_query(source, live.nodes)
     if stored_name in live.kv_8_bit and query.kv_bits == 16:
         query = _with_8_bit_kv(query)
     return msgspec.structs.replace(query, model=model, names=names, measured={})
+
+
+def _resolve_local_model(name: str) -> str:
+    """Return the source of another program's usable model of this name, or else the name."""
+    from pxd.models.gguf.linked_directory import why_unusable
+    from pxd.models.store.local_models import find_local
+
+    if os.path.exists(name):
+        return name
+    model = find_local(name)
+    if model is None or why_unusable(model.source):
+        return name
+    return model.source
 
 
 def _with_8_bit_kv(query: PlanQuery) -> PlanQuery:
@@ -201,7 +215,9 @@ def _read_model_costs(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost
     path = Path(name)
     try:
         cost, with_vision = (
-            _file_cost(path, all_mlx) if path.suffix == ".json" else _stored_cost(name)
+            _file_cost(path, all_mlx)
+            if path.suffix == ".json"
+            else _stored_cost(_resolve_local_model(name))
         )
     except (ValueError, ModelError) as error:
         raise UsageError(f"{name}: {error}") from error

@@ -43,8 +43,6 @@ class LocalModel(msgspec.Struct, frozen=True):
     format: str
     size: int
     """In bytes."""
-    unusable: str = ""
-    """Why pxd cannot run it. `local_models` leaves this to `why_unusable`."""
 
 
 def local_models() -> list[LocalModel]:

@@ -5,6 +5,7 @@ A `Refusal` is a connection that was rejected, by the other side (`by_peer`) or 
 
 from collections.abc import Iterable, Sequence
 
+from pxd.cluster.records import FormerMember
 from pxd.p2p.address.local_network_privacy import DENIED, REMEDY, is_denied
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
@@ -36,6 +37,7 @@ def hints(
     *,
     connected: bool,
     expects_peers: bool,
+    former_members: Iterable[FormerMember] = (),
     uptime: float,
     now: float,
 ) -> list[str]:
@@ -50,6 +52,9 @@ def hints(
     if expects_peers and is_denied():
         return [f"{DENIED}: {REMEDY}"]
     recent = [refusal for refusal in refusals if now - refusal.at <= RECENT_S]
+    # It is normal that a machine does not answer after its user has stopped it.
+    stopped_ids = {member.id for member in former_members if member.state in ("left", "forgotten")}
+    recent = [refusal for refusal in recent if refusal.message or refusal.peer not in stopped_ids]
     sentences = [_sentence(refusal) for refusal in reversed(recent)]
     messages = list(dict.fromkeys(sentences))[:REFUSALS_SHOWN]
     # Foreign nodes belong to another cluster. An address looks like "/ip4/HOST/tcp/PORT".

@@ -41,7 +41,7 @@ from pxd.control.inputs import (
 )
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.model import AGENT_CONTEXT, Placement, encoder_of
+from pxd.planning.model import AGENT_CONTEXT, Placement, encoder_of, offer_id
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -49,6 +49,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
 from pxd.serving.context_price import context_price
 from pxd.serving.model_manager.offline import missing_machines, offline_models
+from pxd.serving.status.memory_use import used_bytes_by_device
 from pxd.serving.status.resilience import essential_nodes, standby_views
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
@@ -77,16 +78,18 @@ def _first_device_label(record: NodeRecord) -> str:
     return f"{first.kind}: {first.name}" if first.name else "cpu"
 
 
-def _device_views(record: NodeRecord) -> list[DeviceView]:
+def _device_views(record: NodeRecord, used_bytes: Mapping[str, int]) -> list[DeviceView]:
+    labels = device_labels(record.devices)
     return [
         DeviceView(
-            label=label,
+            label=labels[index],
             name=device.name,
             memory_gib=round(device.offer / GIB, 6),
+            memory_used_gib=round(used_bytes.get(offer_id(record.id, index), 0) / GIB, 6),
             tflops=device.tflops,
             bandwidth_gbs=device.bandwidth,
         )
-        for label, device in zip(device_labels(record.devices), record.devices, strict=True)
+        for index, device in enumerate(record.devices)
     ]
 
 
@@ -104,6 +107,7 @@ def node_views(
     bandwidths = {link.peer: link.bandwidth for link in this_node.record.links} if this_node else {}
     views = []
     too_small_reasons = too_small(plan) if plan else {}
+    used_bytes = used_bytes_by_device(plan)
     for peer, member in members.items():
         record = member.record
         route = routes.get(peer)
@@ -150,7 +154,7 @@ def node_views(
             free_disk=list(record.free_disk),
             faults=_faults(record),
             resumed_answers=record.resumed_answers,
-            devices=_device_views(record),
+            devices=_device_views(record, {} if gone else used_bytes),
             lost_answers=None if gone else record.lost_answers,
         )
         views.append(view)
@@ -274,6 +278,7 @@ def model_views(
                 options=model.options,
                 source=model.source,
                 size=_weight_bytes(model),
+                is_gguf=bool(model.cost and model.cost.gguf),
                 capabilities=_capabilities(
                     model, members, (capabilities or {}).get(model.name, [])
                 ),

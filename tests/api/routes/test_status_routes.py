@@ -165,6 +165,7 @@ CONTROL_ROUTES = [
     ("GET", "/cluster/bans"),
     ("POST", "/cluster/sign-in"),
     ("GET", "/cluster/recommendations"),
+    ("GET", "/cluster/models/local"),
     ("GET", "/cluster/started"),
     ("GET", "/cluster/invited"),
     ("POST", "/cluster/invite"),

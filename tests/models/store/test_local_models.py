@@ -2,13 +2,18 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 from huggingface_hub import constants
 
 from pxd.models.errors import ModelError
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.store.local_models import LocalModel, find_local, gguf_of, local_models
+from pxd.serving.status.local_models import list_unused_local_models
+from pxd.views.status_types import StoredModel
+from tests.cli.tools import pxd
 from tests.models.files import model_shapes, write_model, write_sharded
 
 HUB = ".cache/huggingface/hub/models--acme--"
@@ -74,6 +79,21 @@ def test_all_programs_models_have_a_name_that_finds_them(home: Path) -> None:
     assert find_local("acme/other") is None
     put(home / f"{HUB}both/snapshots/1/both-Q4_K_M.gguf")
     assert find_local("acme/both") is None, "its other weights are not here yet"
+
+
+def test_a_model_that_pxd_uses_is_not_listed_twice(home: Path) -> None:
+    used = put(home / ".lmstudio/models/acme/used/used.gguf")
+    put(home / ".lmstudio/models/acme/other/other.gguf")
+    models = list_unused_local_models([StoredModel(name="renamed", source=str(used))])
+    assert [model.name for model in models] == ["other"]
+
+
+def test_plan_finds_another_programs_model(home: Path) -> None:
+    shutil.copytree(DEMO_DIRECTORY, home / ".lmstudio/models/acme/sums")
+    machines = home / "machines.json"
+    machines.write_text(json.dumps({"nodes": [{"id": "a", "machine": "rtx-4090"}]}))
+    result = pxd("plan", "--model", "sums", "--cluster", str(machines))
+    assert result.exit_code == 0, result.stderr
 
 
 def test_lm_studio_says_where_its_models_are(home: Path) -> None:

@@ -1,5 +1,6 @@
 """The hints on why a node is alone."""
 
+from pxd.cluster.records import FormerMember
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveredNode, DiscoveryStatus
 from pxd.serving.status.hints import hints
@@ -12,6 +13,7 @@ def hinted(
     *refusals: Refusal,
     connected: bool = False,
     expects_peers: bool = True,
+    former_members: tuple[FormerMember, ...] = (),
     uptime: float = 60.0,
 ) -> list[str]:
     return hints(
@@ -19,6 +21,7 @@ def hinted(
         refusals,
         connected=connected,
         expects_peers=expects_peers,
+        former_members=former_members,
         uptime=uptime,
         now=1000.0,
     )
@@ -48,3 +51,10 @@ def test_a_node_that_was_never_meant_to_have_company_is_left_alone() -> None:
     assert hinted(expects_peers=False) == []
     assert hinted(uptime=5.0) == []
     assert len(hinted()) == 1
+
+
+def test_a_stopped_machine_is_not_expected_to_answer() -> None:
+    failed_dial = Refusal("10.0.0.2:8471", "laptop", "is pxd running on that machine?", 990.0)
+    stopped = FormerMember("laptop", 1, "left", 900.0)
+    assert hinted(NOTHING, failed_dial, expects_peers=False)
+    assert not hinted(NOTHING, failed_dial, expects_peers=False, former_members=(stopped,))

@@ -91,10 +91,6 @@ def run(
         "keep_alive": keep_alive,
         "response_format": output_format and _response_format(output_format),
     }
-    if reasoning in ("on", "off"):
-        options["enable_thinking"] = reasoning == "on"
-    else:
-        options["reasoning_effort"] = reasoning
     # Read the arguments first, so that a mistyped path starts no node.
     source = resolved_model(name) if name else None
     first = first_message(prompt, images, read_piped())
@@ -108,6 +104,8 @@ def run(
             _print_embedding(client, {"model": model.id, "keep_alive": keep_alive}, first)
             return
     conversation = Conversation(client, options, system)
+    if reasoning:
+        conversation.set_reasoning(reasoning)
     conversation.is_verbose = verbose
     conversation.shows_reasoning = not hide_reasoning
     _complete_or_chat(conversation, first, data_dir)

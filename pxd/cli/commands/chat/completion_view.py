@@ -8,13 +8,13 @@ from typing import ClassVar, Self
 
 from markdown_it import MarkdownIt
 from pygments.token import Token
-from rich.console import Console, Group, JustifyMethod, RenderableType
+from rich.console import Console, ConsoleOptions, Group, JustifyMethod, RenderableType, RenderResult
 from rich.live import Live
-from rich.markdown import Heading, Markdown, MarkdownElement
+from rich.markdown import CodeBlock, Heading, Markdown, MarkdownElement
 from rich.segment import Segment, SegmentLines
 from rich.spinner import Spinner
 from rich.style import Style
-from rich.syntax import ANSISyntaxTheme
+from rich.syntax import ANSISyntaxTheme, Syntax
 from rich.text import Text
 from rich.theme import Theme
 
@@ -58,6 +58,13 @@ class _Heading(Heading):
     """Empty, so that no heading is centered."""
 
 
+class _CodeBlock(CodeBlock):
+    """A code block without Rich's padding, which would indent code that users copy."""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        yield Syntax(str(self.text).rstrip(), self.lexer_name, theme=self.theme, word_wrap=True)
+
+
 class _Markdown(Markdown):
     """Markdown that hides nothing of the model's output.
 
@@ -67,6 +74,8 @@ class _Markdown(Markdown):
     elements: ClassVar[dict[str, type[MarkdownElement]]] = {
         **Markdown.elements,
         "heading_open": _Heading,
+        "fence": _CodeBlock,
+        "code_block": _CodeBlock,
     }
 
     def __init__(self, text: str) -> None:

@@ -71,6 +71,15 @@ class Conversation:
         self.on_wait: Callable[[str | Progress], None] = lambda _: None
         """Receives the reason for a wait or its progress, and "" when the wait is over."""
 
+    def set_reasoning(self, level: str) -> None:
+        """Switch thinking "on" or "off" for the next replies, or set an effort such as "low"."""
+        self.options.pop("enable_thinking", None)
+        self.options.pop("reasoning_effort", None)
+        if level in ("on", "off"):
+            self.options["enable_thinking"] = level == "on"
+        else:
+            self.options["reasoning_effort"] = level
+
     def forget(self) -> None:
         """Start over; the system message stays."""
         self._history = []

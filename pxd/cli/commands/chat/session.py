@@ -5,6 +5,7 @@ import re
 import time
 from contextlib import closing
 from pathlib import Path
+from typing import get_args
 
 from prompt_toolkit import PromptSession
 from prompt_toolkit.completion import WordCompleter
@@ -28,6 +29,7 @@ from pxd.cli.commands.chat.user_message import (
 )
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import CommandError
+from pxd.cluster.model_settings import Reasoning
 from pxd.settings import DEMO_MODEL, DataFiles, NoHome
 from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.formats import clean, plural
@@ -39,6 +41,7 @@ COMMANDS = {
     "/model [NAME]": "list the models, or switch to one",
     "/image [PATH]": "attach an image to the next message; without PATH, remove them",
     "/system [TEXT]": "set the system prompt; without TEXT, clear it",
+    "/think [LEVEL]": "switch thinking on or off, or to low, medium or high",
     "/clear": "start a new conversation",
     "/save [FILE]": "save the conversation to a file",
     "/bye": "exit (or press Ctrl-D)",
@@ -233,13 +236,32 @@ class ChatSession:
                 except (OSError, RuntimeError) as error:
                     raise CommandError(f"cannot write {path}: {error}") from error
                 _note(f"Saved as {path}")
+            case "/think":
+                self._set_reasoning(text or "on")
             case "/set" | "/show":
-                raise CommandError(
-                    "use /system for the system prompt, and `pxd set` or `pxd show` in a shell for "
-                    "the model's settings"
-                )
+                self._run_ollama_command([command, *text.split()])
             case _:
                 raise CommandError(f"unknown command {command}; see /help")
+
+    def _run_ollama_command(self, words: list[str]) -> None:
+        match words:
+            case ["/set", "nothink"]:
+                self._set_reasoning("off")
+            case ["/set", "think"]:
+                self._set_reasoning("on")
+            case ["/set", "think", level]:
+                self._set_reasoning(level)
+            case _:
+                raise CommandError(
+                    "use /system for the system prompt, /think for thinking, and `pxd set` or "
+                    "`pxd show` in a shell for the model's other settings"
+                )
+
+    def _set_reasoning(self, level: str) -> None:
+        if level not in get_args(Reasoning):
+            raise CommandError(f"/think takes one of {', '.join(get_args(Reasoning))}")
+        self._conversation.set_reasoning(level)
+        _note(f"Thinking set to {level}, for models that support it.")
 
     def _choose_model(self, name: str) -> None:
         client = self._conversation.client

@@ -71,6 +71,9 @@ def join(
     if memory is not None:
         print(f"Saved the memory limit. `pxd config memory --unset{dir_option}` removes it.")
     print(f"\n  chat    pxd run{dir_option}\n  status  pxd status{dir_option}")
+    # A service has no --data-dir option.
+    if not dir_option:
+        print("\n`pxd service install` starts pxd at boot; see `pxd help maintenance`.")
 
 
 def start_if_needed(node: str | None, data_dir: Path | None) -> Client:

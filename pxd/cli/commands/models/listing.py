@@ -3,11 +3,12 @@
 from typing import Annotated
 
 import typer
-from msgspec.structs import replace
 from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
+from pxd.cli.commands.cluster.join import start_if_needed
+from pxd.cli.find_daemon import find_daemon
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
     DataDir,
@@ -20,10 +21,10 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.views.chat_models import vision_models
-from pxd.views.formats import clean, gib, listed
+from pxd.views.formats import clean, listed
 from pxd.views.groups import group_notes
 from pxd.views.status_text import StatusText
-from pxd.views.status_types import ClusterStatus, ModelView
+from pxd.views.status_types import ClusterStatus, LocalModelView, ModelView
 from pxd.views.stored import (
     ListedModel,
     disk_notes,
@@ -39,10 +40,10 @@ from pxd.views.stored import (
 from pxd.views.tables import Column, table
 
 LIST_HELP = with_examples(
-    "List the models on all machines, with their state and disk usage. Files marked `external` "
+    "List the models on all machines, with their state and disk usage, and those that Ollama, "
+    "LM Studio, llama.cpp or Hugging Face tools keep on this machine. Files marked `external` "
     "belong to you or another program, and pxd never deletes them.",
     ("pxd list", ""),
-    ("pxd list --local", "models downloaded by Ollama, LM Studio, llama.cpp or Hugging Face tools"),
 )
 PS_HELP = with_examples(
     "List the loaded models, which machines they run on, and when they will be unloaded.",
@@ -54,24 +55,24 @@ def list_models(
     part: Annotated[
         str, typer.Argument(metavar="NAME", help="List only models with this in their name.")
     ] = "",
-    local: Annotated[
-        bool, typer.Option("--local", help="List other programs' models on this machine.")
-    ] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    if part and (local or as_json):
-        raise UsageError("NAME cannot be used with --local or --json")
-    if local:
-        _list_local(as_json=as_json)
-        return
-    status = Client(node, data_dir).status()
+    if part and as_json:
+        raise UsageError("NAME cannot be used with --json")
+    client = start_if_needed(node, data_dir)
+    status = client.status()
+    local_models = []
+    # Only the node's owner may see what else is on its disk.
+    if find_daemon(node, data_dir).token:
+        local_models = client.control("models/local", list[LocalModelView], no_timeout=True)
     if as_json:
         print_json(
             {
                 "models": status.models,
                 "stored": status.stored,
+                "local": local_models,
                 "downloads": status.downloads,
                 "aliases": status.aliases,
                 "added": status.added,
@@ -81,9 +82,13 @@ def list_models(
             }
         )
         return
-    if models := [model for model in listed_models(status) if part.lower() in model.name.lower()]:
+    models = [model for model in listed_models(status) if part.lower() in model.name.lower()]
+    local_models = [model for model in local_models if part.lower() in model.name.lower()]
+    if models:
         _show_models(status, models)
-    else:
+    if local_models:
+        _show_local_models(local_models)
+    if not models and not local_models:
         print("No models found. `pxd search` recommends some.")
     _show_machines(status)
     notes = [f"{clean(model.name)}: {clean(model.note)}" for model in models if model.note]
@@ -119,6 +124,19 @@ def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
         vision_cells = ["yes" if model.name in with_vision else "-" for model in models]
         columns.insert(2, Column("vision", vision_cells))
     show(_model_table([model.name for model in models], columns, width))
+
+
+def _show_local_models(models: list[LocalModelView]) -> None:
+    columns = [
+        Column("size", [disk_size(model.size) for model in models], right=True),
+        Column("format", [clean(model.format) for model in models]),
+        Column("from", [clean(model.program) for model in models]),
+    ]
+    show(
+        "",
+        "Other programs have these on this machine. `pxd run MODEL` uses them in place.",
+        _model_table([model.name for model in models], columns, screen_width()),
+    )
 
 
 def _model_table(names: list[str], columns: list[Column], width: int) -> RenderableType:
@@ -188,30 +206,3 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         Column("until", [model.until or "-" for model in models]),
     ]
     show(_model_table([model.name for model in models], columns, screen_width()))
-
-
-def _list_local(*, as_json: bool) -> None:
-    from pxd.models.gguf.linked_directory import why_unusable
-    from pxd.models.store.local_models import local_models
-
-    models = [replace(model, unusable=why_unusable(model.source)) for model in local_models()]
-    if as_json:
-        print_json({"models": models})
-    elif models:
-        columns = [
-            Column("size", [gib(model.size) for model in models], right=True),
-            Column("format", [clean(model.format) for model in models]),
-            Column("from", [model.program for model in models]),
-        ]
-        unusable = [model for model in models if model.unusable]
-        if unusable:
-            columns.append(Column("runs", ["no" if model.unusable else "yes" for model in models]))
-        names = [model.name for model in models]
-        show(
-            _model_table(names, columns, screen_width()),
-            "",
-            *(clean(f"pxd cannot run {model.name}: {model.unusable}.") for model in unusable),
-            "Run one with `pxd run MODEL`.",
-        )
-    else:
-        print("Found no models from other programs on this machine.")

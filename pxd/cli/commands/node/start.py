@@ -23,6 +23,7 @@ from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import PlainHelp, UsageError, fail, with_examples
 from pxd.cluster.model_names import without_affixes
+from pxd.cluster.model_settings import ModelSettings
 from pxd.process import log_output, open_files, self_restart
 from pxd.settings import (
     DEFAULT_HTTP,
@@ -156,6 +157,8 @@ def config_option(name: str) -> ConfigOption:
     if name == "model":
         raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
     if name not in known:
+        if name.replace("-", "_") in ModelSettings.__struct_fields__:
+            raise UsageError(f"{name} is a setting of each model; use `pxd set MODEL --{name}`")
         [closest] = difflib.get_close_matches(name, known, n=1, cutoff=0.0)
         raise UsageError(f"unknown option {name!r}; did you mean {closest!r}?")
     return known[name]

@@ -50,7 +50,7 @@ def test_every_line_stays_once_however_the_completion_arrives(
     lines = seen(pieces, monkeypatch)
     assert lines == seen([ANSWER], monkeypatch)
     assert lines[:3] == ["Title", "", "Some bold words with a link (https://example.org)."]
-    assert [line.strip() for line in lines if "print" in line] == CODE.splitlines()
+    assert [line for line in lines if "print" in line] == CODE.splitlines()
     assert " much longer than the head  22" in lines
     assert lines[-1] == "The end & <nothing> [bold]more[/bold]."
 

@@ -59,6 +59,7 @@ def test_a_node_that_runs_moves(
     assert asked == [("482190371", ("192.0.2.7", 8471))]
     assert server.daemon.joined == TICKET
     assert "Joined the cluster with ben" in result.stdout
+    assert "pxd service install" in result.stdout
     assert "warning: 10.0.0.9" in result.stderr
 
 

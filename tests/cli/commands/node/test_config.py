@@ -56,6 +56,7 @@ def test_the_command_line_beats_the_file_and_the_file_the_defaults(
         (("http", "a b"), "not HOST:PORT"),
         (("tp", "9"), "not between 1 and 8"),
         (("join", "pxd1"), "unknown option 'join'"),
+        (("context", "8k"), "use `pxd set MODEL --context`"),
         (("model", "demo"), "use `pxd pin MODEL`"),
     ],
 )

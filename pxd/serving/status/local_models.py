@@ -1,0 +1,20 @@
+"""Lists the models that other programs keep on this machine, for `pxd list` and the page."""
+
+from collections.abc import Sequence
+
+from pxd.cluster.model_names import is_same_source
+from pxd.models.store.local_models import local_models
+from pxd.views.status_types import LocalModelView, StoredModel
+
+
+def list_unused_local_models(stored: Sequence[StoredModel]) -> list[LocalModelView]:
+    """Return other programs' models, except those that the cluster lists as `stored` already.
+
+    This scans the disk, so call it in a thread.
+    """
+    used_sources = [model.source or model.name for model in stored]
+    return [
+        LocalModelView(name=model.name, program=model.program, format=model.format, size=model.size)
+        for model in local_models()
+        if not any(is_same_source(model.source, source) for source in used_sources)
+    ]

@@ -1,0 +1,28 @@
+"""Adds up the memory that loaded models take, for `pxd status` and the page."""
+
+from collections import Counter
+
+from pxd.cluster.plan_memory import all_reservations, reserved_kv, sizes_of
+from pxd.cluster.plans import Plan
+
+
+def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
+    """Return the bytes of weights, KV cache and buffers on each device, by `offer_id`.
+
+    This follows from the plan, and is not measured. Spare memory that a KV cache may grow into does
+    not count, because the cache gives it back when another model needs it.
+    """
+    if plan is None:
+        return Counter()
+    used_bytes = all_reservations(plan.models)
+    for model in plan.models:
+        sizes = sizes_of(model)
+        if sizes is None:
+            continue
+        for pipeline in model.all_pipelines:
+            for stage in pipeline.stages:
+                # llama.cpp allocates its whole `context` at load, which may exceed the reservation.
+                if stage.context and stage.start < stage.end <= sizes.model.layers:
+                    allocated = min(stage.kv_bytes, sizes.kv(stage.start, stage.end, stage.context))
+                    used_bytes[stage.offer] += max(0, allocated - reserved_kv(sizes, stage))
+    return used_bytes
