@@ -89,7 +89,7 @@ def families() -> Iterator[Model]:
 
 
 def architectures() -> Iterator[Model]:
-    for name in sorted(mlx_sharding.CHECKED):
+    for name in sorted(mlx_sharding.TESTED_MODELS):
         yield Model(name, partial(shard_cases.make_model, name), must_group=True)
 
 
@@ -192,7 +192,9 @@ def main() -> int:
             with tempfile.TemporaryDirectory(prefix="pxd-families-") as directory:
                 made = model.make(Path(directory, "model"))
                 results.append(check(model, made))
-    on_ring = [name for name in (*sorted(mlx_sharding.CHECKED), "images") if name.startswith(names)]
+    on_ring = [
+        name for name in (*sorted(mlx_sharding.TESTED_MODELS), "images") if name.startswith(names)
+    ]
     if "ring" in chosen and on_ring:
         for ranks, some in (("2", on_ring), ("3", on_ring[:1]), ("4", on_ring[:1])):
             command = [

@@ -115,7 +115,7 @@ class Pipeline:
         for piece in (*self.mirror.unassign(step.evicted), *self.mirror.assign(step.new_blocks)):
             del self.pieces[piece]
         self._check_blocks()
-        assert self.mirror.segments == len(self.pieces)
+        assert self.mirror.num_segments == len(self.pieces)
         return self._compute(step)
 
     def _forget(self, step: PlannedStep) -> None:

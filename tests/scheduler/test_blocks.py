@@ -146,7 +146,7 @@ def test_what_a_stage_has_lost_is_no_hit() -> None:
     mirror.open(new_request(1))
     mirror.assign([NewBlocks(1, (5,))])
     mirror.discard(1)
-    assert mirror.segments == 0
+    assert mirror.num_segments == 0
     with pytest.raises(MirrorError):
         mirror.check([new_request(2, 5)], {0: 64})
 

@@ -17,19 +17,18 @@ from pxd.executors.loading.model_files import (
     splits_with_images,
     vision_to_run,
 )
-from pxd.executors.mlx.cache.kv_cache import example_caches
 from pxd.executors.mlx.cache.quantized_kv import quantize_kv
-from pxd.executors.mlx.cache.state import sizes_of
+from pxd.executors.mlx.cache.state import make_example_caches, measure_cache_bytes
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.loader import check_weights
-from pxd.executors.mlx.mtp_head import mtp_bytes
-from pxd.executors.mlx.split.cut_values import columns
+from pxd.executors.mlx.mtp_head import estimate_mtp_bytes
+from pxd.executors.mlx.split.cut_values import count_carried_columns
 from pxd.executors.mlx.split.layers import CannotSplit
 from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.mlx.split.split import MlxSplitPlan, plan_split
-from pxd.executors.mlx.stage import Caches, MlxStage, vocab_size_of
+from pxd.executors.mlx.stage import Caches, MlxStage, infer_vocab_size
 from pxd.executors.mlx.tensor_parallel.sharding import describe_sharding
-from pxd.executors.mlx.vision.image_effects import ImageEffects
+from pxd.executors.mlx.vision.image_hooks import ImageHooks
 from pxd.executors.mlx.vision.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.describe import ModelFiles
@@ -54,7 +53,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         except CannotSplit as error:
             why_whole = str(error)
             plan = MlxSplitPlan(
-                model_files.layers, model_files.hidden_size or 0, vocab_size_of(model)
+                model_files.layers, model_files.hidden_size or 0, infer_vocab_size(model)
             )
     except (RuntimeError, ValueError, TypeError, KeyError, NotImplementedError) as error:
         raise ExecutorError(
@@ -65,11 +64,15 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     stage = MlxStage(model, plan.hidden_size, plan.vocab_size)
     if variant.kv_bits == 8:
         quantize_kv(stage, dtype)
-    kv_bytes, state_bytes = zip(*map(sizes_of, _caches_by_layer(stage, plan, dtype)), strict=True)
+    kv_bytes, state_bytes = zip(
+        *map(measure_cache_bytes, _make_caches_by_layer(stage, plan, dtype)), strict=True
+    )
     vision = vision_to_run(path, variant)
-    why_no_images = _why_no_images(path, model_files, model, vision) if vision else ""
+    why_no_images = _find_vision_refusal(path, model_files, model, vision) if vision else ""
     # Some models send further values between stages, as extra columns of the hidden state.
-    extra_columns = max((columns(carried, dtype) for carried in plan.carried.values()), default=0)
+    extra_columns = max(
+        (count_carried_columns(carried, dtype) for carried in plan.carried.values()), default=0
+    )
     context = model_files.context
     if not context:
         context = context_of(*(getattr(module, "args", None) for module in model.modules()))
@@ -85,28 +88,36 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     return msgspec.structs.replace(
         description,
-        mtp_bytes=mtp_bytes(path, model_files, model, dtype) if model_files.mtp_tensors else 0,
+        mtp_bytes=estimate_mtp_bytes(path, model_files, model, dtype)
+        if model_files.mtp_tensors
+        else 0,
         why_no_images=why_no_images[:MAX_REASON],
         # This must come last, because it leaves `model` unusable.
         sharding=describe_sharding(model, model_files, config),
     )
 
 
-def _caches_by_layer(stage: MlxStage, plan: MlxSplitPlan, dtype: mx.Dtype) -> list[Caches]:
+def _make_caches_by_layer(stage: MlxStage, plan: MlxSplitPlan, dtype: mx.Dtype) -> list[Caches]:
     """Return example caches for each layer. A shared cache counts for the first of its layers."""
-    by_layer: list[Caches] = [[] for _ in range(plan.layers)]
-    for index, cache in enumerate(example_caches(stage, dtype)):
-        layers = [layer for layer, cache_index in plan.cache_of.items() if cache_index == index]
+    by_layer: list[Caches] = [[] for _ in range(plan.num_layers)]
+    for index, cache in enumerate(make_example_caches(stage, dtype)):
+        layers = [
+            layer
+            for layer, cache_index in plan.cache_index_by_layer.items()
+            if cache_index == index
+        ]
         by_layer[min(layers, default=0)].append(cache)
     return by_layer
 
 
-def _why_no_images(path: Path, model_files: ModelFiles, model: nn.Module, vision: Vision) -> str:
+def _find_vision_refusal(
+    path: Path, model_files: ModelFiles, model: nn.Module, vision: Vision
+) -> str:
     """Return why MLX cannot run the model's vision encoder; empty if it can."""
     config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     try:
-        effects = ImageEffects(model, range(model_files.layers), vision, config, mx.float32)
-        MlxVisionEncoder(config, effects).check(path, model_files)
+        image_hooks = ImageHooks(model, range(model_files.layers), vision, config, mx.float32)
+        MlxVisionEncoder(config, image_hooks).check(path, model_files)
     except ExecutorError as refusal:
         return str(refusal)
     return ""

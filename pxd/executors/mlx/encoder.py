@@ -19,7 +19,7 @@ from pxd.executors.loading.stage_memory import ADVICE, check_fits
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.extra_models.vlm import import_vlm
 from pxd.executors.mlx.measure import check_device, free_memory
-from pxd.executors.mlx.vision.attention_pieces import attend_in_pieces
+from pxd.executors.mlx.vision.chunked_attention import chunked_attention
 from pxd.executors.protocol import LoadSpec, ModelRefused
 from pxd.executors.worker.encoder_engine import EncoderModel, Integers
 from pxd.models.config import Config, ModelConfig
@@ -34,7 +34,7 @@ class MlxEncoder:
 
     def __init__(self, model: Any, *, reranks: bool) -> None:
         self._model = model
-        self._reranks = reranks
+        self._is_reranker = reranks
 
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
         """Return a reranker's logits, or else the last hidden states. Inputs are ``(texts, n)``."""
@@ -43,12 +43,12 @@ class MlxEncoder:
             attention_mask=mx.array(mask.astype(np.int32)),
             token_type_ids=mx.array(types.astype(np.int32)),
         )
-        return np.array(output.logits if self._reranks else output.last_hidden_state)
+        return np.array(output.logits if self._is_reranker else output.last_hidden_state)
 
 
 def check_encoder(path: Path) -> None:
     """Raise `ExecutorError` if mlx-vlm is missing, or would compute this encoder wrongly."""
-    _skeleton(ModelConfig.read(path).raw)
+    _build_model(ModelConfig.read(path).raw)
 
 
 def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderModel:
@@ -59,9 +59,11 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
     mx.set_cache_limit(spec.scratch_bytes // 2)
     path = Path(spec.path)
     config = ModelConfig.read(path).raw
-    model = _skeleton(config)
+    model = _build_model(config)
     reranks = encoder_task(config) == "rerank"
-    patches.replace_encoder_attention(_package_of(config), partial(_attend, spec.scratch_bytes))
+    patches.replace_encoder_attention(
+        _get_vlm_package(config), partial(_attend, spec.scratch_bytes)
+    )
     stored = read_weights(path, model_files, reranks=reranks)
     weights = model.sanitize({name: mx.array(values) for name, values in stored})
     expected: dict[str, mx.array] = dict(tree_flatten(model.parameters()))
@@ -80,16 +82,16 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
     return MlxEncoder(model.eval(), reranks=reranks)
 
 
-def _package_of(config: Config) -> str:
+def _get_vlm_package(config: Config) -> str:
     """Return the name of the package in `mlx_vlm.models` that has this encoder's code."""
     model_type: str = config["model_type"]
     return model_type if model_type in ("bert", "modernbert") else "xlm_roberta"
 
 
-def _skeleton(raw: Config) -> Any:
+def _build_model(raw: Config) -> Any:
     """Build the model. Its weights take no memory as long as they are not evaluated."""
     model_type = raw["model_type"]
-    package = import_vlm(f"mlx_vlm.models.{_package_of(raw)}", model_type)
+    package = import_vlm(f"mlx_vlm.models.{_get_vlm_package(raw)}", model_type)
     from transformers import AutoConfig
 
     model_class = (
@@ -100,7 +102,9 @@ def _skeleton(raw: Config) -> Any:
         config = AutoConfig.for_model(**raw).to_dict() | {"num_labels": 1}
         if model_type != "modernbert":
             return model_class(package.ModelConfig.from_dict(config))
-        model = model_class(package.ModelConfig.from_dict(config | _modernbert_settings(config)))
+        model = model_class(
+            package.ModelConfig.from_dict(config | _translate_modernbert_config(config))
+        )
         # mlx-vlm approximates GELU, and takes it whatever the configuration says.
         for layer in model.layers:
             layer.mlp.act = _ACTIVATIONS[config["hidden_activation"]]()
@@ -113,7 +117,7 @@ def _skeleton(raw: Config) -> Any:
     return model
 
 
-def _modernbert_settings(config: Config) -> Config:
+def _translate_modernbert_config(config: Config) -> Config:
     """Translate ModernBERT's settings for mlx-vlm. Raises `ValueError` if that is impossible."""
     is_local = [kind == "sliding_attention" for kind in config["layer_types"]]
     # The index of the next global layer after layer 0, or the number of layers if there is none.
@@ -141,4 +145,4 @@ def _attend(
     **kwargs: Any,
 ) -> mx.array:
     """Replace mlx-vlm's attention function with one that takes at most `max_bytes`."""
-    return attend_in_pieces(max_bytes, queries, keys, values, *args, **kwargs)
+    return chunked_attention(max_bytes, queries, keys, values, *args, **kwargs)

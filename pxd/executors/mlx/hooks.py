@@ -18,7 +18,7 @@ def add_hook(module: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
     """
     module_class: Any = type(module)
     vars(module)["hook"] = hook
-    module.__class__ = _with_hook(module_class)
+    module.__class__ = _make_hooked_class(module_class)
 
     def remove() -> None:
         module.__class__ = module_class
@@ -28,7 +28,7 @@ def add_hook(module: nn.Module, hook: Callable[..., Any]) -> Callable[[], None]:
 
 
 @cache
-def _with_hook(module_class: Any) -> type:
+def _make_hooked_class(module_class: Any) -> type:
     def call(module: Any, *args: Any, **kwargs: Any) -> Any:
         # `__get__` binds the original method to this module.
         return module.hook(module_class.__call__.__get__(module), *args, **kwargs)

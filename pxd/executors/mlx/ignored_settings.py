@@ -9,13 +9,13 @@ from typing import Any
 import mlx.nn as nn
 from transformers import CONFIG_MAPPING
 
-from pxd.executors.mlx.config import text_of
+from pxd.executors.mlx.config import get_text_config
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 
 _ACTIVATIONS = ("hidden_act", "hidden_activation", "activation_function", "mlp_hidden_act")
 # Settings of config.json that change a model's output, but not the shapes of its weights.
-_SIGNIFICANT = (
+_OUTPUT_AFFECTING_SETTINGS = (
     *_ACTIVATIONS,
     "add_cross_attention",
     "attn_logit_softcapping",
@@ -30,9 +30,14 @@ _SIGNIFICANT = (
     "swiglu_limit",
     "use_bidirectional_attention",
 )
-_ALIKE = {"swish": "silu", "gelu_new": "gelu", "gelu_pytorch_tanh": "gelu", "gelu_fast": "gelu"}
+_EQUIVALENT_ACTIVATIONS = {
+    "swish": "silu",
+    "gelu_new": "gelu",
+    "gelu_pytorch_tanh": "gelu",
+    "gelu_fast": "gelu",
+}
 """Activations that differ by no more than a thousandth."""
-_IMAGES_ONLY = {"use_bidirectional_attention": "vision"}
+_IMAGE_ONLY_VALUES = {"use_bidirectional_attention": "vision"}
 """Values that change nothing for text."""
 
 
@@ -42,30 +47,30 @@ weights. For ernie4_5_moe, it omits the bias that is added to the scores before 
 """
 
 
-def check_ignored(model: nn.Module, config: Config) -> None:
+def check_ignored_settings(model: nn.Module, config: Config) -> None:
     """Raise `ExecutorError` if the model's code would ignore a setting that matters.
 
     That is a setting which differs from transformers' default, and which the code never mentions.
     """
-    text = text_of(config)
-    num_experts = text.get("num_experts") or text.get("moe_num_experts") or 0
-    if text.get("model_type") in _WRONG_EXPERT_ROUTING and num_experts > 1:
+    text_config = get_text_config(config)
+    num_experts = text_config.get("num_experts") or text_config.get("moe_num_experts") or 0
+    if text_config.get("model_type") in _WRONG_EXPERT_ROUTING and num_experts > 1:
         raise ExecutorError(
-            f"mlx-lm's {text['model_type']} does not weight experts as the reference "
+            f"mlx-lm's {text_config['model_type']} does not weight experts as the reference "
             "implementation does"
         )
-    if text.get("model_type") not in CONFIG_MAPPING:
+    if text_config.get("model_type") not in CONFIG_MAPPING:
         return
-    defaults = CONFIG_MAPPING[text["model_type"]]().to_dict()
+    defaults = CONFIG_MAPPING[text_config["model_type"]]().to_dict()
     # Every word in the model's source code. A setting that appears there is assumed to be handled.
-    identifiers = set(re.findall(r"\w+", "".join(_sources(model))))
-    for name in _SIGNIFICANT:
-        if name not in text or name not in defaults or name in identifiers:
+    identifiers = set(re.findall(r"\w+", "".join(_read_source_code(model))))
+    for name in _OUTPUT_AFFECTING_SETTINGS:
+        if name not in text_config or name not in defaults or name in identifiers:
             continue
-        value = text[name]
+        value = text_config[name]
         if (
             _normalize(value) != _normalize(defaults[name])
-            and (name, value) not in _IMAGES_ONLY.items()
+            and (name, value) not in _IMAGE_ONLY_VALUES.items()
         ):
             raise ExecutorError(
                 f"config.json has {name} = {value!r}, but mlx-lm's {config.get('model_type')} "
@@ -76,11 +81,11 @@ def check_ignored(model: nn.Module, config: Config) -> None:
 def _normalize(value: Any) -> Any:
     """Map equivalent values of a setting to the same value."""
     if isinstance(value, str):
-        return _ALIKE.get(value, value)
+        return _EQUIVALENT_ACTIVATIONS.get(value, value)
     return value or None  # False, 0 and None all mean "off".
 
 
-def _sources(model: nn.Module) -> Iterator[str]:
+def _read_source_code(model: nn.Module) -> Iterator[str]:
     """Yield the source code of all modules of mlx-lm and mlx-vlm that the model uses."""
     for name in sorted({type(module).__module__ for module in model.modules()}):
         if name.startswith(("mlx_lm.models.", "mlx_vlm.models.")):

@@ -24,8 +24,8 @@ def measure() -> Device:
     check_device()
     info = mx.device_info()
     kind = "metal" if mx.default_device() == mx.gpu else "cpu"
-    memory = _memory()
-    tflops, bandwidth = measure_speed(_product, memory, on_cpu=kind == "cpu")
+    memory = _get_total_memory()
+    tflops, bandwidth = measure_speed(_make_matmul, memory, on_cpu=kind == "cpu")
     mx.clear_cache()
     return Device(
         kind=kind,
@@ -38,13 +38,13 @@ def measure() -> Device:
     )
 
 
-def _memory() -> int:
+def _get_total_memory() -> int:
     """Return the device's total memory in bytes; for a CPU, the machine's."""
     info = mx.device_info() if mx.default_device() == mx.gpu else {}
     return int(info.get("memory_size") or psutil.virtual_memory().total)
 
 
-def _product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
+def _make_matmul(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
     """Return a function that multiplies ``(rows, inputs)`` by a weight ``(outputs, inputs)``."""
     x = mx.ones((rows, inputs), getattr(mx, dtype))
     weight = mx.ones((outputs, inputs), getattr(mx, dtype))

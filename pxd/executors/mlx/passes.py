@@ -4,9 +4,8 @@ A prefill runs alone, on the request's own caches, and so does a row that verifi
 Decodes run in batches of similar lengths; a single one runs on its own caches, and so computes
 exactly what `mlx_lm.generate_step` would.
 
-A *row* is a run of consecutive tokens of one request, of which the last `num_samples` need logits.
-It becomes a prefill chunk without logits, followed by a sampled chunk: a *decode* if that has one
-token, and else a *verify*. Either may be absent.
+Each row of the batch has consecutive tokens of one request, of which the last `num_samples` need
+logits. For example, a prompt of 100 tokens becomes a prefill chunk of 99 and a decode chunk of 1.
 """
 
 from typing import NamedTuple
@@ -16,7 +15,7 @@ from numpy.typing import NDArray
 
 from pxd.executors.runner import ForwardBatch
 
-MIN_TOKENS = 16
+MIN_CHUNK_TOKENS = 16
 """The smallest size into which chunks are split. MLX has another attention kernel below it."""
 
 
@@ -28,65 +27,57 @@ class RowChunk(NamedTuple):
     position: int
     start: int
     end: int
-    sampled: bool  # whether the logits of its last tokens are needed
+    needs_logits: bool  # whether the logits of its last tokens are needed
 
     @property
-    def pairs(self) -> int:
+    def num_tokens(self) -> int:
+        return self.end - self.start
+
+    @property
+    def num_qk_pairs(self) -> int:
         """The query-key pairs of its attention: its tokens times its context."""
-        return (self.end - self.start) * (self.position + self.end - self.start)
+        return self.num_tokens * (self.position + self.num_tokens)
 
 
 def split_batch(
-    batch: ForwardBatch, max_pairs: int, *, batch_decodes: bool
+    batch: ForwardBatch, max_qk_pairs: int, *, batch_decodes: bool
 ) -> list[list[RowChunk]]:
     """Return the chunks of each forward pass, in the order in which to run them.
 
     Only decodes share a pass. No chunk ends within an image whose tokens attend to each other.
 
     Args:
-        max_pairs: Chunks with more `RowChunk.pairs` are split, down to `MIN_TOKENS` tokens,
+        max_qk_pairs: Chunks with more query-key pairs are split, down to `MIN_CHUNK_TOKENS`,
             unless they begin a prompt.
     """
     prefills: list[RowChunk] = []
-    verifies: list[RowChunk] = []
+    draft_verifications: list[RowChunk] = []
     decodes: list[RowChunk] = []
-    # With images, the last position that each token attends to, which may lie ahead of it.
-    ends = batch.images.attention_ends if batch.images is not None else None
-    # Whether each token must share its pass with the next.
-    joined_to_next = (
-        np.zeros(len(batch.positions), bool) if ends is None else ends > batch.positions
-    )
+    joined_to_next = _find_inseparable_tokens(batch)
     start = 0
     for index, row in enumerate(batch.rows):
-        # The last token of a prompt is a normal decode: the logits before it are never needed.
-        num_prefill = row.count - row.num_samples
         end = start + row.count
+        # The last token of a prompt is a normal decode: the logits before it are never needed.
+        prefill_end = end - row.num_samples
         # If the prefill would end within an image, move that whole image to the sampled chunk.
-        while row.num_samples and num_prefill and joined_to_next[start + num_prefill - 1]:
-            num_prefill -= 1
-        if num_prefill:
+        while row.num_samples and prefill_end > start and joined_to_next[prefill_end - 1]:
+            prefill_end -= 1
+        if prefill_end > start:
             prefills.append(
-                RowChunk(
-                    index, row.request, row.position, start, start + num_prefill, sampled=False
-                )
+                RowChunk(index, row.request, row.position, start, prefill_end, needs_logits=False)
             )
         if row.num_samples:
-            chunk = RowChunk(
-                index,
-                row.request,
-                row.position + num_prefill,
-                start + num_prefill,
-                end,
-                sampled=True,
-            )
-            if row.count - num_prefill == 1:
+            position = row.position + prefill_end - start
+            chunk = RowChunk(index, row.request, position, prefill_end, end, needs_logits=True)
+            if chunk.num_tokens == 1:
                 decodes.append(chunk)
             else:
-                verifies.append(chunk)
+                draft_verifications.append(chunk)
         start = end
+
     passes: list[list[RowChunk]] = []
-    for chunk in (*prefills, *verifies):
-        passes += [[part] for part in _split_chunk(chunk, max_pairs, joined_to_next)]
+    for chunk in (*prefills, *draft_verifications):
+        passes += [[part] for part in _split_chunk(chunk, max_qk_pairs, joined_to_next)]
     # Decodes come last, because they may continue where a prefill ends.
     batched = []
     for chunk in decodes:
@@ -99,15 +90,22 @@ def split_batch(
     return [*passes, batched] if batched else passes
 
 
+def _find_inseparable_tokens(batch: ForwardBatch) -> NDArray[np.bool_]:
+    """Return whether each token must share its pass with the next, because it attends ahead."""
+    if batch.images is None or batch.images.attention_ends is None:
+        return np.zeros(len(batch.positions), bool)
+    return batch.images.attention_ends > batch.positions
+
+
 def _split_chunk(
-    chunk: RowChunk, max_pairs: int, joined_to_next: NDArray[np.bool_]
+    chunk: RowChunk, max_qk_pairs: int, joined_to_next: NDArray[np.bool_]
 ) -> list[RowChunk]:
     """Split a chunk if its attention would take too much memory."""
     # The max tokens of a step were measured at the start of a prompt, so such a chunk fits.
     if chunk.position == 0:
         return [chunk]
     seq_len = chunk.position + chunk.end - chunk.start
-    max_tokens = max(MIN_TOKENS, max_pairs // seq_len)
+    max_tokens = max(MIN_CHUNK_TOKENS, max_qk_pairs // seq_len)
     parts = []
     start = chunk.start
     while start < chunk.end:

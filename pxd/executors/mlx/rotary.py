@@ -2,11 +2,8 @@
 
 Formulas and names are those of transformers' `modeling_rope_utils`.
 
-For each RoPE module, `_expected_params` computes what the configuration asks for, and
-`_current_params` reads what the module does. If they differ, a `Rotary` replaces it. Both give
-`lengths`, the positions per radian of each pair of columns (MLX calls them `freqs`), and a `factor`
-that scales the rotated columns. `text` is the language model's configuration, and `settings` its
-rope parameters for one type of layer.
+Each RoPE module is compared with what the configuration asks for, and replaced if they differ.
+As in `mx.fast.rope`, `freqs` is the reciprocal of transformers' `inv_freq`.
 """
 
 import math
@@ -16,27 +13,27 @@ import mlx.core as mx
 import mlx.nn as nn
 import numpy as np
 
-from pxd.executors.mlx.config import rotary_of, text_of
+from pxd.executors.mlx.config import get_rope_parameters, get_text_config
 from pxd.models.config import Config
 
-_FULL = "full_attention"
-_KINDS = frozenset({"default", "linear", "llama3", "yarn", "longrope", "proportional"})
+_DEFAULT_LAYER_TYPE = "full_attention"
+_KNOWN_ROPE_TYPES = frozenset({"default", "linear", "llama3", "yarn", "longrope", "proportional"})
 
 
-class Rotary(nn.Module):
+class ScaledRoPE(nn.Module):
     """RoPE on the first `dims` columns of float ``(batch, heads, n, head_dim)``.
 
     Args:
-        lengths: The positions per radian (1 / `inv_freq`) of each pair, float ``(dims / 2,)``.
-        factor: The attention factor, which multiplies the rotated columns.
+        freqs: The positions per radian (1 / `inv_freq`) of each pair, float ``(dims / 2,)``.
+        attention_factor: Multiplies the rotated columns.
     """
 
-    def __init__(self, lengths: np.ndarray, factor: float, *, traditional: bool) -> None:
+    def __init__(self, freqs: np.ndarray, attention_factor: float, *, traditional: bool) -> None:
         super().__init__()
-        self.dims = 2 * len(lengths)
+        self.dims = 2 * len(freqs)
         self.traditional = traditional
-        self.mscale = factor
-        self._freqs = mx.array(lengths, mx.float32)
+        self.mscale = attention_factor
+        self._freqs = mx.array(freqs, mx.float32)
 
     def __call__(self, x: mx.array, offset: int | mx.array = 0) -> mx.array:
         """Rotate float ``(batch, heads, tokens, head_dim)``.
@@ -56,126 +53,135 @@ class Rotary(nn.Module):
         )
 
 
-def set_rotary(model: nn.Module, config: Config) -> None:
+def correct_rope_modules(model: nn.Module, config: Config) -> None:
     """Replace each RoPE module of the model's layers that does not follow `config`."""
-    text = text_of(config)
-    layer_types = text.get("layer_types") or ()
+    text_config = get_text_config(config)
+    layer_types = text_config.get("layer_types") or ()
     for index, layer in enumerate(model.layers):
-        layer_type = layer_types[index] if index < len(layer_types) else _FULL
-        settings = rotary_of(text, layer_type)
-        if settings is None or not isinstance(layer, nn.Module):
+        layer_type = layer_types[index] if index < len(layer_types) else _DEFAULT_LAYER_TYPE
+        rope_params = get_rope_parameters(text_config, layer_type)
+        if rope_params is None or not isinstance(layer, nn.Module):
             continue
         for path, module in layer.named_modules():
             # mlx-lm's scaled variants are recognized by their `_freqs`.
             if isinstance(module, nn.RoPE) or "_freqs" in module:
-                _correct(layer, path, module, settings, text)
+                _replace_if_different(layer, path, module, rope_params, text_config)
 
 
-def _correct(layer: nn.Module, path: str, rope: nn.Module, settings: Config, text: Config) -> None:
-    """Replace `rope`, the module at `path` in `layer`, if it differs from `settings`."""
-    rope_type = settings.get("rope_type") or settings.get("type") or "default"
-    if rope_type not in _KINDS:
+def _replace_if_different(
+    layer: nn.Module, path: str, rope: nn.Module, rope_params: Config, text_config: Config
+) -> None:
+    """Replace `rope`, the module at `path` in `layer`, if it differs from `rope_params`."""
+    rope_type = rope_params.get("rope_type") or rope_params.get("type") or "default"
+    if rope_type not in _KNOWN_ROPE_TYPES:
         return
-    lengths, factor = _expected_params(
-        rope_type, settings, _dims(rope, rope_type, settings, text), text
+    freqs, attention_factor = _compute_expected_params(
+        rope_type,
+        rope_params,
+        _get_rotary_dim(rope, rope_type, rope_params, text_config),
+        text_config,
     )
-    current, current_factor = _current_params(rope)
-    has_same_lengths = current.shape == lengths.shape and np.allclose(current, lengths, rtol=1e-4)
-    if has_same_lengths and current_factor == factor:
+    current, current_factor = _read_current_params(rope)
+    has_same_freqs = current.shape == freqs.shape and np.allclose(current, freqs, rtol=1e-4)
+    if has_same_freqs and current_factor == attention_factor:
         return
     *parents, name = path.split(".")
     owner: Any = layer
     for parent in parents:
         owner = owner[int(parent)] if isinstance(owner, list) else owner[parent]
-    owner[name] = Rotary(lengths, factor, traditional=getattr(rope, "traditional", False))
+    owner[name] = ScaledRoPE(
+        freqs, attention_factor, traditional=getattr(rope, "traditional", False)
+    )
 
 
-def _dims(rope: Any, rope_type: str, settings: Config, text: Config) -> int:
+def _get_rotary_dim(rope: Any, rope_type: str, rope_params: Config, text_config: Config) -> int:
     """Return the number of columns that are rotated."""
-    rotary_fraction = settings.get("partial_rotary_factor")
-    num_heads = text.get("num_attention_heads")
-    head_dim = text.get("head_dim") or None
+    rotary_fraction = rope_params.get("partial_rotary_factor")
+    num_heads = text_config.get("num_attention_heads")
+    head_dim = text_config.get("head_dim") or None
     if head_dim is None and num_heads:
-        head_dim = text["hidden_size"] // num_heads
+        head_dim = text_config["hidden_size"] // num_heads
     if rotary_fraction is None or head_dim is None or rope_type == "proportional":
         return 2 * rope._freqs.size if "_freqs" in rope else int(rope.dims)
     return int(head_dim * rotary_fraction)
 
 
-def _current_params(rope: Any) -> tuple[np.ndarray, float]:
-    """Return the `lengths` and `factor` with which `Rotary` would do the same as `rope`."""
-    factor = float(getattr(rope, "mscale", None) or getattr(rope, "_scale", None) or 1.0)
+def _read_current_params(rope: Any) -> tuple[np.ndarray, float]:
+    """Return the `freqs` and the attention factor that a RoPE module uses."""
+    attention_factor = float(getattr(rope, "mscale", None) or getattr(rope, "_scale", None) or 1.0)
     if "_freqs" in rope:
-        return np.array(rope._freqs), factor
-    return _unscaled_lengths(rope.base, rope.dims) / rope.scale, factor
+        return np.array(rope._freqs), attention_factor
+    return _compute_base_freqs(rope.base, rope.dims) / rope.scale, attention_factor
 
 
-def _unscaled_lengths(theta: float, dims: int) -> np.ndarray:
+def _compute_base_freqs(theta: float, dims: int) -> np.ndarray:
     return np.asarray(theta ** (np.arange(0, dims, 2) / dims))
 
 
-def _expected_params(
-    rope_type: str, settings: Config, dims: int, text: Config
+def _compute_expected_params(
+    rope_type: str, rope_params: Config, dims: int, text_config: Config
 ) -> tuple[np.ndarray, float]:
-    """Return the `lengths` and `factor` for `Rotary` that the config specifies."""
-    theta = settings.get("rope_theta", 10000.0)
-    scale = settings.get("factor") or 1.0
-    max_positions = text.get("max_position_embeddings") or 0
-    trained_length = settings.get("original_max_position_embeddings") or max_positions
-    lengths = _unscaled_lengths(theta, dims)
-    factor = settings.get("attention_factor")
+    """Return the `freqs` and `attention_factor` for `ScaledRoPE` that the config specifies."""
+    theta = rope_params.get("rope_theta", 10000.0)
+    scale = rope_params.get("factor") or 1.0
+    max_positions = text_config.get("max_position_embeddings") or 0
+    trained_length = rope_params.get("original_max_position_embeddings") or max_positions
+    freqs = _compute_base_freqs(theta, dims)
+    attention_factor = rope_params.get("attention_factor")
     if rope_type == "linear":
-        return lengths * scale, 1.0
+        return freqs * scale, 1.0
     if rope_type == "proportional":
-        num_rotated = int(settings.get("partial_rotary_factor", 1.0) * dims // 2)
-        # An infinite length leaves a pair unrotated.
-        return np.where(np.arange(dims // 2) < num_rotated, lengths * scale, np.inf), 1.0
+        num_rotated = int(rope_params.get("partial_rotary_factor", 1.0) * dims // 2)
+        # Infinity leaves a pair unrotated.
+        return np.where(np.arange(dims // 2) < num_rotated, freqs * scale, np.inf), 1.0
     if rope_type == "llama3":
-        low, high = settings["low_freq_factor"], settings["high_freq_factor"]
+        low, high = rope_params["low_freq_factor"], rope_params["high_freq_factor"]
         # 0 for frequencies that are fully stretched, 1 for those that stay.
-        smooth = np.clip((trained_length / (2 * np.pi * lengths) - low) / (high - low), 0, 1)
-        return lengths / ((1 - smooth) / scale + smooth), 1.0
+        smooth = np.clip((trained_length / (2 * np.pi * freqs) - low) / (high - low), 0, 1)
+        return freqs / ((1 - smooth) / scale + smooth), 1.0
     if rope_type == "yarn":
-        lengths = _yarn_lengths(settings, dims, trained_length)
-        if factor is None:
-            factor = _yarn_factor(settings)
-        return lengths, factor
+        freqs = _compute_yarn_freqs(rope_params, dims, trained_length)
+        if attention_factor is None:
+            attention_factor = _compute_yarn_attention_factor(rope_params)
+        return freqs, attention_factor
     if rope_type == "longrope":
-        scale = settings.get("factor") or max_positions / trained_length
-        if factor is None:
-            factor = math.sqrt(1 + math.log(scale) / math.log(trained_length)) if scale > 1 else 1.0
+        scale = rope_params.get("factor") or max_positions / trained_length
+        if attention_factor is None:
+            attention_factor = (
+                math.sqrt(1 + math.log(scale) / math.log(trained_length)) if scale > 1 else 1.0
+            )
         # Use one factor for all positions: results must not depend on how long a request gets.
         key = "long_factor" if max_positions > trained_length else "short_factor"
-        return lengths * np.array(settings[key]), factor
-    return lengths, 1.0
+        return freqs * np.array(rope_params[key]), attention_factor
+    return freqs, 1.0
 
 
-def _yarn_lengths(settings: Config, dims: int, trained_length: int) -> np.ndarray:
-    theta = settings["rope_theta"]
-    lengths = _unscaled_lengths(theta, dims)
+def _compute_yarn_freqs(rope_params: Config, dims: int, trained_length: int) -> np.ndarray:
+    theta = rope_params["rope_theta"]
+    freqs = _compute_base_freqs(theta, dims)
 
     def correction_dim(turns: float) -> float:
         """Return the index of the pair that makes this many turns within the trained length."""
         return dims * math.log(trained_length / (turns * 2 * math.pi)) / (2 * math.log(theta))
 
-    low = correction_dim(settings.get("beta_fast") or 32)
-    high = correction_dim(settings.get("beta_slow") or 1)
-    if settings.get("truncate", True):
+    low = correction_dim(rope_params.get("beta_fast") or 32)
+    high = correction_dim(rope_params.get("beta_slow") or 1)
+    if rope_params.get("truncate", True):
         low, high = math.floor(low), math.ceil(high)
     low, high = max(low, 0), min(high, dims - 1)
     # A ramp from 0 for pairs that turn fast to 1 for slow ones. 0.001 avoids a division by zero.
     stretched = np.clip((np.arange(dims // 2) - low) / ((high - low) or 0.001), 0, 1)
-    return np.asarray(lengths / (stretched / settings["factor"] + 1 - stretched))
+    return np.asarray(freqs / (stretched / rope_params["factor"] + 1 - stretched))
 
 
-def _yarn_factor(settings: Config) -> float:
-    scale = settings["factor"]
+def _compute_yarn_attention_factor(rope_params: Config) -> float:
+    scale = rope_params["factor"]
 
     def get_mscale(mscale: float) -> float:
         return 0.1 * mscale * math.log(scale) + 1.0 if scale > 1 else 1.0
 
-    mscale = settings.get("mscale")
-    mscale_all_dim = settings.get("mscale_all_dim")
+    mscale = rope_params.get("mscale")
+    mscale_all_dim = rope_params.get("mscale_all_dim")
     if mscale and mscale_all_dim:
         return get_mscale(mscale) / get_mscale(mscale_all_dim)
     return get_mscale(1)

@@ -1,10 +1,10 @@
 """Runs batches on MLX, with mlx-lm's model code and caches.
 
-A batch is split into forward *passes* (`passes.py`): one for each *chunk* of a request's tokens, or
-one for many decodes together. `_run` runs them, and puts their outputs back in the batch's order.
+mlx-lm cannot mix prefills and decodes, so a batch is split into several forward passes: one for
+each prefill chunk, and one for each group of decodes. Their outputs are then put back in order.
 
-MLX is lazy, so where arrays are evaluated decides both peak memory and waiting. Attention's
-temporary memory (*scratch*) grows with a chunk's query-key *pairs*. The limit on those starts low,
+MLX is lazy, so where arrays are evaluated decides both peak memory and waiting. Attention's scratch
+memory grows with a chunk's query-key pairs (tokens times context). The limit on those starts low,
 and rises as prefills show how much memory they really take.
 """
 
@@ -17,15 +17,16 @@ import numpy as np
 from mlx.utils import tree_flatten
 
 from pxd.executors.mlx.cache.kv_cache import MlxKVCache
-from pxd.executors.mlx.cache.request_caches import grow_by_blocks
-from pxd.executors.mlx.cache.state import compact, undo_token
+from pxd.executors.mlx.cache.request_caches import align_growth_to_blocks
+from pxd.executors.mlx.cache.state import compact_state, prepare_token_rollback
 from pxd.executors.mlx.measure import wired_limit
 from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.executors.mlx.ops import MlxOps
-from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
-from pxd.executors.mlx.stage import Caches, MlxStage, PartialMlxStage
-from pxd.executors.mlx.tensors import dtype_of, from_wire, mlx_dtype, to_wire
-from pxd.executors.mlx.vision.image_effects import ImageEffects
+from pxd.executors.mlx.partial_stage import PartialMlxStage
+from pxd.executors.mlx.passes import MIN_CHUNK_TOKENS, RowChunk, split_batch
+from pxd.executors.mlx.stage import Caches, MlxStage
+from pxd.executors.mlx.tensors import from_wire, get_wire_dtype, mlx_dtype, to_wire
+from pxd.executors.mlx.vision.image_hooks import ImageHooks
 from pxd.executors.mlx.vision.vision_encoder import MlxVisionEncoder
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
@@ -34,8 +35,18 @@ from pxd.wire import DType
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
 """How often MLX's freed buffers are released. KV caches outgrow their arrays at this rate."""
-MAX_BORROWED = 2 << 30
+MAX_BORROWED_BYTES = 2 << 30
 """The max bytes that attention may borrow from the unused KV budget."""
+
+
+class _PassResults:
+    """Collects the results of a batch's forward passes, in the order in which they ran."""
+
+    def __init__(self) -> None:
+        self.outputs: list[mx.array] = []
+        self.token_indices: list[int] = []  # for each row of `outputs`, its token in the batch
+        # For embedding requests and the multi-token prediction (MTP) head.
+        self.final_hidden_by_row: defaultdict[int, list[mx.array]] = defaultdict(list)
 
 
 class MlxRunner:
@@ -49,39 +60,39 @@ class MlxRunner:
         scratch_bytes: int,
         *,
         batch_decodes: bool,
-        images: ImageEffects | None = None,
+        images: ImageHooks | None = None,
         encoder: MlxVisionEncoder | None = None,
         mtp_head: MlxMtpHead | None = None,
     ) -> None:
         """Wrap a loaded stage. To take images it needs `images`, and a first stage `encoder`."""
-        self._images = images
+        self._image_hooks = images
         self._encoder = encoder
         self._mtp_head = mtp_head
         self.stage = stage
         self.kv_cache = kv_cache
         self.ops = MlxOps()
         self.config = RunnerConfig(
-            first=stage.first,
-            last=stage.last,
+            first=stage.is_first,
+            last=stage.is_last,
             vocab_size=stage.vocab_size,
-            hidden_bytes=stage.width(dtype, incoming=False) * dtype.size,
-            hidden_dtype="f32" if stage.first else dtype_of(mx.zeros((), dtype)),
+            hidden_bytes=stage.output_width(dtype) * dtype.size,
+            hidden_dtype="f32" if stage.is_first else get_wire_dtype(mx.zeros((), dtype)),
             needs_heartbeat=wired_limit() > 0,
             takes_images=images is not None,
             encode_image=encoder.encode if encoder is not None else None,
             mtp_head=mtp_head,
         )
         self.batch_decodes = batch_decodes
-        self._weight_bytes = _weight_bytes(stage)
-        self._steps = 0
+        self._weight_bytes = _count_loaded_bytes(stage)
+        self._num_steps = 0
         self._scratch_bytes = scratch_bytes
         # Whether attention keeps its scores depends on the device and the model. Until passes show
         # otherwise, assume that it does: 16 bytes for each query-key pair and head of 64 values.
         # That makes hidden_size / 4 bytes per pair.
-        self._max_pairs = 4 * scratch_bytes // max(1, stage.hidden_size)
+        self._max_qk_pairs = 4 * scratch_bytes // max(1, stage.hidden_size)
 
     def input_width(self, dtype: DType) -> int:
-        return self.stage.width(mlx_dtype(dtype), incoming=True)
+        return self.stage.input_width(mlx_dtype(dtype))
 
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Return hidden states ``(tokens, hidden)`` or logits ``(samples, vocab)``.
@@ -100,7 +111,9 @@ class MlxRunner:
         # Start these separately: an array is ready only when all that were started with it are.
         mx.async_eval(tokens, *first)  # type: ignore[no-untyped-call]
         undos: list[Callable[[], None]] = []
-        output = self._run(batch, tokens, lambda caches: undos.append(undo_token(caches)))
+        output = self._run(
+            batch, tokens, lambda caches: undos.append(prepare_token_rollback(caches))
+        )
 
         def undo() -> None:
             for undo_pass in undos:
@@ -112,111 +125,137 @@ class MlxRunner:
         self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
     ) -> ForwardOutput:
         """Run the batch's forward passes. `before_pass` is called with the caches of each."""
-        passes = self._passes(batch)
-        if batch.images is not None and self._images is not None and self.stage.first:
-            inputs = self._images.without_placeholders(inputs, batch.images)
-        outputs: list[mx.array] = []
-        token_indices: list[int] = []  # of the rows of `outputs`
-        # The final hidden states, for embedding requests and the multi-token prediction (MTP) head.
-        normed_by_row: defaultdict[int, list[mx.array]] = defaultdict(list)
+        passes = self._plan_passes(batch)
+        if batch.images is not None and self._image_hooks is not None and self.stage.is_first:
+            inputs = self._image_hooks.replace_image_tokens(inputs, batch.images)
+        results = _PassResults()
         for chunks in passes:
-            first_chunk = chunks[0]
-            pass_normed = None
-            num_tokens = first_chunk.end - first_chunk.start
-            measures_memory = num_tokens >= MIN_TOKENS and not first_chunk.sampled
-            if measures_memory:
-                mx.reset_peak_memory()
-            num_encoded = self._encoder.finished if self._encoder is not None else 0
-            if len(chunks) > 1:
-                chunks_run, caches = self._merge_into_batch(chunks)
-                before_pass(caches)
-                with self._with_images(batch, chunks_run):
-                    output = self._run_decodes(inputs, chunks_run, caches)
-            else:
-                chunks_run = chunks
-                caches = self.kv_cache.caches_of(first_chunk.request)
-                before_pass(caches)
-                with self._with_images(batch, chunks):
-                    output, pass_normed = self._run_alone(inputs, first_chunk, caches, batch)
-                compact(caches)
-            to_evaluate = [cache.state for cache in caches]
-            # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
-            if first_chunk.sampled or not self.stage.last:
-                outputs.append(output)
-                token_indices += (i for chunk in chunks_run for i in range(chunk.start, chunk.end))
-                to_evaluate.append(output)
-            if pass_normed is not None:
-                normed_by_row[first_chunk.row].append(pass_normed)
-                to_evaluate.append(pass_normed)
-            # The sampler or `to_wire` waits for these. Decodes take little memory, unless they
-            # dequantize their KV.
-            is_small = num_tokens == 1 and not self.stage.unpack_bytes
-            if first_chunk.sampled and (is_small or chunks is passes[-1]):
-                mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
-            else:
-                mx.eval(to_evaluate)  # which frees the activations before the next pass
-                # The memory of an image that was encoded meanwhile would count, too.
-                encoder_was_idle = self._encoder is None or self._encoder.started == num_encoded
-                if measures_memory and encoder_was_idle:
-                    self._update_max_pairs(first_chunk)
-        self._steps += 1
-        had_prefill = not passes[0][0].sampled  # Prefills come first.
-        if had_prefill or self._steps % CLEAR_CACHE_STEPS == 0:
+            is_last_pass = chunks is passes[-1]
+            self._run_pass(batch, inputs, chunks, before_pass, results, is_last_pass=is_last_pass)
+        self._num_steps += 1
+        had_prefill = not passes[0][0].needs_logits  # Prefills come first.
+        if had_prefill or self._num_steps % CLEAR_CACHE_STEPS == 0:
             mx.clear_cache()
-        values = _in_token_order(outputs, token_indices)
-        if self.stage.last and values is not None and len(values) > len(batch.logits_indices):
-            # Samples began within an image, which ran as a whole.
-            values = values[mx.array(np.searchsorted(sorted(token_indices), batch.logits_indices))]
-        if batch.for_mtp:  # Such a batch has only row 0.
-            return ForwardOutput(
-                values, mtp_hidden=mx.concatenate(normed_by_row[0]) if normed_by_row else None
-            )
-        return ForwardOutput(
-            values,
-            {row: np.concatenate([*map(np.array, parts)]) for row, parts in normed_by_row.items()},
-        )
+        return self._assemble_output(batch, results)
 
-    def _update_max_pairs(self, chunk: RowChunk) -> None:
+    def _run_pass(
+        self,
+        batch: ForwardBatch,
+        inputs: mx.array,
+        chunks: list[RowChunk],
+        before_pass: Callable[[Caches], None],
+        results: _PassResults,
+        *,
+        is_last_pass: bool,
+    ) -> None:
+        """Run one chunk, or several decodes as a batch, and add the output to `results`."""
+        first_chunk = chunks[0]
+        measures_memory = (
+            first_chunk.num_tokens >= MIN_CHUNK_TOKENS and not first_chunk.needs_logits
+        )
+        if measures_memory:
+            mx.reset_peak_memory()
+        num_encoded = self._encoder.num_finished if self._encoder is not None else 0
+
+        final_hidden = None
+        if len(chunks) > 1:
+            chunks, caches = self._merge_into_batch(chunks)
+            before_pass(caches)
+            with self._install_image_hooks(batch, chunks):
+                output = self._run_decodes(inputs, chunks, caches)
+        else:
+            caches = self.kv_cache.unbatch_request(first_chunk.request)
+            before_pass(caches)
+            with self._install_image_hooks(batch, chunks):
+                output, final_hidden = self._run_single_chunk(inputs, first_chunk, caches, batch)
+            compact_state(caches)
+
+        to_evaluate = [cache.state for cache in caches]
+        # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
+        if first_chunk.needs_logits or not self.stage.is_last:
+            to_evaluate.append(output)
+            results.outputs.append(output)
+            for chunk in chunks:
+                results.token_indices += range(chunk.start, chunk.end)
+        if final_hidden is not None:
+            to_evaluate.append(final_hidden)
+            results.final_hidden_by_row[first_chunk.row].append(final_hidden)
+
+        # Waiting frees the activations before the next pass. Decodes have few, unless they
+        # dequantize their KV, so waiting for them is left to the sampler or `to_wire`.
+        is_small = first_chunk.num_tokens == 1 and not self.stage.dequant_bytes_per_token
+        if first_chunk.needs_logits and (is_small or is_last_pass):
+            mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
+            return
+        mx.eval(to_evaluate)
+        # An image that another thread encoded meanwhile would distort the measured peak.
+        encoder_was_idle = self._encoder is None or self._encoder.num_started == num_encoded
+        if measures_memory and encoder_was_idle:
+            self._update_max_qk_pairs(first_chunk)
+
+    def _assemble_output(self, batch: ForwardBatch, results: _PassResults) -> ForwardOutput:
+        values = _concat_in_token_order(results.outputs, results.token_indices)
+        if self.stage.is_last and values is not None and len(values) > len(batch.logits_indices):
+            # A sampled token lies within an image, so the whole image got logits. Drop the extras.
+            rows = np.searchsorted(sorted(results.token_indices), batch.logits_indices)
+            values = values[mx.array(rows)]
+        hidden_by_row = results.final_hidden_by_row
+        if batch.for_mtp:  # Such a batch has only row 0.
+            mtp_hidden = mx.concatenate(hidden_by_row[0]) if hidden_by_row else None
+            return ForwardOutput(values, mtp_hidden=mtp_hidden)
+        hidden_on_host = {
+            row: np.concatenate([np.array(part) for part in parts])
+            for row, parts in hidden_by_row.items()
+        }
+        return ForwardOutput(values, hidden_on_host)
+
+    def _update_max_qk_pairs(self, chunk: RowChunk) -> None:
         """Allow larger chunks, if the peak memory of the one that has just run leaves room."""
         peak_bytes = mx.get_peak_memory() - mx.get_active_memory()
         if peak_bytes > 0:
-            fitting_pairs = chunk.pairs * self._scratch_bytes // peak_bytes
-            self._max_pairs = max(self._max_pairs, fitting_pairs)
+            fitting_pairs = chunk.num_qk_pairs * self._scratch_bytes // peak_bytes
+            self._max_qk_pairs = max(self._max_qk_pairs, fitting_pairs)
 
-    def _pairs_now(self) -> int:
+    def _compute_qk_pair_limit(self) -> int:
         """Return the max query-key pairs of a pass, which may borrow half of the unused KV."""
         spec = self.kv_cache.spec
         unused_blocks = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
         borrowed_bytes = (
-            min(unused_blocks * spec.sizes.block_bytes // 2, MAX_BORROWED) if spec.sizes else 0
+            min(unused_blocks * spec.sizes.block_bytes // 2, MAX_BORROWED_BYTES)
+            if spec.sizes
+            else 0
         )
-        return self._max_pairs + self._max_pairs * borrowed_bytes // max(self._scratch_bytes, 1)
+        return self._max_qk_pairs + self._max_qk_pairs * borrowed_bytes // max(
+            self._scratch_bytes, 1
+        )
 
-    def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
-        passes = split_batch(batch, self._pairs_now(), batch_decodes=self.batch_decodes)
+    def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
+        passes = split_batch(batch, self._compute_qk_pair_limit(), batch_decodes=self.batch_decodes)
         # Only the last pass can have several chunks: all decodes that may be batched.
         if len(passes[-1]) > 1:
-            passes[-1:] = self._grouped(passes[-1])
+            passes[-1:] = self._group_decodes(passes[-1])
         return passes
 
-    def _with_images(
+    def _install_image_hooks(
         self, batch: ForwardBatch, chunks: list[RowChunk]
     ) -> AbstractContextManager[None]:
         if batch.images is None:
             return nullcontext()
-        if self._images is None:
+        if self._image_hooks is None:
             raise ValueError("this stage does not accept images")
-        return self._images.applied(batch.images, chunks)
+        return self._image_hooks.install(batch.images, chunks)
 
-    def _grouped(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
+    def _group_decodes(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
         """Divide decodes into passes of similar lengths, whose dequantized KV fits into scratch."""
         by_request = {chunk.request: chunk for chunk in decodes}
         lengths = {chunk.request: chunk.position for chunk in decodes}
-        groups = self.kv_cache.group(lengths, self._weight_bytes)
+        groups = self.kv_cache.plan_decode_batches(lengths, self._weight_bytes)
         passes = []
         for group in groups:
             # 0 unless the KV is quantized.
-            row_bytes = self.stage.unpack_bytes * max(lengths[request] for request in group)
+            row_bytes = self.stage.dequant_bytes_per_token * max(
+                lengths[request] for request in group
+            )
             max_rows = max(1, self._scratch_bytes // row_bytes) if row_bytes else len(group)
             chunks = [by_request[request] for request in group]
             passes += [
@@ -224,7 +263,7 @@ class MlxRunner:
             ]
         return passes
 
-    def _run_alone(
+    def _run_single_chunk(
         self, inputs: mx.array, chunk: RowChunk, caches: Caches, batch: ForwardBatch
     ) -> tuple[mx.array, mx.array | None]:
         """Return the output ``(tokens, width)``, and float32 hidden states for pooling or MTP.
@@ -233,14 +272,14 @@ class MlxRunner:
         and float32. Other kernels may sum in another order, which can decide a near tie.
         """
         pass_inputs = inputs[chunk.start : chunk.end][None]
-        grow_by_blocks(caches, chunk.end - chunk.start)
+        align_growth_to_blocks(caches, chunk.num_tokens)
         if batch.for_mtp and self._mtp_head is not None:
-            output, normed = self._mtp_head.forward_stage(self.stage, pass_inputs, caches)
+            output, final_hidden = self._mtp_head.forward_stage(self.stage, pass_inputs, caches)
         elif chunk.request in batch.pooled:
-            output, normed = self.stage.forward_normed(pass_inputs, caches)
+            output, final_hidden = self.stage.forward_with_final_hidden(pass_inputs, caches)
         else:
             return self.stage.forward(pass_inputs, caches)[0], None
-        return output[0], None if normed is None else normed[0].astype(mx.float32)
+        return output[0], None if final_hidden is None else final_hidden[0].astype(mx.float32)
 
     def _merge_into_batch(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
         """Return the chunks in the order of their batch, and its caches."""
@@ -250,7 +289,7 @@ class MlxRunner:
 
     def _run_decodes(self, inputs: mx.array, chunks: list[RowChunk], caches: Caches) -> mx.array:
         """Return the output ``(requests, width)``."""
-        grow_by_blocks(caches, 1)
+        align_growth_to_blocks(caches, 1)
         pass_inputs = inputs[mx.array([chunk.start for chunk in chunks])][:, None]
         return self.stage.forward(pass_inputs, caches)[:, -1]
 
@@ -263,31 +302,31 @@ class MlxRunner:
         return nullcontext()
 
 
-def _weight_bytes(stage: MlxStage) -> int:
+def _count_loaded_bytes(stage: MlxStage) -> int:
     """Return the size of the weights that a stage has read."""
     weights: dict[str, mx.array] = dict(tree_flatten(stage.model.parameters()))
     if not isinstance(stage, PartialMlxStage):
         return sum(array.nbytes for array in weights.values())
     # Of the weights outside the layers, a partial stage reads only those that it uses.
-    ends = {
+    non_layer_weights = {
         name: array for name, array in weights.items() if not name.startswith(stage.layer_prefix)
     }
-    is_tied = not any(map(LM_HEAD.search, ends))
+    is_tied = not any(map(LM_HEAD.search, non_layer_weights))
     loaded = []
-    for name, array in ends.items():
+    for name, array in non_layer_weights.items():
         if EMBEDDING.search(name):
-            is_used = stage.first or (stage.last and is_tied)
+            is_used = stage.is_first or (stage.is_last and is_tied)
         else:
-            is_used = stage.last and LM_HEAD.search(name) is not None
-        is_final_norm = stage.last and array.ndim == 1
+            is_used = stage.is_last and LM_HEAD.search(name) is not None
+        is_final_norm = stage.is_last and array.ndim == 1
         if is_used or is_final_norm:
             loaded.append(array)
-    for layer in stage.own_layers:
+    for layer in stage.active_layers:
         loaded += dict(tree_flatten(layer.parameters())).values()
     return sum(array.nbytes for array in loaded)
 
 
-def _in_token_order(outputs: list[mx.array], token_indices: list[int]) -> mx.array | None:
+def _concat_in_token_order(outputs: list[mx.array], token_indices: list[int]) -> mx.array | None:
     """Concatenate the passes' outputs, with their rows sorted by `token_indices`."""
     if not outputs:
         return None

@@ -37,7 +37,7 @@ def upcast(weights: dict[str, mx.array]) -> dict[str, mx.array]:
     }
 
 
-def dtype_of(array: mx.array) -> DType:
+def get_wire_dtype(array: mx.array) -> DType:
     """Return the wire dtype of a float array of any shape. Raises `TypeError` if there is none."""
     dtype = _FROM_MLX.get(array.dtype)
     if dtype is None:
@@ -46,8 +46,8 @@ def dtype_of(array: mx.array) -> DType:
 
 
 def to_wire(array: mx.array) -> tuple[Tensor, memoryview]:
-    """Encode float ``(tokens, hidden)``. Raises `TypeError` like `dtype_of`."""
-    dtype = dtype_of(array)
+    """Encode float ``(tokens, hidden)``. Raises `TypeError` like `get_wire_dtype`."""
+    dtype = get_wire_dtype(array)
     shape = tuple(array.shape)
     # Read the raw buffer. Viewing bfloat16 as integers for NumPy would be another operation, and
     # another wait for the GPU.

@@ -4,9 +4,8 @@ Some models' code does not work with mlx-lm's left-padded batch caches: it fails
 with the wrong dimension, or silently computes wrong values. The reference is one request, token by
 token, as in `mlx_lm.generate_step`.
 
-Both features are *fast paths*: a stage that fails their check runs without them. To tell an error
-from rounding, the validator also gets a *nudged* forward pass, which shows how far the output moves
-if cached values change by their last bit.
+A stage that fails either check runs without that feature. To tell an error from rounding noise, the
+validator also runs a pass in which the cached values are perturbed by their last bit.
 """
 
 import logging
@@ -33,7 +32,7 @@ log = logging.getLogger("pxd.executors.mlx")
 
 def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
     """Whether requests of different lengths get the same results in a batch as alone."""
-    if _chooses_blocks(stage) or not getattr(stage.model, "can_batch", True):
+    if _has_block_sparse_attention(stage) or not getattr(stage.model, "can_batch", True):
         log.info("requests will decode one by one: padding would move the blocks they attend to")
         return False
     return _validate_fast_path(Validator.check_batched_decoding, stage, dtype, "batched-decode")
@@ -52,18 +51,20 @@ def _validate_fast_path(
 ) -> bool:
     """Validate the fast path `name` with `check`, and return whether it may be used."""
     spec = CacheSpec(Capabilities())
-    kv_cache = MlxKVCache(stage, dtype, spec, limited=False)
+    kv_cache = MlxKVCache(stage, dtype, spec, enforce_capacity=False)
     runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
     tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
-    validate = partial(check, Validator(runner, tolerance), partial(_forward_nudged, runner, dtype))
+    validate = partial(
+        check, Validator(runner, tolerance), partial(_forward_perturbed, runner, dtype)
+    )
     # `check_once` skips a check that an earlier load of this stage has passed.
     return try_fast_path(name, partial(check_once, name, validate))
 
 
-def _forward_nudged(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) -> ForwardOutput:
+def _forward_perturbed(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) -> ForwardOutput:
     """Run a batch after moving each float in its caches by about its last bit in `dtype`."""
 
-    def nudged(value: Any) -> Any:
+    def perturb(value: Any) -> Any:
         if not isinstance(value, mx.array) or not mx.issubdtype(value.dtype, mx.floating):
             return value
         # A random +1 or -1 for each element.
@@ -73,15 +74,15 @@ def _forward_nudged(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) -> 
     for row in batch.rows:
         if row.position == 0:
             continue  # Its caches are still empty.
-        for cache in runner.kv_cache.caches_of(row.request):
-            cache.state = tree_map(nudged, cache.state)
+        for cache in runner.kv_cache.unbatch_request(row.request):
+            cache.state = tree_map(perturb, cache.state)
     return runner.forward(batch)
 
 
-def _chooses_blocks(stage: MlxStage) -> bool:
+def _has_block_sparse_attention(stage: MlxStage) -> bool:
     """Whether attention selects blocks of a cache by position, which padding would shift.
 
     That error shows only in contexts too long for validation.
     """
-    modules = (module for layer in stage.own_layers for module in layer.modules())
+    modules = (module for layer in stage.active_layers for module in layer.modules())
     return any(getattr(module, "index_block_size", None) for module in modules)

@@ -94,10 +94,10 @@ def loaded_by_mlx(
 
     The arrays are float32 ``(values,)``. Raises `ModelError`.
     """
-    from pxd.executors.mlx.loader import first_values  # PEFT's adapters need no MLX.
+    from pxd.executors.mlx.loader import read_leading_values  # PEFT's adapters need no MLX.
 
     try:
-        return first_values(model, model_files, names, count)
+        return read_leading_values(model, model_files, names, count)
     except ExecutorError as error:
         raise ModelError(str(error)) from error
 

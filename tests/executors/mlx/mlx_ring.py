@@ -19,7 +19,7 @@ import numpy as np
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import load_runner
 from pxd.executors.mlx.tensor_parallel.distributed import MlxCollective
-from pxd.executors.mlx.tensor_parallel.sharding import CHECKED
+from pxd.executors.mlx.tensor_parallel.sharding import TESTED_MODELS
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.tensor_parallel.rank_messages import receive_message, send_message
 from pxd.executors.tensor_parallel.shard_engine import ShardEngine
@@ -84,7 +84,7 @@ def run_rank(spec: LinkSpec, sockets: list[socket.socket], models: list[Path]) -
 
 def main() -> int:
     parser = argparse.ArgumentParser()
-    parser.add_argument("families", nargs="*", default=sorted(CHECKED))
+    parser.add_argument("families", nargs="*", default=sorted(TESTED_MODELS))
     parser.add_argument("--ranks", type=int, default=2, choices=SHARES)
     given = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="pxd-ring-") as directory:

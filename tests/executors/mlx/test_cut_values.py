@@ -6,10 +6,11 @@ import pytest
 
 from pxd.executors.mlx.split.cut_values import (
     CarriedValue,
-    arguments_of,
-    arrays_in,
-    columns,
+    ValueUse,
+    count_carried_columns,
+    find_arrays,
     get_at_path,
+    merge_arguments,
     pack,
     replace_at_path,
     unpack,
@@ -18,7 +19,7 @@ from pxd.executors.protocol import StepRejected
 from pxd.executors.worker.step_checks import FRAME_BYTES, check_output
 from pxd.wire import Row, Step, Tensor
 
-USES = ((1, (1,)),)
+USES = (ValueUse(1, (1,)),)
 VALUES = [
     CarriedValue(USES, (0, 1, 2, 3), (4, 5), None),
     CarriedValue(USES, (1, 2, 0), (3,), mx.float32),
@@ -46,7 +47,7 @@ def test_what_is_packed_comes_out_bit_by_bit(dtype: mx.Dtype) -> None:
     values = made(dtype)
     packed = pack(hidden, VALUES, values)
     assert packed.dtype == dtype
-    assert packed.shape == (2, 6, 8 + columns(VALUES, dtype))
+    assert packed.shape == (2, 6, 8 + count_carried_columns(VALUES, dtype))
     rest, found = unpack(packed, VALUES, 8)
     for got, wanted in zip([rest, *found], [hidden, *values], strict=True):
         assert (got.dtype, got.shape) == (wanted.dtype, wanted.shape)
@@ -82,8 +83,8 @@ class Bundle:
 def test_arrays_are_found_and_replaced_wherever_they_are() -> None:
     a, b, c = (mx.array([float(n)]) for n in range(3))
     bundle = Bundle()
-    arguments = arguments_of([a, None, (b, 7)], {"blocks": bundle, "mask": "causal", "extra": c})
-    found = arrays_in(arguments)
+    arguments = merge_arguments([a, None, (b, 7)], {"blocks": bundle, "mask": "causal", "extra": c})
+    found = find_arrays(arguments)
     assert list(found) == [(0,), (2, 0), ("blocks", "raw"), ("extra",)]
     assert all(get_at_path(path, arguments) is array for path, array in found.items())
     for key, *steps in found:

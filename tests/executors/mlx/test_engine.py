@@ -53,7 +53,7 @@ def test_a_long_prompt_is_taken_in_pieces(
 ) -> None:
     whole = Pipeline.load(model, LAYERS, cuts).generate(PROMPT, 8)
     monkeypatch.setattr(protocol, "DEFAULT_SCRATCH", 1)
-    monkeypatch.setattr(passes, "MIN_TOKENS", 4)
+    monkeypatch.setattr(passes, "MIN_CHUNK_TOKENS", 4)
     pieces: list[int] = []
 
     def counted(*args: Any, **kwargs: Any) -> list[list[passes.RowChunk]]:

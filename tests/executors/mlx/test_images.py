@@ -19,7 +19,7 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.extra_models import vlm
 from pxd.executors.mlx.loader import check_weights, load_runner
-from pxd.executors.mlx.vision import attention_pieces
+from pxd.executors.mlx.vision import chunked_attention
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
 from pxd.models.describe import describe_files
@@ -75,11 +75,11 @@ def test_little_memory_and_samples_inside_an_image_change_no_logits(
     models: Models, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
     """Attention in the encoder is cut into pieces, as on Metal, and the prompt into passes."""
-    monkeypatch.setattr(attention_pieces, "_fused_size", lambda _: 64)
-    monkeypatch.setattr(attention_pieces, "_MAX_FUSED_SCORES", 400)
+    monkeypatch.setattr(chunked_attention, "_find_fused_head_dim", lambda _: 64)
+    monkeypatch.setattr(chunked_attention, "_MAX_FUSED_SCORES", 400)
     path = models(family)
     prompt, runner = reference_prompt(path), runner_of(path)
-    runner._max_pairs, runner._scratch_bytes = 0, 0
+    runner._max_qk_pairs, runner._scratch_bytes = 0, 0
     with ThreadPoolExecutor(1) as thread:
         results = thread.map(runner.config.encode_image, prompt.inputs.values())
         encoded = dict(zip(prompt.inputs, results, strict=True))

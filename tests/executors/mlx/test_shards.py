@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.tensor_parallel.sharding import CHECKED
+from pxd.executors.mlx.tensor_parallel.sharding import TESTED_MODELS
 from pxd.executors.protocol import ExecutorError
 from pxd.wire import Embed
 from tests.executors.scheduled import ScheduledPipeline
@@ -20,7 +20,7 @@ from tests.tiny_models import make_in_process
 
 
 @pytest.mark.parametrize("quantize", ["", "4"], ids=["plain", "quantized"])
-@pytest.mark.parametrize("family", sorted(CHECKED))
+@pytest.mark.parametrize("family", sorted(TESTED_MODELS))
 @pytest.mark.extended("[qwen3_5_moe-quantized]")
 def test_groups_compute_what_one_node_does(tmp_path: Path, family: str, quantize: str) -> None:
     path = make_model(family, tmp_path, quantize)
@@ -36,7 +36,7 @@ def test_ranks_that_would_split_batches_differently_run_the_same_passes(tmp_path
     wanted = logits(ScheduledPipeline.load(path, (0, 6)))
     grouped: Any = load_groups(path, (0, 6), "mlx", [(3, 1)])
     runner = grouped.engines[0].ranks[1].runner
-    runner.batch_decodes, runner._max_pairs, runner._scratch_bytes = False, 1, 0
+    runner.batch_decodes, runner._max_qk_pairs, runner._scratch_bytes = False, 1, 0
     assert np.abs(logits(grouped) - wanted).max() < TOLERANCE
 
 

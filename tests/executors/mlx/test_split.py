@@ -8,9 +8,15 @@ import mlx.nn as nn
 import pytest
 from mlx_lm.models.cache import KVCache, RotatingKVCache
 
+from pxd.executors.mlx.partial_stage import PartialMlxStage
 from pxd.executors.mlx.split.layers import CannotSplit
-from pxd.executors.mlx.split.split import BATCH, TOKENS, MlxSplitPlan, axes_of, plan_split
-from pxd.executors.mlx.stage import PartialMlxStage
+from pxd.executors.mlx.split.split import (
+    PROBE_BATCH_SIZE,
+    PROBE_NUM_TOKENS,
+    MlxSplitPlan,
+    infer_axis_order,
+    plan_split,
+)
 from pxd.executors.mlx.validation import supports_batches
 
 HIDDEN, VOCABULARY, LAYERS = 8, 32, 4
@@ -131,7 +137,7 @@ def make(loop: Loop, kinds: list[Callable[[], Any]] | None = None) -> Toy:
 def part(loop: Loop, start: int, end: int, kinds: list[Any] | None = None) -> PartialMlxStage:
     model = make(loop, kinds)
     stage = PartialMlxStage(model, plan_split(model, LAYERS), start, end)
-    stage.tap()
+    stage.install_layer_wrappers()
     return stage
 
 
@@ -143,8 +149,8 @@ def plan_of(loop: Loop) -> MlxSplitPlan:
 def test_models_that_may_be_cut_anywhere(loop: Loop) -> None:
     plan = plan_of(loop)
     assert plan.splits == (1, 2, 3)
-    assert (plan.layers, plan.hidden_size, plan.vocab_size) == (LAYERS, HIDDEN, VOCABULARY)
-    assert plan.cache_of == {0: 0, 1: 1, 2: 2, 3: 3}
+    assert (plan.num_layers, plan.hidden_size, plan.vocab_size) == (LAYERS, HIDDEN, VOCABULARY)
+    assert plan.cache_index_by_layer == {0: 0, 1: 1, 2: 2, 3: 3}
 
 
 @pytest.mark.parametrize(
@@ -164,8 +170,8 @@ def test_values_that_layers_are_given_can_be_carried(loop: Loop, carried: list[i
     assert [len(plan.carried[cut]) for cut in plan.splits] == carried
     stage = part(loop, 1, 2)
     for dtype in (mx.float32, mx.bfloat16):
-        assert stage.width(dtype, incoming=True) == HIDDEN * (1 + carried[0])
-        assert stage.width(dtype, incoming=False) == HIDDEN * (1 + carried[1])
+        assert stage.input_width(dtype) == HIDDEN * (1 + carried[0])
+        assert stage.output_width(dtype) == HIDDEN * (1 + carried[1])
 
 
 def test_layers_that_are_called_twice_cannot_be_split() -> None:
@@ -188,24 +194,24 @@ def test_a_model_of_other_layers_than_it_says_cannot_be_split() -> None:
 @pytest.mark.parametrize(
     ("first", "later", "axes"),
     [
-        ((1, 3, 8), (BATCH, TOKENS, 8), (0, 1, 2)),
-        ((5, 1, 3), (5, BATCH, TOKENS), (1, 2, 0)),
-        ((1, 2, 3, 8), (BATCH, 2, TOKENS, 8), (0, 2, 1, 3)),
+        ((1, 3, 8), (PROBE_BATCH_SIZE, PROBE_NUM_TOKENS, 8), (0, 1, 2)),
+        ((5, 1, 3), (5, PROBE_BATCH_SIZE, PROBE_NUM_TOKENS), (1, 2, 0)),
+        ((1, 2, 3, 8), (PROBE_BATCH_SIZE, 2, PROBE_NUM_TOKENS, 8), (0, 2, 1, 3)),
         # All positions so far, as keys and values are, or a choice among them for each position.
-        ((1, 2, 3, 8), (BATCH, 2, TOKENS + 1, 8), None),
-        ((1, 3, 3), (BATCH, TOKENS, TOKENS + 1), None),
+        ((1, 2, 3, 8), (PROBE_BATCH_SIZE, 2, PROBE_NUM_TOKENS + 1, 8), None),
+        ((1, 3, 3), (PROBE_BATCH_SIZE, PROBE_NUM_TOKENS, PROBE_NUM_TOKENS + 1), None),
         # The same for all positions, or for all of a batch.
-        ((1, 8), (BATCH, 8), None),
-        ((3, 8), (TOKENS, 8), None),
+        ((1, 8), (PROBE_BATCH_SIZE, 8), None),
+        ((3, 8), (PROBE_NUM_TOKENS, 8), None),
         # A mask.
-        ((3, 3), (TOKENS, TOKENS + 1), None),
-        ((1, 3, 8), (BATCH, 8), None),
+        ((3, 3), (PROBE_NUM_TOKENS, PROBE_NUM_TOKENS + 1), None),
+        ((1, 3, 8), (PROBE_BATCH_SIZE, 8), None),
     ],
 )
 def test_values_are_known_by_how_their_shapes_change(
     first: tuple[int, ...], later: tuple[int, ...], axes: tuple[int, ...] | None
 ) -> None:
-    assert axes_of(first, later) == axes
+    assert infer_axis_order(first, later) == axes
 
 
 def test_the_dry_run_leaves_the_model_as_it_was_and_evaluates_nothing() -> None:

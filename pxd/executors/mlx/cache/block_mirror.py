@@ -1,28 +1,29 @@
-"""Maps the scheduler's KV block ids to storage on stages that keep each request's KV contiguous.
+"""Tracks where the scheduler's KV blocks are, on a backend that has no paged attention.
 
-The *head*, the first stage of a pipeline, runs the scheduler, which allocates KV in numbered
-blocks. MLX instead stores one *segment* of KV per request, with the request's block i at positions
-[i * BLOCK_TOKENS, (i + 1) * BLOCK_TOKENS). This module only tracks where each block is; it has no
-arrays.
+The scheduler allocates KV in numbered blocks, but MLX stores each request's KV in one contiguous
+segment. If a request is given blocks [5, 9], then block 9 is at index 1 of its segment: positions
+[BLOCK_TOKENS, 2 * BLOCK_TOKENS). This module does only that bookkeeping; it has no arrays.
 
-A block id is in at most one segment, where it is *live*. It leaves when the head evicts it or gives
-it to another request. A segment outlives its request until it has no live block. Methods that can
-end segments return their ids.
+A block is live in a segment until the scheduler evicts it or gives it to another request. After
+its request ends, a segment stays for the prefix cache as long as it has a live block.
 """
 
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import msgspec
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest
 
-_NOWHERE = (-1, -1)
-"""The (segment id, index) of an unknown block. It matches no segment and no index."""
+
+class BlockLocation(NamedTuple):
+    segment: int
+    block_index: int  # within the segment
 
 
 class MirrorError(Exception):
-    """The head contradicts its earlier messages; nothing has been changed."""
+    """The scheduler contradicts its earlier messages; nothing has been changed."""
 
 
 class BlockRun(msgspec.Struct, frozen=True):
@@ -54,12 +55,12 @@ def _merge_runs(locations: Iterable[tuple[int, int]]) -> list[BlockRun]:
 
 
 class _Segment:
-    __slots__ = ("blocks", "live", "open")
+    __slots__ = ("blocks", "is_running", "num_live_blocks")
 
     def __init__(self) -> None:
         self.blocks: list[int] = []  # the ids that it was assigned, even if they were taken since
-        self.live = 0  # how many of those blocks it still holds
-        self.open = True  # whether its request is running
+        self.num_live_blocks = 0  # how many of those blocks it still holds
+        self.is_running = True  # whether its request is running
 
 
 class BlockMirror:
@@ -71,24 +72,23 @@ class BlockMirror:
     def __init__(self) -> None:
         self._segments: dict[int, _Segment] = {}
         self._segment_ids: dict[int, int] = {}  # running request -> segment id
-        self._locations: dict[int, tuple[int, int]] = {}  # block id -> (segment id, index)
+        self._locations: dict[int, BlockLocation] = {}  # by block id
         self._next_segment_id = 0
 
     @property
-    def segments(self) -> int:
-        """The number of segments."""
+    def num_segments(self) -> int:
         return len(self._segments)
 
     def segment_of(self, request: int) -> int:
         return self._segment_ids[request]
 
-    def locate(self, block: int) -> tuple[int, int] | None:
+    def locate(self, block: int) -> BlockLocation | None:
         """Return the segment that holds a block, and the block's index in it."""
         return self._locations.get(block)
 
-    def num_live(self, segment: int) -> int:
+    def num_live_blocks(self, segment: int) -> int:
         """Return how many blocks a segment still holds."""
-        return self._segments[segment].live if segment in self._segments else 0
+        return self._segments[segment].num_live_blocks if segment in self._segments else 0
 
     def live_runs(self, segment: int) -> list[BlockRun]:
         """Return the blocks that a segment still holds; the storage around them may be freed."""
@@ -107,10 +107,14 @@ class BlockMirror:
                     f"{len(new_request.hits)} blocks for {new_request.cached} positions"
                 )
             for index, block in enumerate(new_request.hits):
-                segment, held_index = self._locations.get(block, _NOWHERE)
+                location = self._locations.get(block)
                 # KV depends on its position, so a hit must be at the same index, and fully
                 # computed.
-                if held_index != index or lengths.get(segment, 0) < (index + 1) * BLOCK_TOKENS:
+                if (
+                    location is None
+                    or location.block_index != index
+                    or lengths.get(location.segment, 0) < (index + 1) * BLOCK_TOKENS
+                ):
                     raise MirrorError(f"block {block} does not hold block {index} of a prefix")
 
     def open(self, new_request: NewRequest) -> list[BlockRun]:
@@ -131,9 +135,9 @@ class BlockMirror:
             segment = self._segments[segment_id]
             for block in allocation.blocks:
                 emptied += self._unassign(block)
-                self._locations[block] = segment_id, len(segment.blocks)
+                self._locations[block] = BlockLocation(segment_id, len(segment.blocks))
                 segment.blocks.append(block)
-                segment.live += 1
+                segment.num_live_blocks += 1
         return emptied
 
     def unassign(self, blocks: Iterable[int]) -> list[int]:
@@ -148,7 +152,7 @@ class BlockMirror:
         }
         emptied = self.unassign(moves.values())
         for block, (segment, index) in locations.items():
-            self._locations[block] = (segment, index)
+            self._locations[block] = BlockLocation(segment, index)
             self._segments[segment].blocks[index] = block
         return emptied
 
@@ -162,7 +166,7 @@ class BlockMirror:
         for request in requests:
             segment_id = self._segment_ids.pop(request, None)
             if segment_id is not None:
-                self._segments[segment_id].open = False
+                self._segments[segment_id].is_running = False
                 emptied += self._drop_if_empty(segment_id)
         return emptied
 
@@ -176,15 +180,15 @@ class BlockMirror:
                 del self._locations[block]
 
     def _unassign(self, block: int) -> list[int]:
-        segment_id, _ = self._locations.pop(block, _NOWHERE)
-        if segment_id not in self._segments:
+        location = self._locations.pop(block, None)
+        if location is None or location.segment not in self._segments:
             return []
-        self._segments[segment_id].live -= 1
-        return self._drop_if_empty(segment_id)
+        self._segments[location.segment].num_live_blocks -= 1
+        return self._drop_if_empty(location.segment)
 
     def _drop_if_empty(self, segment_id: int) -> list[int]:
         segment = self._segments[segment_id]
-        if segment.open or segment.live:
+        if segment.is_running or segment.num_live_blocks:
             return []
         del self._segments[segment_id]
         return [segment_id]

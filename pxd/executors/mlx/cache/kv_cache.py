@@ -1,15 +1,15 @@
-"""The KV cache on MLX: mlx-lm's own caches, contiguous for each request.
+"""Implements the engine's KV cache interface on top of mlx-lm's contiguous per-request caches.
 
-The scheduler allocates KV in blocks, but here they are only bookkeeping. A prefix hit is a copy
-(`prefix_cache.py`), and requests that decode together share mlx-lm's batch caches
-(`request_caches.py`).
+MLX has no paged attention, so the scheduler's blocks are only bookkeeping here. `MlxKVCache` keeps
+the table of running requests, and delegates the work on arrays:
 
-So two things take memory that the scheduler does not count: the *padding* of a batch to its longest
-request, and *garbage*, the evicted blocks within the KV of ended requests. Both must fit into the
-*spare* capacity, which is not allocated as blocks. All three are counted in token positions.
+- `request_caches.py` merges requests that decode together into a padded batch.
+- `prefix_cache.py` retains the KV of finished requests, and copies it on a prefix hit.
+- `state.py` and `serialization.py` save and restore recurrent state and offloaded blocks.
 
-*State* is the fixed-size data of recurrent layers and sliding windows. A *checkpoint* is a copy of
-it for the prefix cache, stored as bytes under block ids.
+The scheduler counts only blocks. So this class maintains the following invariant, in tokens:
+
+    allocated blocks + padding of batches + evicted but not yet freed prefix KV <= capacity
 """
 
 import math
@@ -20,73 +20,81 @@ from typing import Any
 import mlx.core as mx
 
 from pxd.executors.kv_cache.block_tables import move_keys
-from pxd.executors.mlx.cache import state
-from pxd.executors.mlx.cache.block_mirror import BlockRun
+from pxd.executors.mlx.cache import serialization, state
 from pxd.executors.mlx.cache.prefix_cache import PrefixCache
 from pxd.executors.mlx.cache.request_caches import (
     DecodeBatch,
     RequestCaches,
-    drop,
+    free_caches,
     group_by_length,
-    grow_by_blocks,
     merge_into_batch,
     unbatch,
 )
 from pxd.executors.mlx.measure import free_memory
-from pxd.executors.mlx.stage import Caches, MlxStage, dummy_inputs
+from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import BlockFormat, CacheSpec, CannotOffload
 from pxd.executors.worker.step_checks import check_capacity
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import Buffer, Step
 
-MIN_PASS_COST = 1024
-"""The min cost of one more forward pass, in positions of padding."""
+MIN_PASS_COST_TOKENS = 1024
+"""An extra forward pass is assumed to cost at least as much as this many tokens of padding."""
 
 
 class MlxKVCache:
     """Implements `pxd.executors.runner.StatefulKVCache`."""
 
-    def __init__(self, stage: MlxStage, dtype: mx.Dtype, spec: CacheSpec, *, limited: bool) -> None:
-        """Create an empty cache. If `limited`, it rejects steps beyond the capacity of `spec`."""
+    def __init__(
+        self, stage: MlxStage, dtype: mx.Dtype, spec: CacheSpec, *, enforce_capacity: bool
+    ) -> None:
+        """Create an empty cache. Without `enforce_capacity`, it may outgrow `spec`."""
         self._stage = stage
         self._dtype = dtype
         self.spec = spec
-        self._enforces_capacity = limited
-        # The KV bytes per token; 0 if unknown or if there is only state. Padding is then ignored.
-        self._token_bytes = spec.sizes.token_bytes if spec.sizes else 0
+        self._enforces_capacity = enforce_capacity
+        self._kv_bytes_per_token = spec.sizes.token_bytes if spec.sizes else 0
         self._requests: dict[int, RequestCaches] = {}
         # None if the model's caches cannot be shared between requests.
-        self._prefixes = PrefixCache(self._requests) if spec.capabilities.prefix_cache else None
-        self._checkpoint_blocks: dict[int, Buffer] = {}  # by block id
+        self._prefix_cache = PrefixCache(self._requests) if spec.capabilities.prefix_cache else None
+        # Serialized recurrent state that belongs to cached prefixes, by block id.
+        self._checkpoint_blocks: dict[int, Buffer] = {}
         self._layouts: dict[int, state.CacheLayout | None] = {}  # by the number of layers that run
 
-    def caches_of(self, request: int) -> Caches:
+    # Batching: the runner calls these to get the caches for a forward pass.
+
+    def unbatch_request(self, request: int) -> Caches:
         """Take a request out of any batch, and return its caches, with a batch size of 1."""
         return unbatch(self._requests[request])
 
-    def group(self, lengths: Mapping[int, int], weight_bytes: int) -> list[list[int]]:
+    def plan_decode_batches(self, lengths: Mapping[int, int], weight_bytes: int) -> list[list[int]]:
         """Divide decoding requests into batches, and make room for their padding.
 
         Args:
             lengths: The number of cached tokens, by request id.
-            weight_bytes: What each batch reads beside its KV: the cost of one more batch.
+            weight_bytes: The size of the weights, which each extra batch has to read again.
         """
-        if not self._token_bytes:
-            return [list(lengths)]
-        entries = {self._requests[request]: length for request, length in lengths.items()}
-        # Only batches whose members all decode now are formed anew. The others keep their padding.
-        regrouped = [batch for batch in self._batches() if entries.keys() >= set(batch.members)]
-        other_padding = sum(batch.padding for batch in self._batches() if batch not in regrouped)
-        spare = self._spare_positions() - other_padding
-        pass_cost = weight_bytes // self._token_bytes
-        groups, padding = group_by_length(entries, max(pass_cost, MIN_PASS_COST), spare)
-        for batch in regrouped:
-            # A batch survives only if its members stay together.
-            if not any(set(group).issuperset(batch.members) for group in groups):
+        if not self._kv_bytes_per_token:
+            return [list(lengths)]  # No KV, or none of known size, so padding does not matter.
+        decoding = {self._requests[request]: length for request, length in lengths.items()}
+
+        # A batch with a member that is not decoding now stays as it is, and keeps its padding.
+        padding_budget = self._count_unallocated_tokens()
+        batches_to_regroup = []
+        for batch in self._list_batches():
+            if all(member in decoding for member in batch.members):
+                batches_to_regroup.append(batch)
+            else:
+                padding_budget -= batch.padding
+
+        pass_cost = max(weight_bytes // self._kv_bytes_per_token, MIN_PASS_COST_TOKENS)
+        groups, padding = group_by_length(decoding, pass_cost, padding_budget)
+        for batch in batches_to_regroup:
+            stays_together = any(set(group).issuperset(batch.members) for group in groups)
+            if not stays_together:
                 batch.dissolve()
-        if self._prefixes is not None:
-            self._prefixes.fill(hits={}, max_garbage=spare - padding)
+        if self._prefix_cache is not None:
+            self._prefix_cache.copy_hits_and_compact(hits={}, max_garbage=padding_budget - padding)
         return [[entry.request for entry in group] for group in groups]
 
     def merge_into_batch(
@@ -102,10 +110,13 @@ class MlxKVCache:
             batch.reorder(members)
         return [member.request for member in batch.members], batch.caches
 
+    # The life cycle of requests. For each step, the engine calls `free`, `check`, `open` and
+    # `truncate`, runs the forward pass, and calls `commit`.
+
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Raise `StepRejected` if a prefix hit is missing, or the step exceeds the capacity."""
-        if self._prefixes is not None:
-            self._prefixes.check(step)
+        if self._prefix_cache is not None:
+            self._prefix_cache.check(step)
         elif any(new_request.cached for new_request in step.new_requests):
             raise StepRejected("bad-step", "this model's caches cannot be shared")
         if step.rows and self._enforces_capacity:
@@ -113,7 +124,7 @@ class MlxKVCache:
 
     def open(self, step: Step) -> None:
         """Open the step's new requests with their cached prefixes, and assign its new blocks."""
-        hits = self._prefixes.assign(step) if self._prefixes is not None else {}
+        hits = self._prefix_cache.assign(step) if self._prefix_cache is not None else {}
         for new in step.new_requests:
             caches = self._stage.make_caches()
             self._requests[new.request] = RequestCaches(new.request, new.cached, caches)
@@ -124,39 +135,39 @@ class MlxKVCache:
                 entry.num_blocks += len(allocation.blocks)
         # These count as used from now on. `write_blocks` fills them later.
         self._checkpoint_blocks.update(dict.fromkeys(step.state_blocks, b""))
-        self._make_room(hits)
+        unused_tokens = self._shrink_padding_to_fit()
+        if self._prefix_cache is not None:
+            self._prefix_cache.copy_hits_and_compact(hits, max_garbage=unused_tokens)
 
-    def _make_room(self, hits: Mapping[int, Sequence[BlockRun]]) -> None:
-        """Shrink padding and garbage to the spare capacity, and copy the prefix `hits`."""
-        spare = self._spare_positions()
-        padding = 0
-        for batch in sorted(self._batches(), key=lambda batch: batch.padding):
-            if padding + batch.padding > spare:
+    def _shrink_padding_to_fit(self) -> float:
+        """Dissolve the most padded batches until the others fit. Return the tokens left over."""
+        unused_tokens = self._count_unallocated_tokens()
+        for batch in sorted(self._list_batches(), key=lambda batch: batch.padding):
+            if batch.padding > unused_tokens:
                 batch.dissolve()
             else:
-                padding += batch.padding
-        if self._prefixes is not None:
-            self._prefixes.fill(hits, spare - padding)
+                unused_tokens -= batch.padding
+        return unused_tokens
 
-    def _spare_positions(self) -> float:
-        """Return the positions of the capacity that are not allocated as blocks."""
-        if not self._enforces_capacity or not self._token_bytes:
+    def _count_unallocated_tokens(self) -> float:
+        """Return the capacity that the scheduler has not allocated; infinite if unlimited."""
+        if not self._enforces_capacity or not self._kv_bytes_per_token:
             return math.inf
-        used_blocks = sum(entry.num_blocks for entry in self._requests.values()) + len(
-            self._checkpoint_blocks
-        )
-        if self._prefixes is not None:
-            used_blocks += self._prefixes.live_blocks
+        used_blocks = sum(entry.num_blocks for entry in self._requests.values())
+        used_blocks += len(self._checkpoint_blocks)
+        if self._prefix_cache is not None:
+            used_blocks += self._prefix_cache.num_live_blocks
         return self.spec.capabilities.kv_tokens - used_blocks * BLOCK_TOKENS
 
-    def _batches(self) -> list[DecodeBatch]:
-        return [*dict.fromkeys(entry.batch for entry in self._requests.values() if entry.batch)]
+    def _list_batches(self) -> list[DecodeBatch]:
+        batches = [entry.batch for entry in self._requests.values() if entry.batch is not None]
+        return list(dict.fromkeys(batches))  # without duplicates
 
     def move(self, moves: Mapping[int, int]) -> None:
         """Renumber blocks {old id: new id}. No KV is copied."""
         move_keys(self._checkpoint_blocks, moves)
-        if self._prefixes is not None:
-            self._prefixes.move(moves)
+        if self._prefix_cache is not None:
+            self._prefix_cache.move(moves)
 
     def block_table(self, _request: int) -> Sequence[int]:
         return ()  # KV is not addressed by block.
@@ -164,7 +175,7 @@ class MlxKVCache:
     def truncate(self, request: int, length: int) -> None:
         entry = self._requests[request]
         if length < entry.seq_len:
-            for cache in state.kv_of(unbatch(entry)):
+            for cache in state.get_kv_caches(unbatch(entry)):
                 cache.trim(entry.seq_len - length)
             entry.seq_len = length
 
@@ -174,46 +185,59 @@ class MlxKVCache:
     def free(self, requests: Collection[int]) -> None:
         """End requests, and keep their KV as prefixes."""
         ended = [self._requests.pop(request) for request in requests if request in self._requests]
-        if self._prefixes is not None:
+        if self._prefix_cache is not None:
             for entry in ended:
-                self._prefixes.release(entry)
-        drop(ended)
+                self._prefix_cache.release(entry)
+        free_caches(ended)
 
     def discard(self, requests: Collection[int]) -> Collection[int]:
-        """Drop these requests and all that share batch caches with them. Return the latter."""
-        entries = [self._requests[request] for request in requests if request in self._requests]
-        members = (member for entry in entries if entry.batch for member in entry.batch.members)
-        others = dict.fromkeys(
-            member.request for member in members if member.request not in requests
-        )
-        for request in (*requests, *others):
+        """Drop the requests of a failed step. Return the others that were lost with them."""
+        batch_mates = self._find_batch_mates(requests)
+        for request in (*requests, *batch_mates):
             if (entry := self._requests.pop(request, None)) is not None:
                 entry.batch = entry.caches = None
-            if self._prefixes is not None:
-                self._prefixes.discard(request)
+            if self._prefix_cache is not None:
+                self._prefix_cache.discard(request)
         mx.clear_cache()
-        return others.keys()
+        return batch_mates
+
+    def _find_batch_mates(self, requests: Collection[int]) -> list[int]:
+        """Return the other requests whose KV is in the same arrays as that of `requests`."""
+        batch_mates = []
+        for request in requests:
+            entry = self._requests.get(request)
+            if entry is None or entry.batch is None:
+                continue
+            for member in entry.batch.members:
+                if member.request not in requests and member.request not in batch_mates:
+                    batch_mates.append(member.request)
+        return batch_mates
 
     def clear(self) -> None:
-        drop(self._requests.values())
+        free_caches(self._requests.values())
         self._requests.clear()
         self._checkpoint_blocks.clear()
-        if self._prefixes is not None:
-            self._prefixes.clear()
+        if self._prefix_cache is not None:
+            self._prefix_cache.clear()
 
     def usage(self) -> tuple[int, int]:
         """Return the numbers of blocks of running requests, and of ended ones."""
         running_blocks = sum(blocks_for(entry.seq_len) for entry in self._requests.values())
-        return running_blocks, self._prefixes.blocks_kept if self._prefixes is not None else 0
+        return (
+            running_blocks,
+            self._prefix_cache.num_retained_blocks if self._prefix_cache is not None else 0,
+        )
 
     def resize(self, num_blocks: int, max_requests: int) -> None:
         self.spec = self.spec.resized(num_blocks, max_requests)
         self._drop_checkpoint_blocks(
             [block for block in self._checkpoint_blocks if block >= num_blocks]
         )
-        if self._prefixes is not None:
-            self._prefixes.forget_from(num_blocks)
-        self._make_room(hits={})
+        if self._prefix_cache is not None:
+            self._prefix_cache.evict_blocks_from(num_blocks)
+        unused_tokens = self._shrink_padding_to_fit()
+        if self._prefix_cache is not None:
+            self._prefix_cache.copy_hits_and_compact(hits={}, max_garbage=unused_tokens)
         mx.clear_cache()
 
     def free_memory(self) -> int:
@@ -222,60 +246,64 @@ class MlxKVCache:
     @contextmanager
     def scratch(self) -> Iterator[int]:
         """Act as an empty cache within the context. Yields a block id to use; any would do."""
-        saved = self._requests, self._prefixes, self._enforces_capacity, self._checkpoint_blocks
+        saved = self._requests, self._prefix_cache, self._enforces_capacity, self._checkpoint_blocks
         self._requests = {}
-        self._prefixes = None
+        self._prefix_cache = None
         self._enforces_capacity = False
         self._checkpoint_blocks = {}
         try:
             yield 0
         finally:
-            self._requests, self._prefixes, self._enforces_capacity, self._checkpoint_blocks = saved
+            self._requests, self._prefix_cache, self._enforces_capacity, self._checkpoint_blocks = (
+                saved
+            )
+
+    # Offloading KV blocks to disk.
 
     def block_format(self) -> BlockFormat:
         """Describe an offloaded block: the keys and values of one cache after the other.
 
-        A block is padded while the stage skips layers.
+        The size is that for all loaded layers. If fewer are active, blocks are padded with zeros.
         """
-        self._require_prefixes()
-        return BlockFormat(self.spec.block_bytes, f"mlx {self._layout()}")
+        self._require_prefix_cache()
+        return BlockFormat(self.spec.block_bytes, f"mlx {self._get_layout()}")
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
-        return self._require_prefixes().owners(blocks)
+        return self._require_prefix_cache().owners(blocks)
 
     def read(self, blocks: Sequence[int]) -> list[Buffer | None]:
         """Serialize blocks for offloading; None for a block whose KV is gone."""
-        parts = self._block_parts()
-        size = self.spec.block_bytes
-        return [
-            None if arrays is None else state.to_bytes(arrays, parts).ljust(size, b"\0")
-            for arrays in self._require_prefixes().arrays_of(blocks)
-        ]
+        layout = self._get_layout()
+        serialized: list[Buffer | None] = []
+        for arrays in self._require_prefix_cache().get_block_arrays(blocks):
+            if arrays is None:
+                serialized.append(None)
+            else:
+                data = serialization.serialize_kv_block(arrays, layout)
+                serialized.append(data.ljust(self.spec.block_bytes, b"\0"))
+        return serialized
 
     def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
         """Append blocks from `read` to a request that has `index` full blocks."""
-        blocks = [state.from_bytes(block, self._block_parts()) for block in data]
-        # Join the blocks along the position axis. Keys and values alternate in the result.
-        arrays = [mx.concatenate(list(parts), axis=2) for parts in zip(*blocks, strict=True)]
-        caches = state.kv_of(self.caches_of(request))
-        grow_by_blocks(caches, len(data) * BLOCK_TOKENS)
-        for cache, keys, values in zip(caches, arrays[::2], arrays[1::2], strict=True):
-            cache.update_and_fetch(keys, values)
-        mx.eval([cache.state for cache in caches])
+        layout = self._get_layout()
+        serialization.append_kv_blocks(self.unbatch_request(request), layout, data)
         self.commit(request, index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
 
+    # The state of recurrent and sliding-window layers. It is serialized into checkpoint blocks for
+    # the prefix cache, and snapshotted on the device to roll back rejected draft tokens.
+
     def read_state(self, request: int) -> Buffer:
-        return state.read_state(self.caches_of(request), self._layout())
+        return serialization.serialize_state(self.unbatch_request(request), self._get_layout())
 
     def write_state(self, request: int, data: Buffer) -> None:
         entry = self._requests[request]
-        state.write_state(unbatch(entry), self._layout(), data, entry.seq_len)
+        serialization.load_state(unbatch(entry), self._get_layout(), data, entry.seq_len)
 
     def snapshot(self, request: int) -> object:
-        return state.snapshot(self.caches_of(request))
+        return state.snapshot(self.unbatch_request(request))
 
     def restore(self, request: int, snapshot: Any) -> None:
-        state.restore(self.caches_of(request), snapshot)
+        state.restore(self.unbatch_request(request), snapshot)
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
         return [self._checkpoint_blocks[block] for block in blocks]
@@ -287,31 +315,16 @@ class MlxKVCache:
         for block in blocks:
             self._checkpoint_blocks.pop(block, None)
 
-    def _require_prefixes(self) -> PrefixCache:
-        if self._prefixes is None:
+    def _require_prefix_cache(self) -> PrefixCache:
+        if self._prefix_cache is None:
             raise CannotOffload("this model's caches cannot be divided into blocks")
-        return self._prefixes
+        return self._prefix_cache
 
-    def _layout(self) -> state.CacheLayout:
+    def _get_layout(self) -> state.CacheLayout:
         """Return the layout for the layers that run now."""
-        layers = len(self._stage.own_layers)
-        if layers not in self._layouts:
-            self._layouts[layers] = state.layout_of(self._stage, self._dtype)
-        if (layout := self._layouts[layers]) is None:
+        num_layers = len(self._stage.active_layers)
+        if num_layers not in self._layouts:
+            self._layouts[num_layers] = state.infer_cache_layout(self._stage, self._dtype)
+        if (layout := self._layouts[num_layers]) is None:
             raise CannotOffload("this model's caches cannot be divided into blocks")
         return layout
-
-    def _block_parts(self) -> list[state.ArraySpec]:
-        """Return the shapes and dtypes of one block: the keys, then the values, of each cache."""
-        return [
-            # (1, kv_heads, BLOCK_TOKENS, head_dim)
-            state.ArraySpec((*part.shape[:2], BLOCK_TOKENS, part.shape[3]), part.dtype)
-            for part in self._layout().kv
-        ]
-
-
-def example_caches(stage: MlxStage, dtype: mx.Dtype) -> Caches:
-    """Return caches of two tokens, to read shapes and dtypes from; nothing is evaluated."""
-    caches = stage.make_caches()
-    stage.forward(dummy_inputs(stage, 2, dtype), caches)
-    return caches

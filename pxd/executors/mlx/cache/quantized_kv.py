@@ -12,39 +12,38 @@ from typing import Any
 import mlx.core as mx
 
 from pxd.executors.loading.model_files import check_kv_dims, refuse_kv_bits
-from pxd.executors.mlx.cache.state import kv_of, layout_of
+from pxd.executors.mlx.cache.state import get_kv_caches, infer_cache_layout
 from pxd.executors.mlx.stage import Caches, MlxStage
 
 
 def quantize_kv(stage: MlxStage, dtype: mx.Dtype) -> None:
     """Make a stage keep the KV of later requests in 8 bits. Raises `ExecutorError`."""
-    layout = layout_of(stage, dtype)
+    layout = infer_cache_layout(stage, dtype)
     if layout is None:
         raise refuse_kv_bits("mlx-lm keeps this model's KV in caches of another kind")
-    # Leave out the shadows: tiny caches at the end of the list, which only exist for making masks.
-    num_caches = len(kv_of(stage.without_shadows(stage.make_caches())))
+    num_caches = len(get_kv_caches(stage.get_layer_caches(stage.make_caches())))
     kv_specs = layout.kv[: 2 * num_caches]  # keys and values of each
     head_dims = [array.shape[3] for array in kv_specs]
-    check_kv_dims(head_dims, whole_model=stage.first and stage.last)
+    check_kv_dims(head_dims, whole_model=stage.is_first and stage.is_last)
     # A layer temporarily needs three such arrays: its dequantized keys, its dequantized values, and
     # a contiguous copy of the integers of both.
-    stage.unpack_bytes = 3 * max((array.nbytes for array in kv_specs), default=0)
+    stage.dequant_bytes_per_token = 3 * max((array.nbytes for array in kv_specs), default=0)
     # Override the method for this stage only.
-    vars(stage)["forward"] = partial(_forward, stage, stage.forward)
+    vars(stage)["forward"] = partial(_forward_with_quantized_kv, stage, stage.forward)
     try:
-        layout_of(stage, dtype)  # a dry run with packed KV
+        infer_cache_layout(stage, dtype)  # a dry run with packed KV
     except (IndexError, TypeError, ValueError) as error:
         raise refuse_kv_bits("mlx-lm's code for this model reads its caches directly") from error
 
 
-def _forward(
+def _forward_with_quantized_kv(
     stage: MlxStage,
     forward: Callable[[mx.array, Caches], mx.array],
     inputs: mx.array,
     caches: Caches,
 ) -> mx.array:
     """Run `forward` with caches that quantize what they store, and dequantize what they return."""
-    quantized = kv_of(stage.without_shadows(caches))
+    quantized = get_kv_caches(stage.get_layer_caches(caches))
     for cache in quantized:
         cache.update_and_fetch = partial(_update_and_fetch, cache)
     try:

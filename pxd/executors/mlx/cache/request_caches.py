@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import mlx.core as mx
 from mlx_lm.models.cache import BatchKVCache, KVCache
 
-from pxd.executors.mlx.cache.state import compact, kv_of, leaves
+from pxd.executors.mlx.cache.state import compact_state, flatten_caches, get_kv_caches
 from pxd.executors.mlx.stage import Caches
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 
@@ -42,31 +42,32 @@ class DecodeBatch:
     def __init__(self, members: Sequence[RequestCaches]) -> None:
         self.members: list[RequestCaches] = []
         self.caches: Caches = []
-        self.join(members)
+        self.add(members)
 
     @property
     def padding(self) -> int:
-        return padding_of({request: request.seq_len for request in self.members})
+        return count_padding_tokens({request: request.seq_len for request in self.members})
 
     def dissolve(self) -> None:
         """Give every member its own caches again."""
-        self.leave(self.members, keep_caches=True)
+        self.remove(self.members, keep_caches=True)
 
-    def join(self, newcomers: Sequence[RequestCaches]) -> None:
+    def add(self, to_add: Sequence[RequestCaches]) -> None:
         """Append requests that have caches of their own."""
         # Each request's caches are popped as they are merged, which frees their memory.
-        unmerged = [unbatch(request) for request in newcomers]
+        unmerged = [unbatch(request) for request in to_add]
         for layer in range(len(unmerged[0])):
-            # `merge` is a class method, reached through the first newcomer's cache of this layer.
-            merged = unmerged[0][0].merge([caches.pop(0) for caches in unmerged])
+            layer_caches = [caches.pop(0) for caches in unmerged]
+            merged = layer_caches[0].merge(layer_caches)  # a class method
+            del layer_caches
             if self.members:
                 self.caches[layer].extend(merged)
             else:
                 self.caches.append(merged)
             del merged
             mx.eval(self.caches[layer].state)
-        self.members.extend(newcomers)
-        for request in newcomers:
+        self.members.extend(to_add)
+        for request in to_add:
             request.caches = None
             request.batch = self
 
@@ -77,44 +78,50 @@ class DecodeBatch:
             mx.eval(cache.state)
         self.members = members
 
-    def leave(self, leavers: Iterable[RequestCaches], *, keep_caches: bool) -> None:
+    def remove(self, to_remove: Iterable[RequestCaches], *, keep_caches: bool) -> None:
         """Take requests out; with `keep_caches`, each keeps its row as its own caches."""
-        leaver_ids = {id(request) for request in leavers}
-        staying_rows = [
-            row for row, request in enumerate(self.members) if id(request) not in leaver_ids
-        ]
-        leaving_rows = [
-            row for row, request in enumerate(self.members) if id(request) in leaver_ids
-        ]
-        caches_by_row: dict[int, Caches] = {row: [] for row in leaving_rows if keep_caches}
-        lengths = [request.seq_len for request in self.members]
-        if all(lengths[row] < max(lengths) for row in staying_rows):
-            # The batch would keep the memory for its longest request, so dissolve it.
-            caches_by_row |= {row: [] for row in staying_rows}
-            leaving_rows = leaving_rows + staying_rows
-            staying_rows = []
+        removed = set(to_remove)
+        staying = [member for member in self.members if member not in removed]
+        leaving = [member for member in self.members if member in removed]
+        to_extract = list(leaving) if keep_caches else []
+        max_seq_len = max((member.seq_len for member in self.members), default=0)
+        if all(member.seq_len < max_seq_len for member in staying):
+            # The arrays would stay as wide as the longest request, which is leaving. Dissolve the
+            # batch to free that memory.
+            to_extract += staying
+            leaving += staying
+            staying = []
+        extracted = self._split_caches(to_extract, staying)
+        for member in leaving:
+            member.caches = extracted.get(member)
+            member.batch = None
+        self.members = staying
+
+    def _split_caches(
+        self, to_extract: Sequence[RequestCaches], staying: Sequence[RequestCaches]
+    ) -> dict[RequestCaches, Caches]:
+        """Copy out the rows of `to_extract`, and shrink the batch to the rows of `staying`."""
+        rows = {member: row for row, member in enumerate(self.members)}
+        extracted: dict[RequestCaches, Caches] = {member: [] for member in to_extract}
         for layer in range(len(self.caches)):
             # If nobody stays, free each layer's cache as soon as its rows are extracted.
-            cache = self.caches[layer] if staying_rows else self.caches.pop(0)
-            changed = [cache.extract(row) for row in caches_by_row]
+            batch_cache = self.caches[layer] if staying else self.caches.pop(0)
+            new_caches = [batch_cache.extract(rows[member]) for member in to_extract]
             # Otherwise these requests would keep the whole batch's arrays alive.
-            compact(changed)
-            for caches, extracted in zip(caches_by_row.values(), changed, strict=True):
-                caches.append(extracted)
-            if staying_rows:
-                cache.filter(mx.array(staying_rows))
-                changed.append(cache)
-            mx.eval([updated.state for updated in changed])
-        for row in leaving_rows:
-            self.members[row].caches = caches_by_row.get(row)
-            self.members[row].batch = None
-        self.members = [self.members[row] for row in staying_rows]
+            compact_state(new_caches)
+            for member, cache in zip(to_extract, new_caches, strict=True):
+                extracted[member].append(cache)
+            if staying:
+                batch_cache.filter(mx.array([rows[member] for member in staying]))
+                new_caches.append(batch_cache)
+            mx.eval([cache.state for cache in new_caches])
+        return extracted
 
 
 def unbatch(request: RequestCaches) -> Caches:
     """Take the request out of its batch, if it is in one, and return its own caches."""
     if request.batch is not None:
-        request.batch.leave([request], keep_caches=True)
+        request.batch.remove([request], keep_caches=True)
     if request.caches is None:
         raise RuntimeError(f"request {request.request} has lost its caches")
     return request.caches
@@ -129,20 +136,23 @@ def slice_kv(request: RequestCaches, start: int, end: int) -> list[mx.array]:
     batch = request.batch
     arrays = []
     row = batch.members.index(request) if batch else 0
-    for cache in kv_of(batch.caches if batch else unbatch(request)):
+    for cache in get_kv_caches(batch.caches if batch else unbatch(request)):
         padding = cache.left_padding[row].item() if isinstance(cache, BatchKVCache) else 0
         for array in (cache.keys, cache.values):
             arrays.append(array[row : row + 1, :, padding + start : padding + end, :])
     return arrays
 
 
-def grow_by_blocks(caches: Caches, count: int) -> None:
-    """Let caches that are about to get `count` tokens grow by blocks, not by 256 positions."""
-    for cache in leaves(caches):
+def align_growth_to_blocks(caches: Caches, num_tokens: int) -> None:
+    """Let caches that are about to get `num_tokens` tokens grow by blocks, not by 256 positions."""
+    for cache in flatten_caches(caches):
         if type(cache) is KVCache:
             # `offset` is the cache's length, and `step` how much mlx-lm allocates when it is full.
-            cache.step = round_up_to_blocks(cache.offset + count) - cache.offset
-            if cache.keys is not None and cache.offset < cache.keys.shape[2] < cache.offset + count:
+            cache.step = round_up_to_blocks(cache.offset + num_tokens) - cache.offset
+            if (
+                cache.keys is not None
+                and cache.offset < cache.keys.shape[2] < cache.offset + num_tokens
+            ):
                 # It is about to grow. Drop its unused tail first, so it ends at a block boundary.
                 cache.keys, cache.values = cache.keys_and_values()
         elif type(cache).__module__ == KVCache.__module__ and hasattr(cache, "step"):
@@ -150,7 +160,7 @@ def grow_by_blocks(caches: Caches, count: int) -> None:
             cache.step = BLOCK_TOKENS
 
 
-def padding_of(lengths: Mapping[RequestCaches, int]) -> int:
+def count_padding_tokens(lengths: Mapping[RequestCaches, int]) -> int:
     """Return the max positions that a batch takes beyond the blocks of its requests.
 
     `lengths` has each request's tokens before the one that it decodes next.
@@ -181,7 +191,7 @@ def group_by_length(
         padding = 0
         for group in groups:
             if len(group) > 1:
-                padding += padding_of({request: lengths[request] for request in group})
+                padding += count_padding_tokens({request: lengths[request] for request in group})
         if padding <= max_padding:
             return groups, padding
         pass_cost //= 2
@@ -190,20 +200,20 @@ def group_by_length(
 
 def merge_into_batch(requests: Sequence[RequestCaches]) -> DecodeBatch:
     """Make a batch of exactly these requests, with as little copying as possible."""
-    best = _largest_overlap(requests)
-    if best is None:
+    batch = _find_batch_to_reuse(requests)
+    if batch is None:
         return DecodeBatch(requests)
     wanted = {id(request) for request in requests}
-    leavers = [member for member in best.members if id(member) not in wanted]
-    if leavers:
-        best.leave(leavers, keep_caches=True)
-    newcomers = [request for request in requests if request.batch is not best]
-    if newcomers:
-        best.join(newcomers)
-    return best
+    to_remove = [member for member in batch.members if id(member) not in wanted]
+    if to_remove:
+        batch.remove(to_remove, keep_caches=True)
+    to_add = [request for request in requests if request.batch is not batch]
+    if to_add:
+        batch.add(to_add)
+    return batch
 
 
-def _largest_overlap(requests: Sequence[RequestCaches]) -> DecodeBatch | None:
+def _find_batch_to_reuse(requests: Sequence[RequestCaches]) -> DecodeBatch | None:
     """Return the batch that has the most of these requests; None if none is in a batch."""
     counts: dict[DecodeBatch, int] = {}
     for request in requests:
@@ -212,12 +222,12 @@ def _largest_overlap(requests: Sequence[RequestCaches]) -> DecodeBatch | None:
     return max(counts, key=lambda batch: counts[batch], default=None)
 
 
-def drop(requests: Iterable[RequestCaches]) -> None:
+def free_caches(requests: Iterable[RequestCaches]) -> None:
     """Free the caches of requests that are gone."""
     batches: dict[DecodeBatch, list[RequestCaches]] = {}
     for request in requests:
         request.caches = None
         if request.batch is not None:
             batches.setdefault(request.batch, []).append(request)
-    for batch, leavers in batches.items():
-        batch.leave(leavers, keep_caches=False)
+    for batch, to_remove in batches.items():
+        batch.remove(to_remove, keep_caches=False)

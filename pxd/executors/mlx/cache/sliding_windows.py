@@ -14,36 +14,24 @@ import mlx.nn as nn
 from mlx_lm.models.base import create_attention_mask
 from mlx_lm.models.cache import CacheList, KVCache, RotatingKVCache, make_prompt_cache
 
-from pxd.executors.mlx.config import text_of
+from pxd.executors.mlx.config import get_text_config
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.scheduler.blocks import MAX_STATE_WINDOW
 
 
-def add_windows(model: nn.Module, config: Config) -> None:
+def add_missing_sliding_windows(model: nn.Module, config: Config) -> None:
     """Add missing sliding windows. Raises `ExecutorError` if the model cannot have them."""
-    windows = _configured_windows(text_of(config), len(model.layers))
+    windows = _configured_windows(get_text_config(config), len(model.layers))
     if not any(windows):
         return
     caches = make_prompt_cache(model)
     if len(caches) != len(windows):
         return  # The caches cannot be matched to layers.
-    is_rotating = [isinstance(cache, RotatingKVCache) for cache in caches]
     if any(not isinstance(cache, KVCache) for cache in caches):
-        # The model chooses its own kinds of cache. Only check that it agrees with the
-        # configuration.
-        types = set(text_of(config).get("layer_types") or ())
-        has_usual_types = types == {"sliding_attention", "full_attention"}
-        if (
-            has_usual_types
-            and any(is_rotating)
-            and is_rotating != [bool(window) for window in windows]
-        ):
-            raise ExecutorError(
-                f"config.json gives some layers a sliding window in layer_types, but mlx-lm's "
-                f"{config.get('model_type')} gives it to other layers"
-            )
-        return  # Its code handles windows.
+        # The model chooses its own kinds of cache, so its code handles windows.
+        _check_windows_match(caches, windows, config)
+        return
     for layer, window in zip(model.layers, windows, strict=True):
         if not {"mask", "cache"} <= inspect.signature(type(layer).__call__).parameters.keys():
             raise ExecutorError(
@@ -59,7 +47,20 @@ def add_windows(model: nn.Module, config: Config) -> None:
     object.__setattr__(model, "make_cache", make_cache)
 
 
-def keep_large_windows(model: nn.Module) -> None:
+def _check_windows_match(caches: list[Any], windows: list[int | None], config: Config) -> None:
+    """Raise `ExecutorError` if the model has windows in other layers than config.json says."""
+    layer_types = set(get_text_config(config).get("layer_types") or ())
+    if layer_types != {"sliding_attention", "full_attention"}:
+        return
+    is_rotating = [isinstance(cache, RotatingKVCache) for cache in caches]
+    if any(is_rotating) and is_rotating != [bool(window) for window in windows]:
+        raise ExecutorError(
+            f"config.json gives some layers a sliding window in layer_types, but mlx-lm's "
+            f"{config.get('model_type')} gives it to other layers"
+        )
+
+
+def use_full_cache_for_large_windows(model: nn.Module) -> None:
     """Make windows that are too large to save as state keep every position, as on PyTorch.
 
     A request can then start at any prefix. The model's masks hide what is outside the window.
@@ -76,19 +77,21 @@ def keep_large_windows(model: nn.Module) -> None:
         object.__setattr__(model, "make_cache", lambda: [*map(convert, make_cache())])
 
 
-def _configured_windows(text: Config, num_layers: int) -> list[int]:
-    """Return the window of each layer; 0 if it attends to all positions."""
-    window = text.get("sliding_window")
-    types = text.get("layer_types")
-    max_positions = text.get("max_position_embeddings") or 1 << 40  # else practically unlimited
+def _configured_windows(text_config: Config, num_layers: int) -> list[int | None]:
+    """Return the window of each layer; None if it attends to all positions."""
+    window = text_config.get("sliding_window")
+    types = text_config.get("layer_types")
+    max_positions = (
+        text_config.get("max_position_embeddings") or 1 << 40
+    )  # else practically unlimited
     if not isinstance(window, int) or window >= max_positions:
-        return [0] * num_layers
+        return [None] * num_layers
     if not types:
         return [window] * num_layers
-    return [window if layer_type == "sliding_attention" else 0 for layer_type in types]
+    return [window if layer_type == "sliding_attention" else None for layer_type in types]
 
 
-def _use_layer_mask(layer: nn.Module, window: int) -> None:
+def _use_layer_mask(layer: nn.Module, window: int | None) -> None:
     """Make `layer` use a mask for its own cache, because the model makes one for all layers."""
     layer_class = type(layer)
     signature = inspect.signature(layer_class.__call__)

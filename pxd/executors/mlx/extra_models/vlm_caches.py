@@ -20,14 +20,14 @@ _LATEST_ENTRY = 2
 _NUM_SLOTS = 3
 
 
-def recurrent_view(cache: ArraysCache) -> Any:
+def make_recurrent_view(cache: ArraysCache) -> Any:
     """Return a cache of mlx-vlm's that shares its list of arrays with `cache`."""
     view = vlm.ArraysCache(0)
     view.cache = cache.cache
     return view
 
 
-def _append(cache: KVCache, keys: mx.array) -> mx.array:
+def _append_keys(cache: KVCache, keys: mx.array) -> mx.array:
     """Store float ``(1, n, width)`` without values. Returns ``(1, positions, width)``."""
     # Store them as one KV head, whose values have a width of 0.
     all_keys, _ = cache.update_and_fetch(keys[:, None], keys[:, None, :, :0])
@@ -45,11 +45,11 @@ class IndexedKVView:
 
     def update_indexer(self, keys: mx.array, _positions: mx.array) -> tuple[mx.array, mx.array]:
         """Append float ``(1, n, width)``. Returns all keys, and int32 ``(1, positions)``."""
-        keys = _append(self._index, keys)
+        keys = _append_keys(self._index, keys)
         return keys, mx.arange(keys.shape[1])[None]
 
 
-def pooling_caches() -> tuple[KVCache, ArraysCache]:
+def make_pooling_caches() -> tuple[KVCache, ArraysCache]:
     """Create the caches in which a `PoolingView` stores its entries and its state."""
     return KVCache(), ArraysCache(_NUM_SLOTS)
 
@@ -112,7 +112,7 @@ class PoolingView(vlm.PoolingCache):
         # Cut each entry into `ratio` parts, and store one part for each token of this pass.
         padded = mx.pad(recent, [(0, 0), (0, 0), (0, -width % ratio)])
         parts = padded.reshape(1, -1, padded.shape[2] // ratio)
-        spread = _append(self._kv, parts[:, self._kv.offset % ratio :][:, : self._num_tokens])
+        spread = _append_keys(self._kv, parts[:, self._kv.offset % ratio :][:, : self._num_tokens])
         num_entries = self._kv.offset // ratio
         if not num_entries:
             return new

@@ -1,9 +1,11 @@
 """Gives mlx-vlm's language models the interface of mlx-lm's models.
 
-Their weights have the names that they have in mlx-vlm's copies.
+Each wrapper implements:
 
-Each wrapper has `make_cache`, which creates mlx-lm's caches for pxd to manage; `views`, which
-adapts those for one pass of mlx-vlm's code; and `sanitize`, which renames the files' tensors.
+- `make_cache`, which creates mlx-lm's caches for pxd to manage;
+- `adapt_caches`, which wraps those for one forward pass of mlx-vlm's code;
+- `sanitize`, which gives the checkpoint's tensors the names that mlx-vlm uses;
+- `find_earliest_dependency`, which limits where the model can be cut into stages.
 
 In sparse attention, an *indexer* chooses the positions that a token attends to, and a *compressor*
 pools several positions into one entry.
@@ -11,7 +13,6 @@ pools several positions into one entry.
 
 from functools import partial
 from importlib import import_module
-from itertools import starmap
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,12 +23,12 @@ from mlx_vlm.models import cache as vlm
 from mlx_vlm.models.linear import DECODE_BLOCK_SIZE
 
 from pxd.executors.mlx import patches
-from pxd.executors.mlx.config import text_of
+from pxd.executors.mlx.config import get_text_config
 from pxd.executors.mlx.extra_models.vlm_caches import (
     IndexedKVView,
     PoolingView,
-    pooling_caches,
-    recurrent_view,
+    make_pooling_caches,
+    make_recurrent_view,
 )
 from pxd.models.config import Config
 from pxd.planning.cost.tensors import IGNORED
@@ -35,7 +36,7 @@ from pxd.planning.cost.tensors import IGNORED
 Weights = dict[str, mx.array]
 
 
-def _vlm_module(name: str) -> Any:
+def _import_vlm_module(name: str) -> Any:
     return import_module(f"mlx_vlm.models.{name}")
 
 
@@ -50,7 +51,7 @@ class VlmLanguageModel(nn.Module):
     def __init__(self, package: str, args: Any) -> None:
         super().__init__()
         self.args = args
-        self.language_model = _vlm_module(f"{package}.language").LanguageModel(args)
+        self.language_model = _import_vlm_module(f"{package}.language").LanguageModel(args)
 
     @property
     def layers(self) -> list[Any]:
@@ -67,14 +68,14 @@ class VlmLanguageModel(nn.Module):
         They are declared because a short dry run would miss what indexers choose in long contexts,
         and token ids that are evaluated early.
         """
-        needed = [self.first_needed(index) for index in range(len(self.layers))]
-        return tuple(cut for cut in range(1, len(needed)) if min(needed[cut:]) >= cut)
+        dependencies = [self.find_earliest_dependency(index) for index in range(len(self.layers))]
+        return tuple(cut for cut in range(1, len(dependencies)) if min(dependencies[cut:]) >= cut)
 
-    def first_needed(self, index: int) -> int:
+    def find_earliest_dependency(self, index: int) -> int:
         """Return the first layer that must be in the same stage as layer `index`."""
         raise NotImplementedError
 
-    def views(self, caches: list[Any]) -> list[Any]:
+    def adapt_caches(self, caches: list[Any]) -> list[Any]:
         """Return the caches as mlx-vlm's code expects them."""
         return caches
 
@@ -82,30 +83,37 @@ class VlmLanguageModel(nn.Module):
         """Turn int32 ``(batch, n)`` into float logits ``(batch, n, vocab)``."""
         # The code around the inner model keeps positions between calls, and may bypass the layers.
         outer = self.language_model
-        hidden = outer.model(tokens, cache=self.views(cache))
+        hidden = outer.model(tokens, cache=self.adapt_caches(cache))
         # Without an `lm_head`, it is tied to the embedding.
         return outer.get("lm_head", outer.model.embed_tokens.as_linear)(hidden)
 
 
-def _language_weights(weights: Weights, prefix: str) -> Weights:
-    """Return the language model's tensors, with those of its inner model under `prefix`."""
-    named = {}
+def _rename_language_weights(weights: Weights, prefix: str) -> Weights:
+    """Return the language model's tensors, with those of its decoder under `prefix`.
+
+    "model.norm.weight", "language_model.model.norm.weight" and "model.language_model.norm.weight"
+    all become ``prefix + "norm.weight"``.
+    """
+    renamed = {}
     for name, value in weights.items():
-        short = name.removeprefix("language_model.")
-        if short.startswith("model."):
-            short = prefix + short.removeprefix("model.").removeprefix("language_model.")
-        if not IGNORED.search(name):
-            named[f"language_model.{short}" if short.startswith("lm_head.") else short] = value
-    return named
+        if IGNORED.search(name):
+            continue
+        new_name = name.removeprefix("language_model.")
+        if new_name.startswith("model."):
+            new_name = prefix + new_name.removeprefix("model.").removeprefix("language_model.")
+        elif new_name.startswith("lm_head."):
+            new_name = f"language_model.{new_name}"
+        renamed[new_name] = value
+    return renamed
 
 
-def _indexer_of(layers: list[Any], index: int) -> int:
+def _find_indexer_layer(layers: list[Any], index: int) -> int:
     """Return the layer whose indexer chooses positions for layer `index`, which may be itself."""
     # True: reuses an earlier layer's choice. False: has an indexer. None: has no sparse attention.
-    shares = [getattr(layer.self_attn, "skip_topk", None) for layer in layers]
-    if not shares[index]:
+    skips_topk = [getattr(layer.self_attn, "skip_topk", None) for layer in layers]
+    if not skips_topk[index]:
         return index
-    return max(earlier for earlier in range(index) if shares[earlier] is False)
+    return max(earlier for earlier in range(index) if skips_topk[earlier] is False)
 
 
 class VlmGlmDsa(VlmLanguageModel):
@@ -115,7 +123,7 @@ class VlmGlmDsa(VlmLanguageModel):
 
     def __init__(self, config: Config) -> None:
         defaults = {"topk_method": "noaux_tc", "scoring_func": "sigmoid", "moe_layer_freq": 1}
-        args = _vlm_module("glm_moe_dsa.config").ModelConfig.from_dict(defaults | config)
+        args = _import_vlm_module("glm_moe_dsa.config").ModelConfig.from_dict(defaults | config)
         super().__init__("glm_moe_dsa", args)
         for layer in self.layers:
             if layer.self_attn.indexer is not None:
@@ -125,15 +133,15 @@ class VlmGlmDsa(VlmLanguageModel):
     def cast_predicate(self) -> Any:
         return None  # mlx-vlm's predicate fails for this model.
 
-    def first_needed(self, index: int) -> int:
-        return _indexer_of(self.layers, index)
+    def find_earliest_dependency(self, index: int) -> int:
+        return _find_indexer_layer(self.layers, index)
 
     def make_cache(self) -> list[Any]:
         vlm_caches = self.language_model.make_cache()
         return [CacheList(*(KVCache() for _ in cache.caches)) for cache in vlm_caches]
 
     def sanitize(self, weights: Weights) -> Weights:
-        return _vlm_module("glm_moe_dsa.glm_moe_dsa").Model.sanitize(self, weights)
+        return _import_vlm_module("glm_moe_dsa.glm_moe_dsa").Model.sanitize(self, weights)
 
 
 def _attend_in_slices(
@@ -142,7 +150,7 @@ def _attend_in_slices(
     queries: mx.array,
     latents: mx.array,
     new: mx.array,
-    chosen: mx.array,
+    topk_indices: mx.array,
     *rest: Any,
 ) -> tuple[mx.array, mx.array]:
     """Run GLM-5.3's sparse attention for a few queries at a time.
@@ -152,46 +160,52 @@ def _attend_in_slices(
     Args:
         queries: Float ``(1, heads, n, head_dim)``.
         latents: Float ``(1, 1, positions, rank)``.
-        chosen: The positions that each query attends to, int32 ``(1, n, k)``.
+        topk_indices: The positions that each query attends to, int32 ``(1, n, k)``.
 
     Returns:
-        Float ``(1, n, heads * head_dim)``, and `chosen`.
+        Float ``(1, n, heads * head_dim)``, and `topk_indices`.
     """
     count = queries.shape[2]
     # Slice only if the context has more positions than a query can choose.
-    size = DECODE_BLOCK_SIZE if latents.shape[2] > chosen.shape[2] else count
+    slice_size = DECODE_BLOCK_SIZE if latents.shape[2] > topk_indices.shape[2] else count
     attend = partial(original, attention)
     outputs = [
-        attend(queries[:, :, i : i + size], latents, new, chosen[:, i : i + size], *rest)[0]
-        for i in range(0, count, size)
+        attend(
+            queries[:, :, i : i + slice_size],
+            latents,
+            new,
+            topk_indices[:, i : i + slice_size],
+            *rest,
+        )[0]
+        for i in range(0, count, slice_size)
     ]
-    return mx.concatenate(outputs, axis=1), chosen
+    return mx.concatenate(outputs, axis=1), topk_indices
 
 
 class VlmGlmNext(VlmLanguageModel):
     """GLM-5.3."""
 
     def __init__(self, config: Config) -> None:
-        args = _vlm_module("glm5_next.config").TextConfig.from_dict(text_of(config))
+        args = _import_vlm_module("glm5_next.config").TextConfig.from_dict(get_text_config(config))
         super().__init__("glm5_next", args)
         patches.wrap_glm_attention(_attend_in_slices)
 
-    def first_needed(self, index: int) -> int:
-        return _indexer_of(self.layers, index)
+    def find_earliest_dependency(self, index: int) -> int:
+        return _find_indexer_layer(self.layers, index)
 
     def make_cache(self) -> list[Any]:
         def make_layer_cache(layer: Any) -> Any:
             if layer.is_linear:
                 return ArraysCache(2)  # the convolution's inputs, and the recurrent state
-            indexer = () if layer.self_attn.skip_topk else (KVCache(), *pooling_caches())
+            indexer = () if layer.self_attn.skip_topk else (KVCache(), *make_pooling_caches())
             return CacheList(KVCache(), *indexer)
 
-        return [*map(make_layer_cache, self.layers)]
+        return [make_layer_cache(layer) for layer in self.layers]
 
-    def views(self, caches: list[Any]) -> list[Any]:
+    def adapt_caches(self, caches: list[Any]) -> list[Any]:
         def make_view(cache: Any) -> Any:
             if type(cache) is ArraysCache:
-                return recurrent_view(cache)
+                return make_recurrent_view(cache)
             # None replaces mlx-vlm's last cache, which would keep keys and values for every head:
             # 64 times the latents.
             if len(cache.caches) == 1:  # a layer without an indexer
@@ -200,17 +214,19 @@ class VlmGlmNext(VlmLanguageModel):
             pool = PoolingView(pool_kv, pool_state, self.args.index_kpool)
             return latents, indexer_keys, pool, None
 
-        return [*map(make_view, caches)]
+        return [make_view(cache) for cache in caches]
 
     def sanitize(self, weights: Weights) -> Weights:
-        return self.language_model.sanitize(_language_weights(weights, "language_model.model."))
+        return self.language_model.sanitize(
+            _rename_language_weights(weights, "language_model.model.")
+        )
 
 
 class VlmQwenExp(VlmLanguageModel):
     """Qwen3.8-Flash-Next."""
 
     def __init__(self, config: Config) -> None:
-        text = text_of(config)
+        text = get_text_config(config)
         if text.get("ple_storage"):
             raise ValueError("its n-gram embeddings are in other files (ple_storage)")
         if text.get("rope_scaling"):
@@ -219,12 +235,14 @@ class VlmQwenExp(VlmLanguageModel):
         rope = {"mrope_section": [11, 11, 10], "partial_rotary_factor": 1.0}
         text = text | {"rope_parameters": rope | text["rope_parameters"]}
         text["output_gate_type"] = text.get("output_gate_type") or text["hidden_act"]
-        super().__init__("qwen4_exp", _vlm_module("qwen4_exp.config").TextConfig.from_dict(text))
+        super().__init__(
+            "qwen4_exp", _import_vlm_module("qwen4_exp.config").TextConfig.from_dict(text)
+        )
         self.config = SimpleNamespace(text_config=self.args)
         patches.keep_delta_rule_lazy()
         patches.bound_qwen_mask()
 
-    def first_needed(self, index: int) -> int:
+    def find_earliest_dependency(self, index: int) -> int:
         # Layers with an n-gram embedding (`ple_layer_ids`, counted from 1) need the token ids,
         # which only the first stage has.
         return 0 if index + 1 in self.args.ple_layer_ids else index
@@ -236,23 +254,28 @@ class VlmQwenExp(VlmLanguageModel):
                 return ArraysCache(4 if index + 1 in self.args.ple_layer_ids else 2)
             return CacheList(KVCache(), KVCache())  # attention's KV, and the indexer's keys
 
-        return [*starmap(make_layer_cache, enumerate(self.layers))]
+        return [make_layer_cache(index, layer) for index, layer in enumerate(self.layers)]
 
-    def views(self, caches: list[Any]) -> list[Any]:
+    def adapt_caches(self, caches: list[Any]) -> list[Any]:
         return [
-            recurrent_view(cache) if type(cache) is ArraysCache else IndexedKVView(*cache.caches)
+            make_recurrent_view(cache)
+            if type(cache) is ArraysCache
+            else IndexedKVView(*cache.caches)
             for cache in caches
         ]
 
     def sanitize(self, weights: Weights) -> Weights:
-        named = _language_weights(weights, "model.language_model.")
-        return _vlm_module("qwen4_exp.qwen4_exp").Model.sanitize(self, named)
+        named = _rename_language_weights(weights, "model.language_model.")
+        return _import_vlm_module("qwen4_exp.qwen4_exp").Model.sanitize(self, named)
 
 
 _SPARSE_RATIO = 4
-_RATIOS = {"compressed_sparse_attention": _SPARSE_RATIO, "heavily_compressed_attention": 128}
+_COMPRESS_RATIOS = {
+    "compressed_sparse_attention": _SPARSE_RATIO,
+    "heavily_compressed_attention": 128,
+}
 """By layer type, the positions that are pooled into one entry. Other layers get 0: no pooling."""
-_SAVED_BY_TRANSFORMERS = {".attn.norm.": ".attn.kv_norm.", "hc_head.hc_": "hc_head."}
+_TRANSFORMERS_RENAMES = {".attn.norm.": ".attn.kv_norm.", "hc_head.hc_": "hc_head."}
 
 
 class VlmDeepseekV4(VlmLanguageModel):
@@ -260,13 +283,13 @@ class VlmDeepseekV4(VlmLanguageModel):
 
     def __init__(self, config: Config) -> None:
         main, compress = (config["rope_parameters"][name] for name in ("main", "compress"))
-        if config["compress_rates"] != _RATIOS:
-            raise ValueError(f"its compress_rates are not {_RATIOS}")
+        if config["compress_rates"] != _COMPRESS_RATIOS:
+            raise ValueError(f"its compress_rates are not {_COMPRESS_RATIOS}")
         usual_yarn = compress.get("attention_factor") == 1 and compress.get("truncate", True)
         if main["rope_type"] != "default" or not (usual_yarn or compress["rope_type"] == "default"):
             raise ValueError("its rope is scaled in an unusual way")
         settings = {
-            "compress_ratios": [_RATIOS.get(kind, 0) for kind in config["layer_types"]],
+            "compress_ratios": [_COMPRESS_RATIOS.get(kind, 0) for kind in config["layer_types"]],
             "num_hash_layers": config["mlp_layer_types"].count("hash_moe"),
             "rope_theta": main["rope_theta"],
             "compress_rope_theta": compress["rope_theta"],
@@ -274,10 +297,10 @@ class VlmDeepseekV4(VlmLanguageModel):
             "index_block": 0,  # or it would only estimate which entries score highest
             "vision_n_layers": 0,
         }
-        args = _vlm_module("deepseek_v4.config").ModelConfig.from_dict(config | settings)
+        args = _import_vlm_module("deepseek_v4.config").ModelConfig.from_dict(config | settings)
         super().__init__("deepseek_v4", args)
 
-    def first_needed(self, index: int) -> int:
+    def find_earliest_dependency(self, index: int) -> int:
         return 0 if index < self.args.num_hash_layers else index  # Token ids choose experts.
 
     def make_cache(self) -> list[Any]:
@@ -286,12 +309,12 @@ class VlmDeepseekV4(VlmLanguageModel):
             if not ratio:
                 return CacheList(window)
             if ratio == _SPARSE_RATIO:  # It also has an indexer, with a compressor of its own.
-                return CacheList(window, *pooling_caches(), *pooling_caches())
-            return CacheList(window, *pooling_caches())
+                return CacheList(window, *make_pooling_caches(), *make_pooling_caches())
+            return CacheList(window, *make_pooling_caches())
 
-        return [*map(make_layer_cache, self.args.compress_ratios)]
+        return [make_layer_cache(ratio) for ratio in self.args.compress_ratios]
 
-    def views(self, caches: list[Any]) -> list[Any]:
+    def adapt_caches(self, caches: list[Any]) -> list[Any]:
         def make_view(ratio: int, cache: Any) -> Any:
             pairs = zip(cache.caches[1::2], cache.caches[2::2], strict=True)
             pools = (
@@ -299,12 +322,16 @@ class VlmDeepseekV4(VlmLanguageModel):
             )
             return vlm.CacheList(cache[0], *pools) if ratio else cache[0]
 
-        views = [*map(make_view, self.args.compress_ratios, caches)]
-        # The mask of all layers comes from the first window, which a later stage leaves empty.
-        filled = max((cache[0] for cache in caches), key=lambda window: window.offset)
-        return views if caches[0][0].offset == filled.offset else [filled, *views[1:]]
+        adapted = list(map(make_view, self.args.compress_ratios, caches))
+        # The model builds every layer's mask from the window of layer 0. That is empty if layer 0
+        # belongs to another stage, so substitute a window that has the right length.
+        windows = [cache[0] for cache in caches]
+        longest_window = max(windows, key=lambda window: window.offset)
+        if windows[0].offset != longest_window.offset:
+            adapted[0] = longest_window
+        return adapted
 
     def sanitize(self, weights: Weights) -> Weights:
-        for old, new in _SAVED_BY_TRANSFORMERS.items():
+        for old, new in _TRANSFORMERS_RENAMES.items():
             weights = {name.replace(old, new): value for name, value in weights.items()}
-        return _vlm_module("deepseek_v4.deepseek_v4").Model.sanitize(self, weights)
+        return _import_vlm_module("deepseek_v4.deepseek_v4").Model.sanitize(self, weights)

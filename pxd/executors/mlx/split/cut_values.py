@@ -1,18 +1,17 @@
 """Sends extra values along with the hidden state, for models whose later layers need them.
 
-Some models pass every layer a result of the first one, or of the embedding. At a cut, such values
-become extra columns of the hidden states.
+Some models pass every layer a result of the first one, or of the embedding. Between stages, such
+values become extra columns of the hidden states.
 
-A *cut* is the layer boundary between two stages. `pack` and `unpack` encode these *carried* values.
-The other functions find them in a layer's arguments on the sending stage, and put them there on the
-receiving one.
+The sending stage reads them from a layer's arguments (`get_at_path`) and calls `pack`. The
+receiving stage calls `unpack`, and puts them into its layers' arguments (`replace_at_path`).
 """
 
 import copy
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import mlx.core as mx
 import mlx.nn as nn
@@ -20,35 +19,42 @@ import mlx.nn as nn
 Arguments = dict[Any, Any]
 """A layer's call arguments, by position or keyword."""
 
-Path = tuple[Any, ...]
-"""Where an array is in a call: a position or keyword, then items or attributes inside it."""
+ArgumentPath = tuple[Any, ...]
+"""Where an array is in a call. (2, 0) means ``args[2][0]``, and ("a", "b") ``kwargs["a"].b``."""
 
-PARTS = 3
+FLOAT32_PARTS = 3
 """A float32 is sent as a sum of this many 16-bit floats: its 24 significant bits are 3 times 8."""
+
+
+class ValueUse(NamedTuple):
+    """A layer that gets a value, and where the value is in that layer's arguments."""
+
+    layer: int
+    path: ArgumentPath
 
 
 @dataclass(frozen=True)
 class CarriedValue:
     """Describes a value that is sent along with the hidden state."""
 
-    uses: tuple[tuple[int, Path], ...]  # the layers that receive it, and where
-    order: tuple[int, ...]  # its axes, with batch and position first
-    rest: tuple[int, ...]  # its sizes along the other axes
+    uses: tuple[ValueUse, ...]
+    axis_order: tuple[int, ...]  # its axes, with batch and position first
+    feature_shape: tuple[int, ...]  # its sizes along the other axes
     dtype: mx.Dtype | None  # None if it is the hidden state's own
 
     @property
     def size(self) -> int:
         """How many elements the value has for each token."""
-        return math.prod(self.rest)
+        return math.prod(self.feature_shape)
 
-    def parts(self, hidden: mx.Dtype) -> int:
+    def num_parts(self, hidden: mx.Dtype) -> int:
         """Return how many elements of the hidden state's dtype encode each element of the value."""
-        return 1 if self.dtype is None or hidden == mx.float32 else PARTS
+        return 1 if self.dtype is None or hidden == mx.float32 else FLOAT32_PARTS
 
 
-def columns(carried: Sequence[CarriedValue], hidden: mx.Dtype) -> int:
+def count_carried_columns(carried: Sequence[CarriedValue], hidden: mx.Dtype) -> int:
     """Return how many columns these values add to a hidden state of this type."""
-    return sum(spec.size * spec.parts(hidden) for spec in carried)
+    return sum(spec.size * spec.num_parts(hidden) for spec in carried)
 
 
 def pack(hidden: mx.array, carried: Sequence[CarriedValue], values: Sequence[mx.array]) -> mx.array:
@@ -58,9 +64,9 @@ def pack(hidden: mx.array, carried: Sequence[CarriedValue], values: Sequence[mx.
     """
     parts = [hidden]
     for spec, value in zip(carried, values, strict=True):
-        remainder = value.transpose(spec.order).reshape(*hidden.shape[:2], -1)
+        remainder = value.transpose(spec.axis_order).reshape(*hidden.shape[:2], -1)
         # Each part holds what the earlier ones have lost by rounding.
-        for _ in range(spec.parts(hidden.dtype)):
+        for _ in range(spec.num_parts(hidden.dtype)):
             parts.append(remainder.astype(hidden.dtype))
             remainder = remainder.astype(mx.float32) - parts[-1].astype(mx.float32)
     return mx.concatenate(parts, axis=-1) if len(parts) > 1 else hidden
@@ -76,8 +82,8 @@ def unpack(
     values = []
     start = hidden_size
     for spec in carried:
-        end = start + spec.size * spec.parts(packed.dtype)
-        parts = list(mx.split(packed[..., start:end], spec.parts(packed.dtype), axis=-1))
+        end = start + spec.size * spec.num_parts(packed.dtype)
+        parts = list(mx.split(packed[..., start:end], spec.num_parts(packed.dtype), axis=-1))
         start = end
         # Sum the parts, smallest first.
         value = parts.pop()
@@ -85,49 +91,49 @@ def unpack(
             value = parts.pop().astype(mx.float32) + value.astype(mx.float32)
         if spec.dtype is not None:
             value = value.astype(spec.dtype)
-        value = value.reshape(*value.shape[:2], *spec.rest)
-        # Undo the transposition by `spec.order`.
-        values.append(value.transpose([spec.order.index(axis) for axis in range(value.ndim)]))
+        value = value.reshape(*value.shape[:2], *spec.feature_shape)
+        # Undo the transposition by `spec.axis_order`.
+        values.append(value.transpose([spec.axis_order.index(axis) for axis in range(value.ndim)]))
     return packed[..., :hidden_size], values
 
 
-def arguments_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+def merge_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
     return {**dict(enumerate(args)), **kwargs}
 
 
 def copy_arguments(arguments: Arguments) -> Arguments:
     """Copy a call's arguments, so that the layer cannot change them."""
-    return {k: copy.copy(v) if _is_bundle(v) else v for k, v in arguments.items()}
+    return {k: copy.copy(v) if _is_array_container(v) else v for k, v in arguments.items()}
 
 
-def arrays_in(arguments: Arguments) -> dict[Path, mx.array]:
+def find_arrays(arguments: Arguments) -> dict[ArgumentPath, mx.array]:
     """Return all arrays in a call's arguments, of any shape and dtype, except those in caches."""
-    arrays: dict[Path, mx.array] = {}
+    arrays: dict[ArgumentPath, mx.array] = {}
     for key, value in arguments.items():
         arrays.update(_walk(value, (key,)))
     return arrays
 
 
-def _walk(value: Any, path: Path) -> Iterator[tuple[Path, mx.array]]:
+def _walk(value: Any, path: ArgumentPath) -> Iterator[tuple[ArgumentPath, mx.array]]:
     if isinstance(value, mx.array):
         yield path, value
     elif isinstance(value, list | tuple):
         for index, item in enumerate(value):
             yield from _walk(item, (*path, index))
-    elif _is_bundle(value):
+    elif _is_array_container(value):
         for name, item in vars(value).items():
             if isinstance(item, mx.array):
                 yield (*path, name), item
 
 
-def _is_bundle(value: Any) -> bool:
+def _is_array_container(value: Any) -> bool:
     """Whether `value` is a plain object of the model's code, such as one that groups arrays."""
     is_from_model = type(value).__module__.startswith("mlx_lm.models.")
     is_cache = hasattr(value, "update_and_fetch") or hasattr(value, "make_mask")
     return is_from_model and not is_cache and not isinstance(value, nn.Module)
 
 
-def get_at_path(path: Path, arguments: Arguments) -> Any:
+def get_at_path(path: ArgumentPath, arguments: Arguments) -> Any:
     """Return what is at `path` in a call. Raises LookupError, AttributeError or TypeError."""
     key, *steps = path
     value = arguments[key]
@@ -136,15 +142,15 @@ def get_at_path(path: Path, arguments: Arguments) -> Any:
     return value
 
 
-def replace_at_path(holder: Any, steps: Sequence[Any], value: mx.array) -> Any:
+def replace_at_path(container: Any, steps: Sequence[Any], value: mx.array) -> Any:
     """Copy an argument, with `value`, of any shape and dtype, replacing the array at `steps`."""
     if not steps:
         return value
     step, *rest = steps
     if isinstance(step, str):
-        clone = copy.copy(holder)
-        setattr(clone, step, replace_at_path(getattr(holder, step), rest, value))
+        clone = copy.copy(container)
+        setattr(clone, step, replace_at_path(getattr(container, step), rest, value))
         return clone
-    items = list(holder)
+    items = list(container)
     items[step] = replace_at_path(items[step], rest, value)
-    return items if isinstance(holder, list) else tuple(items)
+    return items if isinstance(container, list) else tuple(items)

@@ -1,4 +1,4 @@
-"""Finds a model's decoder layers, and provides stand-ins that replace them."""
+"""Finds a model's decoder layers, and provides a proxy that intercepts a layer's calls."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,6 +17,7 @@ class LayerList:
 
     layers: list[Any]
     prefix: str  # parameters of layer i are named ``{prefix}{i}.…``
+    parent_name: str  # of the module that has the list, such as "model"; "" is the top level
 
 
 def find_layers(model: nn.Module) -> LayerList:
@@ -29,11 +30,12 @@ def find_layers(model: nn.Module) -> LayerList:
             for key, value in module.items():
                 has_same_length = isinstance(value, list) and len(value) == len(layers)
                 if has_same_length and all(a is b for a, b in zip(value, layers, strict=True)):
-                    return LayerList(value, f"{name}.{key}." if name else f"{key}.")
+                    prefix = f"{name}.{key}." if name else f"{key}."
+                    return LayerList(value, prefix, parent_name=name)
     raise CannotSplit("its decoder layers are not one list")
 
 
-class Standin(nn.Module):
+class LayerProxy(nn.Module):
     """Replaces a layer and looks like it, because models check layers' types and attributes.
 
     The layer itself stays out of the module tree: its parameters no longer belong to the model.

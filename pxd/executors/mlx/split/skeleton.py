@@ -12,33 +12,36 @@ from typing import Any
 import mlx.nn as nn
 from mlx_lm.models.deepseek_v32 import Indexer
 
-from pxd.executors.mlx.cache.sliding_windows import add_windows, keep_large_windows
+from pxd.executors.mlx.cache.sliding_windows import (
+    add_missing_sliding_windows,
+    use_full_cache_for_large_windows,
+)
 from pxd.executors.mlx.config import read_config
-from pxd.executors.mlx.extra_models.vlm import needs_vlm, vlm_classes
-from pxd.executors.mlx.ignored_settings import check_ignored
-from pxd.executors.mlx.rotary import set_rotary
-from pxd.executors.mlx.vision.multimodal_models import mlx_lm_classes
+from pxd.executors.mlx.extra_models.vlm import get_vlm_classes, needs_vlm
+from pxd.executors.mlx.ignored_settings import check_ignored_settings
+from pxd.executors.mlx.rotary import correct_rope_modules
+from pxd.executors.mlx.vision.multimodal_models import get_mlx_lm_classes
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.rope_scaling import Yarn
 
 # What a model's constructor may raise for a configuration that it cannot handle.
-_UNUSABLE = (
+_CONSTRUCTOR_ERRORS = (
     ValueError, TypeError, KeyError, IndexError, AttributeError, ArithmeticError,
     NotImplementedError,
 )  # fmt: skip
 
 
-def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
+def get_model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
     """Return mlx-lm's or mlx-vlm's classes for the model and its arguments.
 
     Raises `ExecutorError` if there are none or the configuration lacks what they need.
     """
     if needs_vlm(config):
-        return vlm_classes(config)
+        return get_vlm_classes(config)
     model_type = config.get("model_type")
     try:
-        model_class, args_class = mlx_lm_classes(config)
+        model_class, args_class = get_mlx_lm_classes(config)
     except (ValueError, KeyError, AttributeError) as error:
         raise ExecutorError(
             f"this pxd cannot run {model_type} models: mlx-lm {version('mlx-lm')} has no code for "
@@ -50,10 +53,10 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
             f"mlx-lm cannot run {model_type} models here: its code needs a package that is not "
             "installed"
         ) from error
-    absent = [name for name in _required_settings(args_class) if name not in config]
-    if absent:
+    missing = [name for name in _required_settings(args_class) if name not in config]
+    if missing:
         raise ExecutorError(
-            f"config.json lacks {', '.join(absent)}, which {model_type} models need; "
+            f"config.json lacks {', '.join(missing)}, which {model_type} models need; "
             "get a complete config.json from the model's source"
         )
     return model_class, args_class
@@ -71,10 +74,10 @@ def _required_settings(args_class: Any) -> list[str]:
 def build_model(model_class: Any, arguments: Any, config: Config) -> nn.Module:
     """Build a model. Raises `ExecutorError` if it would not compute what `config` specifies."""
     model: nn.Module = model_class(arguments)
-    check_ignored(model, config)
-    set_rotary(model, config)
-    add_windows(model, config)
-    keep_large_windows(model)
+    check_ignored_settings(model, config)
+    correct_rope_modules(model, config)
+    add_missing_sliding_windows(model, config)
+    use_full_cache_for_large_windows(model)
     for module in model.modules():
         if type(module) is Indexer:
             # The indexer chooses the positions of sparse attention. mlx-lm leaves its norm at MLX's
@@ -86,10 +89,10 @@ def build_model(model_class: Any, arguments: Any, config: Config) -> nn.Module:
 def make_skeleton(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> nn.Module:
     """Build the model in `path` without evaluating anything. Raises `ExecutorError`."""
     config = read_config(path, tied=tied, yarn=yarn)
-    model_class, args_class = model_classes(config)
+    model_class, args_class = get_model_classes(config)
     try:
         return build_model(model_class, args_class.from_dict(config), config)
-    except _UNUSABLE as error:
+    except _CONSTRUCTOR_ERRORS as error:
         library = "mlx-vlm" if needs_vlm(config) else "mlx-lm"
         raise ExecutorError(
             f"{library} cannot build the {config.get('model_type')} model in {path}: {error}"

@@ -27,9 +27,9 @@ from pxd.executors.tensor_parallel.pinned_tls import as_file
 from pxd.process.worker_socket import enlarge_buffers
 from pxd.wire import CollectiveKind, LinkSpec
 
-MAX_MESSAGE = 1 << 16
+MAX_MESSAGE_BYTES = 1 << 16
 LOOPBACK = "127.0.0.1"
-_CONNECT = """
+_DIAL_SCRIPT = """
 import signal, socket, sys, time
 signal.alarm(30)  # The executor may be killed meanwhile.
 while True:
@@ -61,12 +61,12 @@ class MlxCollective:
             raise ExecutorError(f"the all-reduce of MLX's {kind} is wrong")
 
     def all_reduce(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
-        with self.evaluated():
+        with self.evaluate_on_exit():
             total = self.all_sum(mx.array(values))
         return np.array(total)
 
     def all_sum(self, values: mx.array) -> mx.array:
-        """Return the lazy sum of all ranks' floats. Call this within `evaluated`."""
+        """Return the lazy sum of all ranks' floats. Call this within `evaluate_on_exit`."""
         if self._last_sum is not None:
             # Chain the sums, so that all ranks run them in the same order. MLX would order them by
             # what is evaluated, which differs between ranks.
@@ -75,7 +75,7 @@ class MlxCollective:
         return self._last_sum
 
     @contextmanager
-    def evaluated(self) -> Iterator[None]:
+    def evaluate_on_exit(self) -> Iterator[None]:
         """Evaluate all sums at the end of the block, even unused ones. Raises `GroupBroken`."""
         try:
             yield
@@ -89,14 +89,14 @@ class MlxCollective:
             self._last_sum = None
 
 
-def _init(backend: str, rank: int, variable: str, content: object, **options: Any) -> Any:
+def _init_backend(backend: str, rank: int, env_name: str, content: object, **options: Any) -> Any:
     """Start a backend, which reads `content` from the file that an environment variable names."""
     with as_file(json.dumps(content).encode()) as path:
-        os.environ |= {"MLX_RANK": str(rank), variable: path}
+        os.environ |= {"MLX_RANK": str(rank), env_name: path}
         try:
             return mx.distributed.init(strict=True, backend=backend, **options)
         finally:
-            del os.environ["MLX_RANK"], os.environ[variable]
+            del os.environ["MLX_RANK"], os.environ[env_name]
 
 
 def _start_jaccl(spec: LinkSpec, link: Messenger) -> Any:
@@ -108,12 +108,12 @@ def _start_jaccl(spec: LinkSpec, link: Messenger) -> Any:
 
     def all_gather(data: bytes) -> list[bytes]:
         link.send(data)
-        received = [bytes(link.receive(peer.rank, MAX_MESSAGE)) for peer in spec.peers]
+        received = [bytes(link.receive(peer.rank, MAX_MESSAGE_BYTES)) for peer in spec.peers]
         return [*received[: spec.rank], data, *received[spec.rank :]]
 
     # JACCL wants a matrix: row i names the devices by which rank i reaches each rank.
     rows = all_gather(" ".join(devices).encode())
-    return _init(
+    return _init_backend(
         "jaccl",
         spec.rank,
         "MLX_IBV_DEVICES",
@@ -128,7 +128,7 @@ def _start_ring(spec: LinkSpec, link: Messenger) -> Any:
     MLX takes no sockets: it listens, and whoever connects first is its neighbor. So it gets two
     connections on loopback, whose descriptors are then replaced by the link's sockets.
     """
-    # `server` plays the next rank, which MLX dials. The `_CONNECT` script plays the previous one.
+    # `server` plays the next rank, which MLX dials. `_DIAL_SCRIPT` plays the previous one.
     with socket.create_server((LOOPBACK, 0)) as server:
         with socket.create_server((LOOPBACK, 0)) as unused_port:
             listen_address = unused_port.getsockname()
@@ -137,10 +137,10 @@ def _start_ring(spec: LinkSpec, link: Messenger) -> Any:
         addresses = [next_address] * (len(spec.peers) + 1)
         addresses[spec.rank] = listen_address
         hosts = [[f"{host}:{port}"] for host, port in addresses]
-        command = [sys.executable, "-I", "-S", "-c", _CONNECT, *map(str, listen_address)]
+        command = [sys.executable, "-I", "-S", "-c", _DIAL_SCRIPT, *map(str, listen_address)]
         with subprocess.Popen(command) as connecting:
             try:
-                group = _init("ring", spec.rank, "MLX_HOSTFILE", hosts)
+                group = _init_backend("ring", spec.rank, "MLX_HOSTFILE", hosts)
             finally:
                 connecting.kill()
         # Find MLX's two sockets among this process's, and put the real neighbors in their place.

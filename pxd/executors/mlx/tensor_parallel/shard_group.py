@@ -25,7 +25,7 @@ class _Ratio(float):
 
     def __init__(self, exact: Fraction) -> None:
         self.exact = exact
-        self.divided: list[int] = []
+        self.dividends: list[int] = []
         """The counts that have been divided by it."""
 
     def __mul__(self, count: Any) -> int:
@@ -37,7 +37,7 @@ class _Ratio(float):
         return _Ratio(self.exact + count)
 
     def __rfloordiv__(self, count: Any) -> int:
-        self.divided.append(count)
+        self.dividends.append(count)
         return _exact_int(count / self.exact)
 
     def __rmod__(self, count: Any) -> int:
@@ -61,8 +61,8 @@ class ShardGroup:
     def __init__(self, shard: Shard | None = None) -> None:
         rank = shard.rank if shard else 0
         shares = shard.shares if shard else (1,)
-        self.own_rank = rank  # the real index, unlike `rank()`
-        self.ranks = len(shares)  # the real number, unlike `size()`
+        self.tp_rank = rank  # the real index, unlike `rank()`
+        self.tp_size = len(shares)  # the real number, unlike `size()`
         self._rank = _Ratio(Fraction(sum(shares[:rank]), shares[rank]))
         self._size = _Ratio(Fraction(sum(shares), shares[rank]))
         self.all_sum: AllSum | None = None
@@ -75,7 +75,7 @@ class ShardGroup:
     def size(self) -> _Ratio:
         return self._size
 
-    def own_part(self, array: mx.array, axis: int) -> mx.array:
+    def slice_shard(self, array: mx.array, axis: int) -> mx.array:
         """Return the rank's slice along `axis` of any array. Raises `ValueError`."""
         count = array.shape[axis] // self._size
         start = self._rank * count

@@ -17,7 +17,7 @@ import mlx.core as mx
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.mlx.passes import MIN_TOKENS, RowChunk, split_batch
+from pxd.executors.mlx.passes import MIN_CHUNK_TOKENS, RowChunk, split_batch
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.stage import Caches
 from pxd.executors.mlx.tensor_parallel.distributed import MlxCollective
@@ -46,14 +46,14 @@ class MlxShardedRunner(MlxRunner):
     ) -> ForwardOutput:
         # All-reduce only here, and not in the KV cache's dry runs, which ranks make independently.
         lazy_collective = self._collective if isinstance(self._collective, MlxCollective) else None
-        self._group.all_sum = lazy_collective.all_sum if lazy_collective else self._all_sum
+        self._group.all_sum = lazy_collective.all_sum if lazy_collective else self._all_sum_on_host
         try:
-            with lazy_collective.evaluated() if lazy_collective else nullcontext():
+            with lazy_collective.evaluate_on_exit() if lazy_collective else nullcontext():
                 return super()._run(batch, inputs, before_pass)
         finally:
             self._group.all_sum = None
 
-    def _all_sum(self, values: mx.array) -> mx.array:
+    def _all_sum_on_host(self, values: mx.array) -> mx.array:
         """All-reduce on the host. This evaluates the graph so far, and so waits for the GPU."""
         if self._collective is None:
             return values
@@ -65,27 +65,32 @@ class MlxShardedRunner(MlxRunner):
         if self._collective is None:
             return np.array([values], np.float32)
         # Each rank fills only its own row, so the sum has all rows.
-        rows = np.zeros((self._group.ranks, len(values)), np.float32)
-        rows[self._group.own_rank] = values
+        rows = np.zeros((self._group.tp_size, len(values)), np.float32)
+        rows[self._group.tp_rank] = values
         return self._collective.all_reduce(rows)
 
-    def _passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
-        max_pairs = 0  # Short chunks are never split.
-        if any(row.count > MIN_TOKENS for row in batch.rows):
-            max_pairs = int(self._all_gather([self._max_pairs]).min())
-        passes = split_batch(batch, max_pairs, batch_decodes=True)
-        decodes = passes[-1]
-        if len(decodes) > 1:
-            # Decodes share a pass only if they do on every rank. A negative id is a pass of one.
-            groups = self._grouped(decodes) if self.batch_decodes else []
-            pass_ids = {chunk: pass_id for pass_id, group in enumerate(groups) for chunk in group}
-            local_ids = [pass_ids.get(chunk, -1 - index) for index, chunk in enumerate(decodes)]
-            # Group the decodes by their pass ids on all ranks.
-            agreed = defaultdict(list)
-            for chunk, key in zip(decodes, self._all_gather(local_ids).T.tolist(), strict=True):
-                agreed[tuple(key)].append(chunk)
-            passes[-1:] = agreed.values()
+    def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
+        max_qk_pairs = 0  # Short chunks are never split.
+        if any(row.count > MIN_CHUNK_TOKENS for row in batch.rows):
+            max_qk_pairs = int(self._all_gather([self._max_qk_pairs]).min())
+        passes = split_batch(batch, max_qk_pairs, batch_decodes=True)
+        if len(passes[-1]) > 1:
+            decodes = passes.pop()
+            passes += self._agree_on_decode_groups(decodes)
         return passes
+
+    def _agree_on_decode_groups(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
+        """Group decodes so that two share a pass only if every rank would batch them."""
+        if self.batch_decodes:
+            local_groups = self._group_decodes(decodes)
+        else:
+            local_groups = [[chunk] for chunk in decodes]
+        group_ids = {chunk: index for index, group in enumerate(local_groups) for chunk in group}
+        gathered_ids = self._all_gather([group_ids[chunk] for chunk in decodes])
+        agreed_groups = defaultdict(list)
+        for chunk, ids_on_all_ranks in zip(decodes, gathered_ids.T.tolist(), strict=True):
+            agreed_groups[tuple(ids_on_all_ranks)].append(chunk)
+        return list(agreed_groups.values())
 
     def _merge_into_batch(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
         """Batch the chunks by request id, so that the rows have the same order on all ranks."""

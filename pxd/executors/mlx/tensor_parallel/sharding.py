@@ -20,7 +20,7 @@ from mlx_lm.models.minimax import ShardedRMSNorm
 
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.hooks import add_hook
-from pxd.executors.mlx.repack import format_of
+from pxd.executors.mlx.repack import get_repack_format
 from pxd.executors.mlx.split.layers import find_layers
 from pxd.executors.mlx.tensor_parallel.shard_group import ShardGroup
 from pxd.executors.protocol import ModelRefused
@@ -32,7 +32,7 @@ from pxd.weights.quantized_weight import MLX_GROUP_SIZES
 
 log = logging.getLogger("pxd.executors.mlx")
 
-CHECKED = frozenset(
+TESTED_MODELS = frozenset(
     {
         "deepseek_v2", "deepseek_v3", "deepseek_v32", "exaone_moe", "glm4_moe", "glm4_moe_lite",
         "glm_moe_dsa", "gpt_oss", "kimi_k25", "kimi_k3", "llama", "longcat_flash",
@@ -49,7 +49,7 @@ def shard_layers(
 ) -> None:
     """Narrow the layers in `layer_range` before their weights are read. Raises `ModelRefused`."""
     try:
-        _shard(model, model_files, layer_range, group, group.own_part)
+        _call_shard(model, model_files, layer_range, group, group.slice_shard)
     except ValueError as error:
         raise ModelRefused(f"{model_files.architecture} cannot have this share: {error}") from error
     for layer in model.layers[layer_range.start : layer_range.stop]:
@@ -57,10 +57,10 @@ def shard_layers(
         layer.update(tree_map(mx.contiguous, layer.parameters()))
         for module in layer.modules():
             if isinstance(module, ShardedRMSNorm):
-                add_hook(module, _uncompiled)
+                add_hook(module, _call_uncompiled)
 
 
-def _uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.array:
+def _call_uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.array:
     """Run `call` uncompiled, or it would keep the graph of its first call, without all-reduce."""
     mx.disable_compile()
     try:
@@ -72,20 +72,20 @@ def _uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.array:
 def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Config) -> Sharding:
     """Return how the model can be divided among ranks. This leaves `skeleton` unusable."""
     group = ShardGroup()
-    group_sizes = _group_sizes(config)
-    # This list grows during `_shard`: the group's size records every count that is divided by it.
-    counts = group.size().divided
+    group_sizes = _get_quant_group_sizes(config)
+    # This list grows during `_call_shard`: the size records every count that is divided by it.
+    counts = group.size().dividends
 
-    def note_cut(array: mx.array, axis: int) -> mx.array:
+    def record_slice(array: mx.array, axis: int) -> mx.array:
         if array.ndim > 1 and axis == -1:
             # Weights are quantized in groups along their rows, if these have a length that fits.
             columns = array.shape[-1]
             counts.extend(columns // size for size in group_sizes if columns % size == 0)
-        return group.own_part(array, axis)
+        return group.slice_shard(array, axis)
 
-    before = [tree_flatten(layer.parameters()) for layer in skeleton.layers]
+    unsharded = [tree_flatten(layer.parameters()) for layer in skeleton.layers]
     try:
-        _shard(skeleton, model_files, range(model_files.layers), group, note_cut)
+        _call_shard(skeleton, model_files, range(model_files.layers), group, record_slice)
     except ModelRefused as refusal:
         return Sharding(refusal=str(refusal))
     except Exception:
@@ -96,64 +96,67 @@ def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Conf
     if units < 2:
         columns = "groups of quantized weights" if group_sizes else "MLP columns"
         return Sharding(refusal=f"its KV heads and its {columns} have no common divisor")
-    layers = zip(before, skeleton.layers, model_files.layer_bytes, strict=True)
+    layers = zip(unsharded, skeleton.layers, model_files.layer_bytes, strict=True)
     return Sharding(
         units=units,
         replicated_bytes=tuple(
-            _replicated_bytes(parameters, layer, nbytes) for parameters, layer, nbytes in layers
+            _estimate_replicated_bytes(parameters, layer, nbytes)
+            for parameters, layer, nbytes in layers
         ),
         # `embed_q` marks latent attention (MLA), whose KV every rank needs in full.
         replicated_kv=any("embed_q" in module for module in skeleton.modules()),
     )
 
 
-def _replicated_bytes(before: Sequence[Any], layer: nn.Module, stored_bytes: int) -> int:
+def _estimate_replicated_bytes(
+    unsharded: Sequence[Any], layer: nn.Module, stored_bytes: int
+) -> int:
     """Estimate how much of a layer's `stored_bytes` every rank holds in full.
 
-    These are the parameters from `before` that `shard()` has not replaced. Matrices may be stored
+    These are the `unsharded` parameters that `shard()` has not replaced. Matrices may be stored
     quantized, so they count with the layer's mean bytes per value.
     """
     kept = {id(array) for _, array in tree_flatten(layer.parameters())}
-    per_value = stored_bytes / sum(array.size for _, array in before)
+    per_value = stored_bytes / sum(array.size for _, array in unsharded)
     sizes = (
         array.size * per_value if array.ndim > 1 and name.endswith("weight") else array.nbytes
-        for name, array in before
+        for name, array in unsharded
         if id(array) in kept
     )
     return min(round(sum(sizes)), stored_bytes)
 
 
-def _group_sizes(config: Config) -> set[int]:
+def _get_quant_group_sizes(config: Config) -> set[int]:
     """Return the sizes that groups of quantized weights may have once they are loaded."""
     if isinstance(config.get("quantization"), dict):
         return mlx_group_sizes(config["quantization"])
     if (settings := config.get("quantization_config")) is None:
         return set()
-    is_mx = format_of(config) is None or settings.get("quant_method") == "mxfp4"
+    is_mx = get_repack_format(config) is None or settings.get("quant_method") == "mxfp4"
     # MXFP4 and MXFP8 always have groups of 32. Repacked weights may get any of MLX's sizes.
     return {32} if is_mx else {*MLX_GROUP_SIZES}
 
 
-def _shard(
+def _call_shard(
     model: nn.Module,
     model_files: ModelFiles,
     layer_range: range,
     group: ShardGroup,
-    cut: Callable[[mx.array, int], mx.array],
+    slice_weight: Callable[[mx.array, int], mx.array],
 ) -> None:
-    """Call the model's `shard()` on `layer_range` only; ``cut(array, axis)`` slices each weight."""
-    owner = _language_model(model, model_files.architecture)
+    """Call the model's `shard()` on `layer_range` only, with a custom way to slice weights."""
+    shardable = _find_shardable_module(model, model_files.architecture)
     layers = find_layers(model).layers
     all_layers = list(layers)
 
     def split(original: Any, array: mx.array, parts: Any, axis: int = 0) -> Any:
         if parts is group.size():
             # `shard()` takes `split(array, size)[rank]`. A dictionary allows a fractional rank.
-            return {group.rank(): cut(array, axis)}
+            return {group.rank(): slice_weight(array, axis)}
         return original(array, parts, axis)
 
     with patches.splitting_with(split), ExitStack() as undo:
-        args = getattr(owner, "language_model", owner).args
+        args = getattr(shardable, "language_model", shardable).args
         if hasattr(args, "tie_word_embeddings"):
             # Qwen3.5 would also divide `lm_head`, which only rank 0 has.
             undo.callback(setattr, args, "tie_word_embeddings", args.tie_word_embeddings)
@@ -161,17 +164,23 @@ def _shard(
         # Show `shard()` only this stage's layers, and restore the list afterward.
         undo.callback(layers.__setitem__, slice(None), all_layers)
         layers[:] = all_layers[layer_range.start : layer_range.stop]
-        owner.shard(group)
+        shardable.shard(group)
 
 
-def _language_model(model: nn.Module, architecture: str) -> Any:
+def _find_shardable_module(model: nn.Module, architecture: str) -> Any:
     """Return the part of the model that has `shard()`. Raises `ModelRefused`."""
-    owner = model if hasattr(model, "shard") else getattr(model, "language_model", None)
-    if not hasattr(owner, "shard"):
+    shardable = model if hasattr(model, "shard") else getattr(model, "language_model", None)
+    if not hasattr(shardable, "shard"):
         raise ModelRefused(f"mlx-lm cannot shard {architecture} models")
-    # pxd may have subclassed the model, so find the nearest class that is mlx-lm's.
-    modules = (base.__module__.rpartition(".") for base in type(owner).__mro__)
-    module_name = next((name for package, _, name in modules if package == "mlx_lm.models"), "")
-    if module_name not in CHECKED:
+    if _find_mlx_lm_module(type(shardable)) not in TESTED_MODELS:
         raise ModelRefused(f"shards of {architecture} models are not checked on MLX")
-    return owner
+    return shardable
+
+
+def _find_mlx_lm_module(model_class: type) -> str | None:
+    """Return "llama" for `mlx_lm.models.llama.Model`, and for any subclass of it."""
+    for base in model_class.__mro__:
+        package, _, name = base.__module__.rpartition(".")
+        if package == "mlx_lm.models":
+            return name
+    return None

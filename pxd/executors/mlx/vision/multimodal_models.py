@@ -14,27 +14,30 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.utils import _get_classes
 
-from pxd.executors.mlx.config import text_of
+from pxd.executors.mlx.config import get_text_config
 from pxd.models.config import Config, ModelConfig
 from pxd.models.vision import vision_of
 from pxd.planning.cost.tensors import IGNORED
 
 Weights = dict[str, mx.array]
 
-_WRAPPERS = re.compile(r"^((model|language_model|text_model)\.)+")
-_ONE_EXPERT = re.compile(r"(.*\.mlp)\.experts\.(\d+)\.(.*)")
+_WRAPPER_PREFIXES = re.compile(r"^((model|language_model|text_model)\.)+")
+_UNSTACKED_EXPERT = re.compile(r"(.*\.mlp)\.experts\.(\d+)\.(.*)")
 _LM_HEAD = "language_model.lm_head.weight"
 
 
-def mlx_lm_classes(config: Config) -> tuple[Any, Any]:
+def get_mlx_lm_classes(config: Config) -> tuple[Any, Any]:
     """Return the classes of a model and its arguments. Raises what `_get_classes` raises."""
     model_type = config["model_type"]
     if model_type in ("qwen3_5_text", "qwen3_5_moe_text"):
         # transformers uses these names when it saves the models without vision.
         model_type = model_type.removesuffix("_text")
         model_class, args_class = _get_classes({"model_type": model_type})
-        return _adapted(model_class, model_type), args_class
-    if model_type in ("idefics3", "smolvlm") and text_of(config).get("model_type") == "llama":
+        return _make_adapted_class(model_class, model_type), args_class
+    if (
+        model_type in ("idefics3", "smolvlm")
+        and get_text_config(config).get("model_type") == "llama"
+    ):
         # mlx-lm has neither model, but its mistral3 also wraps a Llama as `language_model`.
         model_class, args_class = _get_classes({"model_type": "mistral3"})
     else:
@@ -42,28 +45,28 @@ def mlx_lm_classes(config: Config) -> tuple[Any, Any]:
     vision = vision_of(ModelConfig(config))
     if vision is None or vision.refusal:
         return model_class, args_class
-    return _adapted(model_class, model_type), args_class
+    return _make_adapted_class(model_class, model_type), args_class
 
 
 @cache
-def _adapted(model_class: Any, model_type: str) -> type:
+def _make_adapted_class(model_class: Any, model_type: str) -> type:
     """Return a subclass of `model_class` that takes weights with any source's names."""
 
     class LanguageModel(model_class):
         def sanitize(self, weights: Weights) -> Weights:
-            named = {
-                _mlx_lm_name(name): array
+            renamed = {
+                _to_mlx_lm_name(name): array
                 for name, array in weights.items()
                 if not IGNORED.search(name)
             }
             if model_type in ("qwen3_vl_moe", "qwen3_5_moe"):
-                named = _stack_experts(named)
+                renamed = _stack_experts(renamed)
             if model_type != "qwen3_vl_moe":
-                return super().sanitize(named)
+                return super().sanitize(renamed)
             # mlx-lm's `sanitize` insists on an `lm_head`, so a tied model gets a temporary one.
-            filler = {} if _LM_HEAD in named else {_LM_HEAD: mx.zeros(())}
+            filler = {} if _LM_HEAD in renamed else {_LM_HEAD: mx.zeros(())}
             converted = super().sanitize(
-                _experts_as_published(named, self.language_model.args) | filler
+                _transpose_experts_if_needed(renamed, self.language_model.args) | filler
             )
             return {name: array for name, array in converted.items() if name not in filler}
 
@@ -81,9 +84,9 @@ def _adapted(model_class: Any, model_type: str) -> type:
     return Gemma3 if model_type == "gemma3" else LanguageModel
 
 
-def _mlx_lm_name(name: str) -> str:
-    """Return a tensor's name in mlx-lm's model."""
-    short = _WRAPPERS.sub("", name)
+def _to_mlx_lm_name(name: str) -> str:
+    """Turn, for example, "model.text_model.norm.weight" into "language_model.model.norm.weight"."""
+    short = _WRAPPER_PREFIXES.sub("", name)
     return ("language_model." if short.startswith("lm_head.") else "language_model.model.") + short
 
 
@@ -92,7 +95,7 @@ def _stack_experts(weights: Weights) -> Weights:
     unstacked: defaultdict[str, dict[int, mx.array]] = defaultdict(dict)
     converted = {}
     for name, value in weights.items():
-        if match := _ONE_EXPERT.fullmatch(name):
+        if match := _UNSTACKED_EXPERT.fullmatch(name):
             mlp, expert, parameter = match.groups()
             unstacked[f"{mlp}.switch_mlp.{parameter}"][int(expert)] = value
         else:
@@ -102,7 +105,7 @@ def _stack_experts(weights: Weights) -> Weights:
     return converted
 
 
-def _experts_as_published(weights: Weights, args: Any) -> Weights:
+def _transpose_experts_if_needed(weights: Weights, args: Any) -> Weights:
     """Return `weights` with Qwen3-VL's experts as ``(experts, in, out)``.
 
     transformers saves ``(experts, out, in)``, and also tells the two apart by their shapes.

@@ -1,9 +1,7 @@
 """Loads a model's vision encoder, and encodes images with mlx-vlm's `get_input_embeddings`.
 
 Loading has three steps, so that memory can be checked before the last: the constructor builds the
-modules, `assign` gives them lazy weights, and `load` reads those. Tensors are matched to parameters
-by their *short names*, without the prefixes that differ between sources. A *block* is one of the
-encoder's transformer layers.
+modules, `assign` gives them lazy weights, and `load` reads those.
 """
 
 import copy
@@ -25,9 +23,9 @@ from pxd.executors.loading.model_files import listed
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.extra_models.vlm import import_vlm
 from pxd.executors.mlx.hooks import add_hook
-from pxd.executors.mlx.repack import convert, format_of
+from pxd.executors.mlx.repack import get_repack_format, repack_weights
 from pxd.executors.mlx.tensors import upcast
-from pxd.executors.mlx.vision.image_effects import ImageEffects
+from pxd.executors.mlx.vision.image_hooks import ImageHooks
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
@@ -37,10 +35,10 @@ from pxd.weights.safetensors import read_header
 
 Weights = dict[str, mx.array]
 
-_WRAPPERS = re.compile(r"^((model|language_model|visual|vision_tower|vision_model)\.)+")
+_WRAPPER_PREFIXES = re.compile(r"^((model|language_model|visual|vision_tower|vision_model)\.)+")
 """What differs between the names of makers, transformers' releases and mlx-vlm."""
 # Tensors that may be left over. "put_min" matches both `input_min` and `output_min`.
-_UNUSED = re.compile(r"^head\.|(position_ids|inv_freq|put_min|put_max)$")
+_IGNORED_TENSORS = re.compile(r"^head\.|(position_ids|inv_freq|put_min|put_max)$")
 
 
 class MlxVisionEncoder:
@@ -50,13 +48,13 @@ class MlxVisionEncoder:
     its own, so forward passes run between the encoder's blocks.
     """
 
-    def __init__(self, config: Config, effects: ImageEffects) -> None:
+    def __init__(self, config: Config, image_hooks: ImageHooks) -> None:
         """Build the encoder without weights; see `assign` and `load`. Raises `ExecutorError`."""
         self._config = config
         self._vision_models = import_vlm("pxd.executors.mlx.vision.vision_models", "vision")
         # A copy of the module, since forward passes hook into the stage's.
-        self._embedding = copy.copy(effects.embedding)
-        self._scale = effects.embedding_scale
+        self._embedding = copy.copy(image_hooks.embedding)
+        self._scale = image_hooks.embedding_scale
         try:
             self._model, self._blocks = self._vision_models.build_vision_model(
                 config, self._embed_tokens
@@ -65,7 +63,7 @@ class MlxVisionEncoder:
             raise ModelRefused(
                 f"mlx-vlm cannot build its vision encoder: {error!r:.300}"
             ) from error
-        self.started = self.finished = 0
+        self.num_started = self.num_finished = 0
         """The numbers of images whose encoding has started and finished."""
 
     @property
@@ -74,21 +72,23 @@ class MlxVisionEncoder:
 
     def check(self, directory: Path, model_files: ModelFiles) -> None:
         """Raise `ExecutorError` if the tensors do not fit, as far as the files at hand tell."""
-        if not _absent_tensors(model_files):
+        if not _find_missing_tensors(model_files):
             self.assign(directory, model_files)
             return
         # Compare module names, since the parts of quantized weights have other names.
-        stored = {_short_name(name).rpartition(".")[0] for name in _tensor_files(model_files)}
-        names = [*map(_short_name, self.weights)]
+        stored = {
+            _strip_prefixes(name).rpartition(".")[0] for name in _find_tensor_files(model_files)
+        }
+        names = [*map(_strip_prefixes, self.weights)]
         if lacking := [name for name in names if name.rpartition(".")[0] not in stored]:
             raise ModelRefused(f"its vision encoder lacks {listed(lacking)}")
 
     def assign(self, directory: Path, model_files: ModelFiles) -> None:
         """Assign the encoder's weights without reading them. Raises `ExecutorError`."""
-        if absent := _absent_tensors(model_files):
+        if absent := _find_missing_tensors(model_files):
             raise ModelRefused(f"this node's copy of it lacks {listed(absent)}")
         try:
-            _assign(self._model, _read_weights(directory, model_files, self._config))
+            _assign_weights(self._model, _read_weights(directory, model_files, self._config))
         except UNREADABLE as error:
             raise ModelRefused(f"its vision encoder cannot be read: {error!r:.300}") from error
 
@@ -114,15 +114,17 @@ class MlxVisionEncoder:
     def encode(self, inputs: ImageInputs) -> ImageEmbeddings:
         """Return an image's embeddings, float32 ``(1 + DeepStack layers, tokens, hidden)``."""
         self._vision_models.max_score_bytes.set(self._scratch_bytes)
-        self.started += 1
+        self.num_started += 1
         try:
             return self._encode(inputs)
         finally:
             mx.clear_cache()
-            self.finished += 1
+            self.num_finished += 1
 
     def _encode(self, inputs: ImageInputs) -> ImageEmbeddings:
-        arrays = {name: mx.array(_narrow(array.numpy())) for name, array in inputs.arrays.items()}
+        arrays = {
+            name: mx.array(_downcast_int64(array.numpy())) for name, array in inputs.arrays.items()
+        }
         features = self._model.get_input_embeddings(mx.array([inputs.tokens]), **arrays)
         # Qwen3-VL has further embeddings, to add after the language model's first layers.
         deepstack = features.deepstack_visual_embeds or ()
@@ -133,7 +135,7 @@ class MlxVisionEncoder:
         return np.array(embeddings)
 
 
-def _narrow(array: np.ndarray) -> np.ndarray:
+def _downcast_int64(array: np.ndarray) -> np.ndarray:
     """Convert int64 to int32, because Metal lacks some operations on int64."""
     return array.astype(np.int32) if array.dtype == np.int64 else array
 
@@ -147,50 +149,51 @@ def _run_block(
     return output
 
 
-def _short_name(name: str) -> str:
-    return _WRAPPERS.sub("", name)
+def _strip_prefixes(name: str) -> str:
+    """Turn, for example, "model.visual.blocks.0.norm1.bias" into "blocks.0.norm1.bias"."""
+    return _WRAPPER_PREFIXES.sub("", name)
 
 
-def _tensor_files(model_files: ModelFiles) -> dict[str, str]:
+def _find_tensor_files(model_files: ModelFiles) -> dict[str, str]:
     """Return the file of each of the encoder's tensors."""
     return {name: file for name, file in model_files.shards.items() if is_vision_tensor(name)}
 
 
-def _absent_tensors(model_files: ModelFiles) -> list[str]:
+def _find_missing_tensors(model_files: ModelFiles) -> list[str]:
     """Return the names of the encoder's tensors whose data this node lacks."""
-    files = _tensor_files(model_files).items()
+    files = _find_tensor_files(model_files).items()
     return [
         name for name, file in files if name in model_files.absent or file in model_files.missing
     ]
 
 
 def _read_weights(directory: Path, model_files: ModelFiles, config: Config) -> Weights:
-    """Return the encoder's tensors, lazily, by their short names."""
-    files = _tensor_files(model_files)
+    """Return the encoder's tensors, lazily, by their names without wrapper prefixes."""
+    files = _find_tensor_files(model_files)
     loaded: dict[str, Any] = {file: mx.load(str(directory / file)) for file in {*files.values()}}
     weights = {name: loaded[file][name] for name, file in files.items()}
-    if (repack_format := format_of(config)) is not None:
+    if (repack_format := get_repack_format(config)) is not None:
         infos = {k: info for file in loaded for k, info in read_header(directory / file).items()}
         # Dequantize all of them, and keep their names.
-        weights = convert(
+        weights = repack_weights(
             weights,
             infos,
             repack_format,
             getattr(mx, model_files.dtype),
             sanitize=dict,
-            packable=(),
+            quantizable=(),
         )
     elif model_files.upcast:
         weights = upcast(weights)
-    return {_short_name(name): value for name, value in weights.items()}
+    return {_strip_prefixes(name): value for name, value in weights.items()}
 
 
-def _assign(model: nn.Module, stored: Weights) -> None:
+def _assign_weights(model: nn.Module, stored: Weights) -> None:
     """Move the tensors out of `stored` into the model. Raises `ModelRefused` unless they match."""
 
-    def quantization_of(path: str, module: nn.Module) -> Any:
+    def get_quantization(path: str, module: nn.Module) -> Any:
         """Return a module's quantization settings, or False to leave it unquantized."""
-        name = _short_name(path)
+        name = _strip_prefixes(path)
         if f"{name}.scales" not in stored or not hasattr(module, "to_quantized"):
             return False
         options = infer_quant_config(name, module, stored)
@@ -201,10 +204,12 @@ def _assign(model: nn.Module, stored: Weights) -> None:
         stored[f"{name}.weight"] = mx.dequantize(*parts, **options)
         return False
 
-    nn.quantize(model, class_predicate=quantization_of)
+    nn.quantize(model, class_predicate=get_quantization)
     expected = dict(tree_flatten(model.parameters()))
     matched = {
-        path: stored.pop(_short_name(path)) for path in expected if _short_name(path) in stored
+        path: stored.pop(_strip_prefixes(path))
+        for path in expected
+        if _strip_prefixes(path) in stored
     }
     for path, value in matched.items():
         # A convolution's kernel may be in PyTorch's layout.
@@ -215,11 +220,13 @@ def _assign(model: nn.Module, stored: Weights) -> None:
         "has the wrong shape or type of": [
             k for k in matched if _shape_and_kind(matched[k]) != _shape_and_kind(expected[k])
         ],
-        "has the unknown": [name for name in stored if not _UNUSED.search(name)],
+        "has the unknown": [name for name in stored if not _IGNORED_TENSORS.search(name)],
     }
     for problem, names in problems.items():
         if names:
-            raise ModelRefused(f"its vision encoder {problem} {listed([*map(_short_name, names)])}")
+            raise ModelRefused(
+                f"its vision encoder {problem} {listed([*map(_strip_prefixes, names)])}"
+            )
     model.load_weights([*matched.items()])
 
 

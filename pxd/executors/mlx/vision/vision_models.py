@@ -2,9 +2,8 @@
 
 Each family is corrected where it would differ from transformers, or take too much memory.
 
-Each `_correct_*` function changes a model in place, and returns its *blocks*: the transformer
-layers of its vision encoder (the *tower*). `vision` is the encoder's part of the configuration. A
-hook is called as ``hook(original_call, *args, **kwargs)``.
+Each `_correct_*` function changes a model in place, and returns the transformer blocks of its
+vision tower. A hook is called as ``hook(original_call, *args, **kwargs)``.
 """
 
 from collections.abc import Callable
@@ -12,15 +11,15 @@ from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import mlx.core as mx
 import mlx.nn as nn
 
 from pxd.executors.mlx import patches
-from pxd.executors.mlx.config import text_of
+from pxd.executors.mlx.config import get_text_config
 from pxd.executors.mlx.hooks import add_hook
-from pxd.executors.mlx.vision.attention_pieces import attend_in_pieces
+from pxd.executors.mlx.vision.chunked_attention import chunked_attention
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 
@@ -40,7 +39,7 @@ _ACTIVATIONS: dict[str, Call] = {
 }
 
 
-class _TokenEmbedding:
+class _LanguageModelStub:
     """Stands in for a language model, of which `get_input_embeddings` needs only this."""
 
     embed_scale = 1.0
@@ -62,18 +61,23 @@ def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]
     """
     package, vision_type, correct = _FAMILIES[config["model_type"]]
     module = patches.import_vision_package(package)
-    patches.replace_language_model(package, _TokenEmbedding)
-    vision = config["vision_config"] | {"model_type": vision_type}
+    patches.replace_language_model(package, _LanguageModelStub)
+    vision_config = config["vision_config"] | {"model_type": vision_type}
     if config["model_type"].startswith("qwen3_5"):
-        vision["deepstack_visual_indexes"] = []
+        vision_config["deepstack_visual_indexes"] = []
     if package == "mistral3":  # transformers derives or fixes these settings.
-        vision["head_dim"] = vision["hidden_size"] // vision["num_attention_heads"]
-        vision |= {"rms_norm_eps": 1e-5, "rope_theta": vision["rope_parameters"]["rope_theta"]}
+        vision_config["head_dim"] = (
+            vision_config["hidden_size"] // vision_config["num_attention_heads"]
+        )
+        vision_config |= {
+            "rms_norm_eps": 1e-5,
+            "rope_theta": vision_config["rope_parameters"]["rope_theta"],
+        }
     # mlx-vlm's classes for the other settings would refuse language models that pxd runs.
-    text = text_of(config) | {"mm_tokens_per_image": config.get("mm_tokens_per_image")}
+    text = get_text_config(config) | {"mm_tokens_per_image": config.get("mm_tokens_per_image")}
     classes = import_module(f"mlx_vlm.models.{package}.config")
     settings = config | {
-        "vision_config": classes.VisionConfig.from_dict(vision),
+        "vision_config": classes.VisionConfig.from_dict(vision_config),
         "text_config": SimpleNamespace(**text, embed_tokens=embed_tokens),
         "audio_config": None,
         "skip_vision": False,
@@ -83,14 +87,14 @@ def build_vision_model(config: Config, embed_tokens: Call) -> tuple[Any, Blocks]
     }
     model = module.Model(SimpleNamespace(**settings))
     patches.replace_vision_attention(package, _attend)
-    return model.eval(), correct(model, vision)
+    return model.eval(), correct(model, vision_config)
 
 
 def _attend(*args: Any, **kwargs: Any) -> mx.array:
-    return attend_in_pieces(max_score_bytes.get(), *args, **kwargs)
+    return chunked_attention(max_score_bytes.get(), *args, **kwargs)
 
 
-def _activation(name: str) -> Call:
+def _get_activation(name: str) -> Call:
     if name not in _ACTIVATIONS:
         raise ModelRefused(f"mlx-vlm's vision encoder lacks the activation {name!s:.40}")
     return _ACTIVATIONS[name]
@@ -98,7 +102,7 @@ def _activation(name: str) -> Call:
 
 def _set_activation(mlps: list[nn.Module], name: str) -> None:
     """Make the MLPs use the activation `name`. mlx-vlm ignores the one in the config."""
-    activation = _activation(name)
+    activation = _get_activation(name)
 
     def gated(mlp: nn.Module, _: Call, x: mx.array) -> mx.array:
         return mlp.down_proj(activation(mlp.gate_proj(x)) * mlp.up_proj(x))
@@ -110,37 +114,37 @@ def _set_activation(mlps: list[nn.Module], name: str) -> None:
             setattr(mlp, "act_fn" if "act_fn" in mlp else "activation_fn", activation)
 
 
-def _correct_siglip(tower: nn.Module, vision: Config) -> Blocks:
-    tower.post_layernorm.eps = vision["layer_norm_eps"]
-    _set_activation([block.mlp for block in tower.encoder.layers], vision["hidden_act"])
+def _correct_siglip(tower: nn.Module, vision_config: Config) -> Blocks:
+    tower.post_layernorm.eps = vision_config["layer_norm_eps"]
+    _set_activation([block.mlp for block in tower.encoder.layers], vision_config["hidden_act"])
     add_hook(tower.encoder, lambda call, x, **_: call(x))  # Or it keeps every layer's output.
     return tower.encoder.layers
 
 
-def _correct_idefics3(model: nn.Module, vision: Config) -> Blocks:
-    def by_tiles(call: Call, tiles: mx.array, patch_attention_mask: mx.array, **_: Any) -> Any:
+def _correct_idefics3(model: nn.Module, vision_config: Config) -> Blocks:
+    def encode_tiles(call: Call, tiles: mx.array, patch_attention_mask: mx.array, **_: Any) -> Any:
         """Encode the image's tiles ``(tiles, height, width, channels)`` one at a time."""
         # mlx-vlm would attend to padding, and round the positions of whole tiles wrongly.
-        if not patch_attention_mask.all() or {*tiles.shape[1:3]} != {vision["image_size"]}:
+        if not patch_attention_mask.all() or {*tiles.shape[1:3]} != {vision_config["image_size"]}:
             raise ValueError("the processor's tiles do not have the vision encoder's size")
         return (mx.concatenate([call(tile[None])[0] for tile in tiles]),)
 
-    add_hook(model.vision_model, by_tiles)
-    return _correct_siglip(model.vision_model, vision)
+    add_hook(model.vision_model, encode_tiles)
+    return _correct_siglip(model.vision_model, vision_config)
 
 
-def _correct_gemma3(model: nn.Module, vision: Config) -> Blocks:
+def _correct_gemma3(model: nn.Module, vision_config: Config) -> Blocks:
     patches.keep_gemma3_embeddings_unscaled()
-    return _correct_siglip(model.vision_tower.vision_model, vision)
+    return _correct_siglip(model.vision_tower.vision_model, vision_config)
 
 
-def _correct_gemma4(model: nn.Module, vision: Config) -> Blocks:
+def _correct_gemma4(model: nn.Module, vision_config: Config) -> Blocks:
     tower = model.vision_tower
     blocks = tower.encoder.layers
-    _set_activation([block.mlp for block in blocks], vision["hidden_activation"])
+    _set_activation([block.mlp for block in blocks], vision_config["hidden_activation"])
     for attention in (block.self_attn for block in blocks):
         for norm in (attention.q_norm, attention.k_norm, attention._v_norm):
-            norm.eps = vision["rms_norm_eps"]
+            norm.eps = vision_config["rms_norm_eps"]
     patches.look_up_gemma4_positions()
     # The pooler's results can exceed the range of float16.
     add_hook(
@@ -149,25 +153,25 @@ def _correct_gemma4(model: nn.Module, vision: Config) -> Blocks:
     return blocks
 
 
-def _correct_qwen(model: nn.Module, vision: Config) -> Blocks:
+def _correct_qwen(model: nn.Module, vision_config: Config) -> Blocks:
     tower = model.vision_tower
-    _set_activation([block.mlp for block in tower.blocks], vision["hidden_act"])
-    tower.rotary_pos_emb.theta = vision.get("rope_parameters", {}).get("rope_theta", 10000.0)
+    _set_activation([block.mlp for block in tower.blocks], vision_config["hidden_act"])
+    tower.rotary_pos_emb.theta = vision_config.get("rope_parameters", {}).get("rope_theta", 10000.0)
     if "ln_q" in tower.merger:
         # mlx-vlm builds Qwen2's merger for 2 by 2 patches. Rebuild it with the configured size.
         sizes = model.config.text_config.hidden_size, tower.merger.ln_q.weight.size
-        tower.merger = type(tower.merger)(*sizes, vision["spatial_merge_size"])
+        tower.merger = type(tower.merger)(*sizes, vision_config["spatial_merge_size"])
     return tower.blocks
 
 
-def _correct_mistral3(model: nn.Module, vision: Config) -> Blocks:
+def _correct_mistral3(model: nn.Module, vision_config: Config) -> Blocks:
     tower = model.vision_tower.vision_model
     feature_layer = model.vision_feature_layer
     blocks = tower.transformer.layers
     if not isinstance(feature_layer, int):
         raise ModelRefused("mlx-vlm cannot join the outputs of several vision_feature_layer")
-    _set_activation([block.feed_forward for block in blocks], vision["hidden_act"])
-    model.multi_modal_projector.gelu = _activation(model.config.projector_hidden_act)
+    _set_activation([block.feed_forward for block in blocks], vision_config["hidden_act"])
+    model.multi_modal_projector.gelu = _get_activation(model.config.projector_hidden_act)
     mx.eval(tower.patch_positional_embedding.inv_freq)  # Only this thread can evaluate it.
     patches.drop_pixtral_mask()
     if feature_layer == -1:
@@ -177,17 +181,25 @@ def _correct_mistral3(model: nn.Module, vision: Config) -> Blocks:
     return blocks
 
 
-_FAMILIES: dict[str, tuple[str, str, Callable[[nn.Module, Config], Blocks]]] = {
-    **dict.fromkeys(("idefics3", "smolvlm"), ("idefics3", "idefics3", _correct_idefics3)),
-    "gemma3": ("gemma3", "gemma3", _correct_gemma3),
-    "gemma4": ("gemma4", "gemma4_vision", _correct_gemma4),
-    "mistral3": ("mistral3", "pixtral", _correct_mistral3),
-    "qwen2_vl": ("qwen2_vl", "qwen2_vl", _correct_qwen),
-    "qwen2_5_vl": ("qwen2_5_vl", "qwen2_5_vl", _correct_qwen),
-    # All have the same encoder, and mlx-vlm's copy for qwen3_vl_moe swaps two activations.
-    **dict.fromkeys(
-        ("qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe"),
-        ("qwen3_vl", "qwen3_vl", _correct_qwen),
-    ),
+class _Family(NamedTuple):
+    package: str  # in `mlx_vlm.models`
+    vision_type: str  # mlx-vlm's `model_type` for the vision encoder
+    correct: Callable[[nn.Module, Config], Blocks]
+
+
+_IDEFICS3 = _Family("idefics3", "idefics3", _correct_idefics3)
+_QWEN3_VL = _Family("qwen3_vl", "qwen3_vl", _correct_qwen)
+_FAMILIES = {
+    "idefics3": _IDEFICS3,
+    "smolvlm": _IDEFICS3,
+    "gemma3": _Family("gemma3", "gemma3", _correct_gemma3),
+    "gemma4": _Family("gemma4", "gemma4_vision", _correct_gemma4),
+    "mistral3": _Family("mistral3", "pixtral", _correct_mistral3),
+    "qwen2_vl": _Family("qwen2_vl", "qwen2_vl", _correct_qwen),
+    "qwen2_5_vl": _Family("qwen2_5_vl", "qwen2_5_vl", _correct_qwen),
+    # These have the same encoder, and mlx-vlm's own code for qwen3_vl_moe swaps two activations.
+    "qwen3_vl": _QWEN3_VL,
+    "qwen3_vl_moe": _QWEN3_VL,
+    "qwen3_5": _QWEN3_VL,
+    "qwen3_5_moe": _QWEN3_VL,
 }
-"""By `model_type`: mlx-vlm's package, its name for the encoder, and the corrections."""

@@ -25,7 +25,7 @@ from mlx_lm.models.cache import make_prompt_cache
 from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import load_stage
-from pxd.executors.mlx.split.skeleton import model_classes
+from pxd.executors.mlx.split.skeleton import get_model_classes
 from pxd.executors.mlx.validation import supports_batches
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription
 from pxd.models.describe import describe_files
@@ -116,7 +116,7 @@ def check_numbers(subject: Subject) -> None:
             for start, end in itertools.pairwise(bounds)
         ]
         dtype = getattr(mx, checkpoint.dtype)
-        widths |= {stage.width(dtype, incoming=False) for stage in stages[:-1]}
+        widths |= {stage.output_width(dtype) for stage in stages[:-1]}
         chains = [stages]
         if len(cuts) == 1:
             tail = tail or stages[1]
@@ -249,7 +249,7 @@ def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:
 def try_out(architecture: str, directory: Path) -> Row:
     """What the table says about it. Raises `AssertionError` where stages compute otherwise."""
     try:
-        model_classes(CONFIGS[architecture])
+        get_model_classes(CONFIGS[architecture])
         path = make_in_process(architecture, directory)
         description = describe(path)
     except ExecutorError as error:

@@ -25,7 +25,7 @@ def where(name: str) -> str:
     except (ExecutorError, RuntimeError):
         # As `pxd.executors.mlx.describe` has it: RuntimeError is MLX without the kernels it wants.
         return Row(name=name).where
-    return Row(name=name, layers=plan.layers, cuts=plan.splits).where
+    return Row(name=name, layers=plan.num_layers, cuts=plan.splits).where
 
 
 def main() -> None:

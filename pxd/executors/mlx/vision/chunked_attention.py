@@ -12,7 +12,7 @@ _MAX_FUSED_SCORES = 1 << 29
 other work on the GPU waits for about 0.2 TFLOP."""
 
 
-def attend_in_pieces(
+def chunked_attention(
     max_bytes: int,
     queries: mx.array,
     keys: mx.array,
@@ -27,7 +27,7 @@ def attend_in_pieces(
     """
     batch, heads, length, head_dim = queries.shape
     max_scores = max_bytes // _SCORE_BYTES
-    if fused_dim := _fused_size(head_dim):
+    if fused_dim := _find_fused_head_dim(head_dim):
         max_scores = _MAX_FUSED_SCORES
         if fused_dim > head_dim:
             # Pad the last axis to the kernel's size. Zeros change no score, and are cut off below.
@@ -36,19 +36,18 @@ def attend_in_pieces(
     attend = partial(mx.fast.scaled_dot_product_attention, scale=scale)
     if batch * heads * length * length <= max_scores:
         return attend(queries, keys, values, mask=mask)[..., :head_dim]
-    piece_length = max(1, max_scores // (batch * heads * length))
-    pieces = []
-    for start in range(0, length, piece_length):
-        rows = slice(start, start + piece_length)
-        piece_mask = mask if mask is None or mask.shape[2] == 1 else mask[:, :, rows]
-        pieces.append(attend(queries[:, :, rows], keys, values, mask=piece_mask))
-        mx.eval(pieces[-1])  # This frees its scores before the next piece.
-    return mx.concatenate(pieces, axis=2)[..., :head_dim]
+    chunk_length = max(1, max_scores // (batch * heads * length))
+    chunks = []
+    for start in range(0, length, chunk_length):
+        rows = slice(start, start + chunk_length)
+        chunk_mask = mask if mask is None or mask.shape[2] == 1 else mask[:, :, rows]
+        chunks.append(attend(queries[:, :, rows], keys, values, mask=chunk_mask))
+        mx.eval(chunks[-1])  # This frees its scores before the next chunk.
+    return mx.concatenate(chunks, axis=2)[..., :head_dim]
 
 
-def _fused_size(head_dim: int) -> int:
-    """Return the smallest head size of at least `head_dim` with a fused kernel, or else 0."""
-    on_metal = mx.default_device() == mx.gpu and mx.metal.is_available()
-    return next(
-        (fused_dim for fused_dim in _FUSED_HEAD_DIMS if on_metal and fused_dim >= head_dim), 0
-    )
+def _find_fused_head_dim(head_dim: int) -> int | None:
+    """Return the smallest head size of at least `head_dim` that has a fused kernel, if any."""
+    if mx.default_device() != mx.gpu or not mx.metal.is_available():
+        return None
+    return min((dim for dim in _FUSED_HEAD_DIMS if dim >= head_dim), default=None)

@@ -23,10 +23,10 @@ import numpy as np
 from mlx_lm.models.base import create_causal_mask
 
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.mlx.config import rotary_of, text_of
+from pxd.executors.mlx.config import get_rope_parameters, get_text_config
 from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.passes import RowChunk
-from pxd.executors.mlx.split.layers import Standin
+from pxd.executors.mlx.split.layers import LayerProxy
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.runner import Indices
 from pxd.models.config import Config
@@ -39,37 +39,37 @@ Hooks = Iterator[tuple[nn.Module, Call]]
 _STATIC_ROPES = frozenset({"default", "mrope", "linear", "llama3", "yarn"})
 
 
-class ImageEffects:
-    """The modules of a loaded stage that images act on."""
+class ImageHooks:
+    """Finds the modules of a stage that images affect, and hooks them for a forward pass."""
 
     def __init__(
         self, model: nn.Module, layer_range: range, vision: Vision, config: Config, dtype: mx.Dtype
     ) -> None:
         """Find the modules to hook in `layer_range`. Raises `ModelRefused`."""
-        text = text_of(config)
-        all_layers = [layer.layer if type(layer) is Standin else layer for layer in model.layers]
+        text_config = get_text_config(config)
+        all_layers = [layer.layer if type(layer) is LayerProxy else layer for layer in model.layers]
         self._layers = all_layers[layer_range.start : layer_range.stop]
         self.embedding = model.language_model.model.embed_tokens
-        scale = text["hidden_size"] ** 0.5 if vision.traits.scales_embeddings else 1.0
+        scale = text_config["hidden_size"] ** 0.5 if vision.traits.scales_embeddings else 1.0
         self.embedding_scale = float(mx.array(scale, dtype))
         """What the model multiplies its embeddings with."""
-        self._pad_token = text.get("pad_token_id") or 0
+        self._pad_token = text_config.get("pad_token_id") or 0
         attentions = [layer.self_attn for layer in self._layers if "self_attn" in layer]
-        self._bidirectional = [
+        self._bidirectional_attentions = [
             attention
             for attention in attentions
             if vision.is_bidirectional(sliding=getattr(attention, "is_sliding", False))
         ]
         self._ropes = [attention.rope for attention in attentions if vision.mrope]
         if self._ropes:
-            rotary = rotary_of(text, "full_attention") or {}
+            rotary = get_rope_parameters(text_config, "full_attention") or {}
             if (scaling := rotary.get("rope_type", "default")) not in _STATIC_ROPES:
                 raise ModelRefused(f"its rope of type {scaling!s:.40} cannot place images")
-            self._axes = _mrope_axes(
+            self._mrope_axis_by_column = _assign_mrope_axes(
                 vision.traits, rotary.get("mrope_section"), self._ropes[0].dims // 2
             )
 
-    def without_placeholders(self, tokens: mx.array, images: BatchImages) -> mx.array:
+    def replace_image_tokens(self, tokens: mx.array, images: BatchImages) -> mx.array:
         """Replace image tokens in int32 ``(tokens,)`` with padding.
 
         Gemma 4 makes an image's per-layer inputs from the padding token.
@@ -78,46 +78,50 @@ class ImageEffects:
         return mx.where(mx.array(is_image), self._pad_token, tokens)
 
     @contextmanager
-    def applied(self, images: BatchImages, chunks: Sequence[RowChunk]) -> Iterator[None]:
+    def install(self, images: BatchImages, chunks: Sequence[RowChunk]) -> Iterator[None]:
         """Install the hooks for one forward pass: of one chunk, or of decodes in this order."""
         # Both are (rows, n): each token's index in the batch, and its position in its request.
         indices = np.array([range(chunk.start, chunk.end) for chunk in chunks])
         positions = indices + np.array([[chunk.position - chunk.start] for chunk in chunks])
         with ExitStack() as undo:
             for module, hook in (
-                *self._embedding_hooks(images, indices),
-                *self._rope_hooks(images, indices, positions),
-                *self._mask_hooks(images, indices, positions),
+                *self._make_embedding_hooks(images, indices),
+                *self._make_rope_hooks(images, indices, positions),
+                *self._make_mask_hooks(images, indices, positions),
             ):
                 undo.callback(add_hook(module, hook))
             yield
 
-    def _embedding_hooks(self, images: BatchImages, indices: Indices) -> Hooks:
+    def _make_embedding_hooks(self, images: BatchImages, indices: Indices) -> Hooks:
         """Yield hooks that insert image embeddings, and add DeepStack's after the first layers."""
         is_image = np.isin(indices, images.indices)
         if images.embeddings is None or not is_image.any():
             return
-        where = tuple(map(mx.array, np.nonzero(is_image)))
+        image_slots = tuple(map(mx.array, np.nonzero(is_image)))
         image_embeddings, *deepstack = mx.array(
             images.embeddings[:, np.searchsorted(images.indices, indices[is_image])]
         )
         if len(deepstack) > len(self._layers):
             raise ValueError(f"the first stage needs {len(deepstack)} layers for DeepStack")
 
-        def replace(call: Call, ids: mx.array) -> mx.array:
+        def insert_embeddings(call: Call, ids: mx.array) -> mx.array:
             embeddings = call(ids)
             # The model scales embeddings next, but those of images are final already.
-            embeddings[where] = (image_embeddings / self.embedding_scale).astype(embeddings.dtype)
+            embeddings[image_slots] = (image_embeddings / self.embedding_scale).astype(
+                embeddings.dtype
+            )
             return embeddings
 
-        def add(rows: mx.array, call: Call, *args: Any, **kwargs: Any) -> mx.array:
+        def add_deepstack(rows: mx.array, call: Call, *args: Any, **kwargs: Any) -> mx.array:
             hidden = call(*args, **kwargs)
-            return hidden.at[where].add(rows.astype(hidden.dtype))
+            return hidden.at[image_slots].add(rows.astype(hidden.dtype))
 
-        yield self.embedding, replace
-        yield from zip(self._layers, (partial(add, rows) for rows in deepstack), strict=False)
+        yield self.embedding, insert_embeddings
+        yield from zip(
+            self._layers, (partial(add_deepstack, rows) for rows in deepstack), strict=False
+        )
 
-    def _rope_hooks(self, images: BatchImages, indices: Indices, positions: Indices) -> Hooks:
+    def _make_rope_hooks(self, images: BatchImages, indices: Indices, positions: Indices) -> Hooks:
         """Yield hooks that rotate by M-RoPE positions, if those differ from the plain ones."""
         if images.rope_positions is None:
             return
@@ -136,10 +140,12 @@ class ImageEffects:
             )
             hook = partial(_rotate_from, starts)
         else:
-            hook = partial(_rotate_by_axes, mx.array(rope_positions.reshape(3, -1)), self._axes)
+            hook = partial(
+                _rotate_by_axes, mx.array(rope_positions.reshape(3, -1)), self._mrope_axis_by_column
+            )
         yield from ((rope, hook) for rope in self._ropes)
 
-    def _mask_hooks(self, images: BatchImages, indices: Indices, positions: Indices) -> Hooks:
+    def _make_mask_hooks(self, images: BatchImages, indices: Indices, positions: Indices) -> Hooks:
         """Yield hooks that let an image's tokens attend to its later tokens, too."""
         if images.attention_ends is None or (images.attention_ends[indices] == positions).all():
             return
@@ -149,7 +155,7 @@ class ImageEffects:
         if ends.max() > row_positions[-1]:
             raise ValueError("a pass ends within an image whose tokens attend to each other")
         # (queries, keys): true where the key comes after the query, within the same image.
-        ahead = mx.array(
+        lookahead_mask = mx.array(
             (row_positions[:, None] < row_positions) & (row_positions <= ends[:, None])
         )
 
@@ -157,13 +163,17 @@ class ImageEffects:
             if not isinstance(mask, mx.array):
                 mask = create_causal_mask(len(row_positions), int(row_positions[0]))
             # The pass's own keys are the last. A window limits only how far tokens look back.
-            widened = mask | mx.pad(ahead, [(0, 0), (mask.shape[-1] - len(row_positions), 0)])
+            widened = mask | mx.pad(
+                lookahead_mask, [(0, 0), (mask.shape[-1] - len(row_positions), 0)]
+            )
             return call(x, widened, *args, **kwargs)
 
-        yield from ((attention, attend) for attention in self._bidirectional)
+        yield from ((attention, attend) for attention in self._bidirectional_attentions)
 
 
-def _mrope_axes(traits: VisionTraits, sections: Sequence[int] | None, pairs: int) -> Indices:
+def _assign_mrope_axes(
+    traits: VisionTraits, sections: Sequence[int] | None, num_pairs: int
+) -> Indices:
     """Return the axis by which each column rotates, ``(2 * pairs,)``: 0 time, 1 row, 2 column.
 
     Qwen2-VL gives each axis a section of the frequencies, and its successors interleave them.
@@ -172,11 +182,11 @@ def _mrope_axes(traits: VisionTraits, sections: Sequence[int] | None, pairs: int
     if not traits.interleaves_mrope:
         axes = np.repeat(np.arange(len(sections)) % 3, sections)
     else:
-        axes = np.zeros(pairs, np.int64)
+        axes = np.zeros(num_pairs, np.int64)
         for axis in (1, 2):
             axes[axis : 3 * sections[axis] : 3] = axis
-    if len(axes) != pairs:
-        raise ModelRefused(f"its mrope_section does not add up to {pairs}")
+    if len(axes) != num_pairs:
+        raise ModelRefused(f"its mrope_section does not add up to {num_pairs}")
     # A pair is the columns i and i + pairs.
     return np.tile(axes, 2)
 
