@@ -520,7 +520,7 @@ class Node:
         if inputs is None:
             return None
         settings = self.cluster.model_settings
-        names = [name for name in settings.models if settings.of(name).kv_bits == 8]
+        names = [name for name in settings.models if settings.for_model(name).kv_bits == 8]
         return msgspec.structs.replace(inputs, kv_8_bit=names)
 
     async def local_models(self) -> list[LocalModelView]:
@@ -540,7 +540,7 @@ class Node:
         relays = {
             peer
             for peer, member in self.cluster.members.items()
-            if member.live and member.record.relay
+            if member.is_live and member.record.relay
         }
         self.network.use_relays(frozenset(relays))
         self.plans.on_change()

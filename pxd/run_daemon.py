@@ -124,8 +124,10 @@ def _prepare_executors(
     devices: tuple[Device, ...], settings: Settings, nursery: trio.Nursery
 ) -> ReadyExecutors:
     """Return the pool that starts executor processes on these devices."""
-    safetensors_device = next((device for device in devices if device.runs(gguf=False)), Device())
-    kinds = safetensors_device.executors_of(gguf=False)
+    safetensors_device = next(
+        (device for device in devices if device.can_run_format(gguf=False)), Device()
+    )
+    kinds = safetensors_device.executors_for_format(gguf=False)
     files = settings.files
     # MLX runs more architectures. Beside a GPU it would use the CPU, so do not suggest it there.
     suggests_mlx = (

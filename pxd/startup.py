@@ -91,7 +91,7 @@ def _split_host_memory(num_bytes: float, devices: Sequence[Device]) -> list[int]
     beside it keep enough for small models in safetensors.
     """
     first = devices[0]
-    is_gguf_gpu = first.kind != "cpu" and not first.runs(gguf=False)
+    is_gguf_gpu = first.kind != "cpu" and not first.can_run_format(gguf=False)
     if len(devices) > 1 and (is_gguf_gpu or first.carve_out):
         # The CPUs keep a quarter, up to `MAX_CPU_BESIDE_GPU`.
         gpu_offer = int(max(num_bytes * 3 / 4, num_bytes - MAX_CPU_BESIDE_GPU))
@@ -174,7 +174,7 @@ def _identify(settings: Settings) -> StoredIdentity:
     state = msgspec.structs.replace(state, incarnation=state.incarnation + 1)
     model_settings = read_model_settings(files.model_settings)
     if ticket and alone:
-        model_settings = model_settings.as_newcomer()
+        model_settings = model_settings.with_pre_join_stamps()
     if ticket and alone and state.models:
         # What was chosen on a machine alone must not replace what the cluster serves.
         # Stamp 0 marks the choice as the oldest.

@@ -27,7 +27,7 @@ import numpy as np
 from huggingface_hub import get_safetensors_metadata, hf_hub_download
 from safetensors.numpy import load_file, save_file
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.loading.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
@@ -37,7 +37,7 @@ from pxd.models.gguf.hub_repository import GgufRepository
 from pxd.models.store.chunks import SIDE_DIRECTORY
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
-from pxd.planning.cost.tensors import StoredTensor, with_tensors
+from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
 from pxd.wire import DEFAULT_VARIANT
 
 Config = dict[str, Any]
@@ -222,7 +222,9 @@ def _describe_encoder(entry: Config) -> None:
     entry["parameters"] = model.num_parameters()
     family = entry["config"]["model_type"]
     for repository in entry["repositories"]:
-        repository["executors"] = [kind for kind in EXECUTORS if family in KINDS[kind].encoders]
+        repository["executors"] = [
+            kind for kind in EXECUTORS if family in EXECUTOR_KINDS[kind].encoders
+        ]
 
 
 def _fetch(entry: Config) -> None:
@@ -247,7 +249,7 @@ def _stored_cost(repository: str, directory: Path) -> Config:
         for name, each in file.tensors.items()
     }
     kv, state = map(tuple, json.loads((directory / CACHES).read_text()))
-    cost = with_tensors(cost_from_config(config), config, tensors)
+    cost = refine_with_tensors(cost_from_config(config), config, tensors)
     cost = msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
     stored: Config = msgspec.to_builtins(catalog.StoredCost.of(cost))
     return stored

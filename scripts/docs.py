@@ -12,7 +12,7 @@ from pxd.cli.main import app
 from pxd.cli.options import help_row
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import NodeRecord
-from pxd.control.imagined_nodes import imagined_node
+from pxd.control.imagined_nodes import make_hypothetical_node
 from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
 from pxd.views.formats import rough
@@ -22,7 +22,7 @@ COMMON_OPTIONS = {"node", "data_dir", "as_json", "help", "help_all"}
 
 
 def node(machine: str, cards: int = 1) -> NodeRecord:
-    return imagined_node("node", find_machine(machine), cards, ram_gib=64)
+    return make_hypothetical_node("node", find_machine(machine), cards, ram_gib=64)
 
 
 class Setup(NamedTuple):
@@ -31,7 +31,7 @@ class Setup(NamedTuple):
 
 
 SETUPS = (
-    Setup("No GPU, 16 GB", (imagined_node("node", replace(CPU, memory_gib=16)),)),
+    Setup("No GPU, 16 GB", (make_hypothetical_node("node", replace(CPU, memory_gib=16)),)),
     Setup("No GPU, 64 GB", (node("cpu"),)),
     Setup("Mac M4, 16 GB", (node("m4-16"),)),
     Setup("Mac M4 Pro, 24 GB", (node("m4-pro-24"),)),

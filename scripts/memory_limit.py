@@ -27,7 +27,7 @@ import psutil
 import typer
 from msgspec.structs import replace
 
-from pxd.planning.context import holds_model
+from pxd.planning.context import can_hold_model
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning
 from scripts.benchmarks.errors import BenchError
@@ -109,7 +109,7 @@ def min_memory(inputs: PlanInputs, nodes: int, *, equal: bool) -> list[int]:
 
     def holds(limits: list[int]) -> bool:
         offers = (replace(inputs.offers[0], id=f"n{n}", memory=m) for n, m in enumerate(limits))
-        return holds_model(replace(inputs, offers=tuple(offers)))
+        return can_hold_model(replace(inputs, offers=tuple(offers)))
 
     sizes = range(0, 1 << 40, MIB)
     limits = [sizes[bisect_left(sizes, True, key=lambda size: holds([size] * nodes))]] * nodes

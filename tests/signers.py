@@ -3,7 +3,7 @@
 import hashlib
 
 from pxd.cluster.membership.messages import SignedRecord
-from pxd.cluster.membership.signing import seal
+from pxd.cluster.membership.signing import sign_record
 from pxd.cluster.records import NodeRecord
 
 
@@ -22,7 +22,7 @@ class FakeSigner:
 
 def signed(record: NodeRecord) -> SignedRecord:
     """The record as its node itself would send it."""
-    return seal(record, FakeSigner(record.id))
+    return sign_record(record, FakeSigner(record.id))
 
 
 def _signature(node: str, statement: bytes) -> bytes:

@@ -54,11 +54,11 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
         return self.created
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def retention_priority(self) -> tuple[bool, int]:
         # Evict by age alone; the module's docstring says why.
         return True, self.created
 
-    def later(self, other: "ApiKey") -> "ApiKey":
+    def merge(self, other: "ApiKey") -> "ApiKey":
         # `revoked` is the first field, so the revoked copy of a key is the greater one.
         return max(self, other)
 
@@ -66,7 +66,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
 ApiKeyList = Annotated[tuple[ApiKey, ...], msgspec.Meta(max_length=MAX_API_KEYS)]
 
 
-def hash_of(secret: str) -> bytes:
+def hash_secret(secret: str) -> bytes:
     """Return the SHA-256 of a key. Keys are long and random, so a fast hash is safe."""
     return hashlib.sha256(secret.encode(errors="replace")).digest()
 
@@ -76,19 +76,19 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
     """In the order in which they were made."""
 
     @cached_property
-    def _keys(self) -> dict[bytes, ApiKey]:
+    def _keys_by_hash(self) -> dict[bytes, ApiKey]:
         return {key.hash: key for key in self.entries}
 
-    def valid(self, now: float) -> list[ApiKey]:
+    def valid_keys(self, now: float) -> list[ApiKey]:
         """Return the keys that can be used at `now`, in seconds since the epoch."""
         return [key for key in self.entries if _is_valid(key, now)]
 
     def find(self, secret: str, now: float) -> ApiKey | None:
         """Return the key for `secret`, or None if it is unknown, revoked or expired."""
-        key = self._keys.get(hash_of(secret))
+        key = self._keys_by_hash.get(hash_secret(secret))
         return key if key and _is_valid(key, now) else None
 
-    def ends_with_next(self, now: float) -> ApiKey | None:
+    def key_evicted_next(self, now: float) -> ApiKey | None:
         """Return the valid key that adding one more key would evict, if there is one."""
         entries = self.entries
         return entries[0] if len(entries) == MAX_API_KEYS and _is_valid(entries[0], now) else None

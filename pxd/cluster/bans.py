@@ -29,7 +29,7 @@ class Ban(msgspec.Struct, frozen=True, array_like=True):
     name: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
     @property
-    def order(self) -> tuple[int, bool, str, str]:
+    def precedence(self) -> tuple[int, bool, str, str]:
         """Decides between two entries about one peer: the greater wins, so a ban wins a tie."""
         return self.stamp, self.banned, self.by, self.name
 
@@ -64,19 +64,19 @@ class BanTable:
     def get(self, peer: str) -> Ban | None:
         return self._bans.get(peer)
 
-    def next(self, peer: str, *, banned: bool, by: str, name: str = "") -> Ban:
+    def make_entry(self, peer: str, *, banned: bool, by: str, name: str = "") -> Ban:
         """Return an entry that will replace the one about `peer` when it is merged."""
         return Ban(peer, min(self._max_stamp() + 1, MAX_COUNT), banned, by, name)
 
-    def merge(self, others: Iterable[Ban], ceiling: int = MAX_COUNT) -> "BanTable":
+    def merge(self, others: Iterable[Ban], max_stamp: int = MAX_COUNT) -> "BanTable":
         """Return a new table that also has `others`.
 
-        Stamps above `ceiling` are ignored, or a malicious member could use up all stamps.
+        Stamps above `max_stamp` are ignored, or a malicious member could use up all stamps.
         """
         merged = dict(self._bans)
         for ban in others:
             current = merged.get(ban.peer)
-            if ban.stamp <= ceiling and (current is None or ban.order > current.order):
+            if ban.stamp <= max_stamp and (current is None or ban.precedence > current.precedence):
                 merged[ban.peer] = ban
         kept = sorted(merged.values(), key=lambda ban: (ban.banned, ban.stamp, ban.peer))
         return BanTable(kept[-MAX_BANS:])

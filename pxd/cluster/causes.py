@@ -13,7 +13,7 @@ from pxd.wire import Count, Name, Reason
 
 MAX_SOFTWARE = 64
 """The maximum number of different software setups for which a model's support is listed."""
-MAX_NAMED = 16
+MAX_CAUSE_ITEMS = 16
 """How many models, pipelines, or stages of a pipeline a cause names."""
 
 StageCondition = Literal[
@@ -62,12 +62,12 @@ class Support(msgspec.Struct, frozen=True, array_like=True, order=True):
     """What the executor or the failed call said."""
 
     @property
-    def runs(self) -> bool:
+    def can_run(self) -> bool:
         return self.problem in ("", "text-only")
 
 
 Supports = Annotated[tuple[Support, ...], msgspec.Meta(max_length=MAX_SOFTWARE)]
-Stages = Annotated[tuple[StageStatus, ...], msgspec.Meta(max_length=MAX_NAMED)]
+Stages = Annotated[tuple[StageStatus, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)]
 
 CauseCode = Literal[
     # Temporary: these end by themselves.
@@ -93,17 +93,17 @@ CauseCode = Literal[
     "vision-not-fetched",
     "vision-refused",
 ]
-NO_MEMORY: frozenset[CauseCode] = frozenset({"no-executor", "no-memory", "crowded"})
+NO_MEMORY_CODES: frozenset[CauseCode] = frozenset({"no-executor", "no-memory", "crowded"})
 
 
 class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
     """A reason as data: a `code`, and the fields that its comment in `CauseCode` names."""
 
     code: CauseCode
-    models: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_NAMED)] = ()
+    models: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()
     shortage: Shortage | None = None
     support: Supports = ()
-    pipelines: Annotated[tuple[Stages, ...], msgspec.Meta(max_length=MAX_NAMED)] = ()
+    pipelines: Annotated[tuple[Stages, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()
     """For each pipeline, the stages that are not ready."""
     detail: Reason = ""
     """What an executor or a library said. It is shown, and never compared."""

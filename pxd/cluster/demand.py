@@ -22,7 +22,7 @@ class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
     waiting_since: float | None = None
     """Since when requests wait for it to be loaded, or for more context; None if none do."""
     running: bool = False
-    tokens: int = 0
+    context_needed: int = 0
     """The context that its requests need, or that the last ones needed."""
     used_at: float = -math.inf
     """When a node last started or stopped having requests for the model."""
@@ -36,7 +36,7 @@ class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
         return self.waiting_since is not None
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         return self.running or self.waiting
 
 
@@ -52,11 +52,11 @@ def _update_use(
         before,
         waiting_since=waiting_since,
         running=any(demand.running for demand in demands.values()),
-        tokens=max((demand.tokens for demand in busy or demands.values()), default=0),
+        context_needed=max((demand.tokens for demand in busy or demands.values()), default=0),
         stops=frozenset((node, demand.stop) for node, demand in demands.items() if demand.stop),
     )
-    # Restart the idle time. `busy` can change without a changed demand, when a node dies.
-    if changed or use.busy != before.busy:
+    # Restart the idle time. `is_busy` can change without a changed demand, when a node dies.
+    if changed or use.is_busy != before.is_busy:
         keep_alives = [
             math.inf if demand.keep_alive is None else demand.keep_alive for demand in changed
         ]
@@ -73,7 +73,7 @@ class DemandTracker:
 
     def __init__(self) -> None:
         # The demands at the last `observe`, by (node id, model name).
-        self._seen: dict[tuple[str, str], ModelDemand] = {}
+        self._last_demands: dict[tuple[str, str], ModelDemand] = {}
         self._uses: dict[str, ModelUse] = {}
 
     def observe(self, records: Iterable[NodeRecord], now: float) -> dict[str, ModelUse]:
@@ -82,16 +82,18 @@ class DemandTracker:
         Idle models come before busy ones, and within each group the most recently used is last.
         """
         seen = {(record.id, demand.name): demand for record in records for demand in record.demands}
-        if seen == self._seen:
+        if seen == self._last_demands:
             return self._uses
         uses = dict(self._uses)
-        for name in sorted({name for _, name in (*seen, *self._seen)}):
+        for name in sorted({name for _, name in (*seen, *self._last_demands)}):
             demands = {node: demand for (node, model), demand in seen.items() if model == name}
             changed = [
-                demand for node, demand in demands.items() if demand != self._seen.get((node, name))
+                demand
+                for node, demand in demands.items()
+                if demand != self._last_demands.get((node, name))
             ]
             uses[name] = _update_use(uses.get(name, ModelUse()), demands, changed, now)
-        ranked = sorted(uses, key=lambda name: (uses[name].busy, uses[name].used_at))
-        self._seen = seen
+        ranked = sorted(uses, key=lambda name: (uses[name].is_busy, uses[name].used_at))
+        self._last_demands = seen
         self._uses = {name: uses[name] for name in ranked[-MAX_REMEMBERED:]}
         return self._uses

@@ -27,7 +27,7 @@ def diverged_members(plan: Plan | None, members: Members) -> dict[str, Epoch]:
     diverged = {}
     for peer, member in members.items():
         peer_epoch = member.record.plan
-        if peer_epoch is None or not member.live:
+        if peer_epoch is None or not member.is_live:
             continue
         is_left_out = member.state == "alive" and peer not in listed
         # A member never goes back to an older plan, and takes a newer one only if it is listed.
@@ -38,7 +38,7 @@ def diverged_members(plan: Plan | None, members: Members) -> dict[str, Epoch]:
 
 def must_reissue(plan: Plan, next_epoch: Epoch, members: Members) -> bool:
     """Whether the leader has to publish a new plan even if no model changes."""
-    live = {peer for peer, member in members.items() if member.live}
+    live = {peer for peer, member in members.items() if member.is_live}
     # The plan must list every reachable member, and none that has gone. Suspects are optional.
     if not set(reachable_members(members)) <= set(plan.members) <= live:
         return True

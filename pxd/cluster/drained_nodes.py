@@ -7,11 +7,11 @@ stages at once instead. Nodes are given by their peer ids.
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.planning.model import node_and_device
+from pxd.planning.model import parse_device_id
 from pxd.planning.tensor_parallel.groups import devices_of
 
 
-def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
+def find_models_blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
     """Return the models that stay on a drained node because nothing is about to take over."""
     record = members[node].record
     models = plan.models if plan else ()
@@ -25,7 +25,7 @@ def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
             continue
         # An outgoing model is being replaced by other models, so any of them can take over.
         successors = models if model.state == "outgoing" else (model,)
-        if not any(_gets_pipeline(successor, members) for successor in successors):
+        if not any(_will_have_pipeline(successor, members) for successor in successors):
             blocking.append(model.name)
     return blocking
 
@@ -33,15 +33,15 @@ def blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
 def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
     """Whether a model is not served because a node was drained by force, so that waiting for it is
     useless."""
-    if model.all_pipelines or _gets_pipeline(model, members):
+    if model.all_pipelines or _will_have_pipeline(model, members):
         return False
     force_drained = {
-        node for node, member in members.items() if member.live and member.record.drain_forced
+        node for node, member in members.items() if member.is_live and member.record.drain_forced
     }
     # Find the nodes on which the model ran before.
     placements = model.basis.previous if model.basis else ()
     previous_nodes = {
-        node_and_device(device_id)[0]
+        parse_device_id(device_id)[0]
         for placement in placements
         for device_id in devices_of(placement)
     }
@@ -49,7 +49,7 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
     return bool(force_drained & previous_nodes if previous_nodes else force_drained)
 
 
-def _gets_pipeline(model: ModelPlan, members: Members) -> bool:
+def _will_have_pipeline(model: ModelPlan, members: Members) -> bool:
     """Return whether the model has a viable pipeline, or gets one once others are unloaded."""
     if model.cause is not None and model.cause.code == "unload":
         return True

@@ -7,7 +7,7 @@ executors from the preferred one to the fallback.
 import msgspec
 
 from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord
-from pxd.planning.cost.encoders import FAMILIES
+from pxd.planning.cost.encoders import ENCODER_FAMILIES
 from pxd.planning.model import ModelCost
 
 
@@ -25,37 +25,41 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     device, and runs what this one cannot. See `pxd/executors/client/fallbacks.py`."""
     uses_cpu_beside_gpus: bool = False  # whether a node with GPUs offers its CPU by default
     needs_torch: bool = True
-    for_one_model: bool = False  # whether a process that has described a model can run no other
-    skips_layers: bool = True  # whether a loaded stage can skip its first layers
+    needs_process_per_model: bool = (
+        False  # whether a process that has described a model can run no other
+    )
+    can_skip_layers: bool = True  # whether a loaded stage can skip its first layers
     gpu_overhead: int = 0  # bytes that it takes on a GPU beyond what `measure` finds with PyTorch
-    expands_quantized: bool = False  # whether quantized weights take as much memory as plain ones
-    offloads_experts: bool = False  # whether routed experts can stay in the memory of a GPU's host
-    images_need: str = ""  # a distribution without which it takes no images
+    dequantizes_weights: bool = False  # whether quantized weights take as much memory as plain ones
+    can_offload_experts: bool = (
+        False  # whether routed experts can stay in the memory of a GPU's host
+    )
+    vision_dependency: str = ""  # a distribution without which it takes no images
     encoders: tuple[str, ...] = ()
     """The `model_type`s that `encoder.check_encoder` and `load_encoder` of its package take."""
 
 
-KINDS = {
+EXECUTOR_KINDS = {
     "mlx": ExecutorKind(
         package="pxd.executors.mlx",
         title="MLX",
         needs_torch=False,
-        images_need="mlx-vlm",
+        vision_dependency="mlx-vlm",
         encoders=("bert", "roberta", "xlm-roberta", "camembert", "modernbert"),
     ),
     "torch": ExecutorKind(
         package="pxd.executors.torch",
         title="PyTorch",
         uses_cpu_beside_gpus=True,
-        expands_quantized=True,
-        encoders=FAMILIES,
+        dequantizes_weights=True,
+        encoders=ENCODER_FAMILIES,
     ),
     "sglang": ExecutorKind(
         package="pxd.executors.sglang",
         title="SGLang",
         preferred_on=("cuda",),
-        for_one_model=True,
-        skips_layers=False,
+        needs_process_per_model=True,
+        can_skip_layers=False,
         # An estimate: up to 512 MiB as the workspace of attention, 200 MiB of tables for a context
         # of 262,144, and the CUDA graphs.
         gpu_overhead=1 << 30,
@@ -66,17 +70,17 @@ KINDS = {
         distribution="llama-cpp-python",
         needs_torch=False,
         # To describe a model is to try its tokenizer, whose libraries a stage should not hold.
-        for_one_model=True,
-        skips_layers=False,
-        offloads_experts=True,
+        needs_process_per_model=True,
+        can_skip_layers=False,
+        can_offload_experts=True,
     ),
 }
 
 
-def executors_for(device: Device, cost: ModelCost) -> tuple[str, ...]:
+def usable_executors(device: Device, cost: ModelCost) -> tuple[str, ...]:
     """Return the device's executors that can run a model, the preferred one first."""
     refused = {refusal.executor for refusal in cost.refusals}
-    return tuple(kind for kind in device.executors_of(cost.gguf) if kind not in refused)
+    return tuple(kind for kind in device.executors_for_format(cost.gguf) if kind not in refused)
 
 
 def planned_executor(record: NodeRecord, device: int, model: str, cost: ModelCost) -> str:
@@ -86,7 +90,7 @@ def planned_executor(record: NodeRecord, device: int, model: str, cost: ModelCos
     """
     offered = record.devices[device]
     # If all executors have refused the model, consider all that read its format.
-    kinds = executors_for(offered, cost) or offered.executors_of(cost.gguf)
+    kinds = usable_executors(offered, cost) or offered.executors_for_format(cost.gguf)
     running = {
         stage.executor for stage in record.stages if (stage.model, stage.device) == (model, device)
     }

@@ -5,7 +5,7 @@ them too. A deleted entry would come back that way. To forget a machine, its ent
 replaced by a tombstone, with the state "forgotten".
 
 Of two entries about one machine, the later incarnation (run of its daemon) wins, and then the
-greater `_RANK`. Clocks differ, so times decide nothing.
+greater `_STATE_PRECEDENCE`. Clocks differ, so times decide nothing.
 """
 
 import hashlib
@@ -22,10 +22,10 @@ from pxd.cluster.records import (
     NodeRecord,
 )
 
-_RANK: dict[FormerState, int] = {"unseen": 0, "dead": 1, "left": 2, "forgotten": 3}
+_STATE_PRECEDENCE: dict[FormerState, int] = {"unseen": 0, "dead": 1, "left": 2, "forgotten": 3}
 
 
-def former_member(
+def make_former_member(
     record: NodeRecord, state: FormerState, incarnation: int, at: float
 ) -> FormerMember:
     """Build the entry for a node that has gone, from its last record. `at` is Unix time."""
@@ -33,7 +33,9 @@ def former_member(
     described = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
     # `runs` are the ranges of layers on its disk, so this leaves out models without weights.
     models = (
-        FormerModel(held.name, held.source, held.whole) for held in record.models if held.runs
+        FormerModel(held.name, held.source, held.is_complete)
+        for held in record.models
+        if held.layer_ranges
     )
     return FormerMember(
         id=record.id,
@@ -48,7 +50,7 @@ def former_member(
     )
 
 
-def forgotten(member: FormerMember, now: float) -> FormerMember:
+def make_tombstone(member: FormerMember, now: float) -> FormerMember:
     """Return the tombstone that hides a former member on all nodes."""
     return FormerMember(member.id, member.incarnation, "forgotten", now)
 
@@ -67,7 +69,7 @@ def merge(
         if entry.id in live_ids or entry.id in banned:
             continue
         current = merged.get(entry.id)
-        if current is None or _order(entry) > _order(current):
+        if current is None or _precedence(entry) > _precedence(current):
             # Another node's clock may be ahead.
             merged[entry.id] = entry if entry.at <= now else msgspec.structs.replace(entry, at=now)
     if not merged:
@@ -75,7 +77,7 @@ def merge(
     # A member with the same name and addresses is the same machine under a new identity.
     live_machines = {_machine_digest(record) for record in live} - {""}
     entries = [
-        forgotten(entry, now) if entry.machine in live_machines else entry
+        make_tombstone(entry, now) if entry.machine in live_machines else entry
         for entry in merged.values()
     ]
     # The front of the list is evicted: machines that left on purpose, then the oldest.
@@ -85,8 +87,8 @@ def merge(
     return (*shown, *hidden)
 
 
-def _order(member: FormerMember) -> tuple[int, int]:
-    return member.incarnation, _RANK[member.state]
+def _precedence(member: FormerMember) -> tuple[int, int]:
+    return member.incarnation, _STATE_PRECEDENCE[member.state]
 
 
 def _machine_digest(record: NodeRecord) -> str:

@@ -1,37 +1,37 @@
 """Checks whether the nodes' partial copies of a model add up to the whole model.
 
-A node may store only some layers of a model. A `HeldModel` describes one node's copy: `runs` are
+A node may store only some layers of a model. A `ModelOnDisk` describes one node's copy: `runs` are
 its ranges of layers [start, end), and `fingerprint` identifies the revision.
 """
 
 from collections.abc import Iterable, Sequence
 
-from pxd.cluster.records import HeldModel, NodeRecord
+from pxd.cluster.records import ModelOnDisk, NodeRecord
 
 
 def lacks_vision_encoder(name: str, files_digest: str, records: Iterable[NodeRecord]) -> bool:
     """Whether the nodes have all layers of a model, but none has its vision encoder.
     `--no-vision` does not fetch that."""
     copies = (held for record in records for held in record.models)
-    return lack_vision(
+    return is_complete_without_vision(
         [held for held in copies if (held.name, held.fingerprint) == (name, files_digest)]
     )
 
 
-def lack_vision(copies: Sequence[HeldModel]) -> bool:
+def is_complete_without_vision(copies: Sequence[ModelOnDisk]) -> bool:
     """Return whether copies of one revision have all layers, but no vision encoder."""
     return (
         bool(copies)
         and all(held.lacks_vision for held in copies)
-        and is_complete(copies[0], copies)
+        and has_all_layers(copies[0], copies)
     )
 
 
-def is_complete(model: HeldModel, copies: Iterable[HeldModel]) -> bool:
+def has_all_layers(model: ModelOnDisk, copies: Iterable[ModelOnDisk]) -> bool:
     """Whether the copies of the same revision as `model` have all its layers together."""
     same_revision = (held for held in copies if held.fingerprint == model.fingerprint)
     covered_until = 0
-    for start, end in sorted(run for held in same_revision for run in held.runs):
+    for start, end in sorted(run for held in same_revision for run in held.layer_ranges):
         if start <= covered_until:
             covered_until = max(covered_until, end)
     # A model whose number of layers is unknown (0) is never complete.

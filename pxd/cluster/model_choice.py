@@ -31,7 +31,7 @@ def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> Mode
     return max(credible, default=ModelChoice(stamp=0, by="", names=()))
 
 
-def use(
+def pin_model(
     current: ModelChoice, by: str, name: str, source: str = "", *, only: bool = False
 ) -> ModelChoice:
     """Return the choice after node `by` pins a model; `current` itself if nothing changes.
@@ -77,14 +77,16 @@ def _with_source(choice: ModelChoice, name: str, source: str) -> ModelChoice:
     return msgspec.structs.replace(choice, sources=tuple(kept[:MAX_SOURCES]))
 
 
-def stop(current: ModelChoice, by: str, name: str) -> ModelChoice:
+def unpin_model(current: ModelChoice, by: str, name: str) -> ModelChoice:
     """Return the choice after node `by` unpins a model.
 
     `name` is resolved by `resolve_model_name`. Raises `ChoiceError` if it matches no served model.
     """
-    stopped = resolve_model_name(name, served(current))
+    stopped = resolve_model_name(name, served_models(current))
     if stopped is None:
-        message = f"the cluster does not serve {name!r}; {suggest_names(name, served(current))}"
+        message = (
+            f"the cluster does not serve {name!r}; {suggest_names(name, served_models(current))}"
+        )
         raise ChoiceError("unknown_model", message)
     names = tuple(other for other in current.names if other != stopped)
     # With no pinned model left, the outgoing ones have no successor to wait for.
@@ -92,7 +94,7 @@ def stop(current: ModelChoice, by: str, name: str) -> ModelChoice:
     return _with_models(current, by, names, outgoing)
 
 
-def without_source(current: ModelChoice, by: str, name: str) -> ModelChoice:
+def forget_model(current: ModelChoice, by: str, name: str) -> ModelChoice:
     """Return a choice that has no trace of a model that is no longer served."""
     return msgspec.structs.replace(
         current,
@@ -103,6 +105,6 @@ def without_source(current: ModelChoice, by: str, name: str) -> ModelChoice:
     )
 
 
-def served(choice: ModelChoice) -> dict[str, str]:
+def served_models(choice: ModelChoice) -> dict[str, str]:
     """Return the models that are served or about to be, with their sources."""
     return {name: choice.source_of(name) for name in (*choice.names, *choice.outgoing)}

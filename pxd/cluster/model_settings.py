@@ -1,8 +1,9 @@
 """Holds what the members agree on about each model: its settings, its aliases and its revision.
 
 Members exchange and merge whole tables, and the last writer wins. Each entry has what
-`replicated.merge` needs: a `key`, a `stamp` (milliseconds since the epoch), `later` to merge two
-versions, and a `rank`. A full table evicts the lowest rank first: emptied entries, then the oldest.
+`replicated.merge` needs: a `key`, a `stamp` (milliseconds since the epoch), `merge` to merge two
+versions, and a `retention_priority`. A full table evicts the lowest rank first: emptied entries,
+then the oldest.
 
 Each field of a model's settings has its own stamp, so concurrent changes to different fields all
 survive.
@@ -19,7 +20,7 @@ from msgspec import Meta
 
 from pxd.cluster import replicated
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.replicated import JOINED, UNTOUCHED, next_stamp
+from pxd.cluster.replicated import NEVER_SET_STAMP, PRE_JOIN_STAMP, next_stamp
 from pxd.wire import (
     MAX_CONTEXT,
     MAX_COUNT,
@@ -132,7 +133,7 @@ class SettingField(msgspec.Struct, frozen=True):
         return isinstance(self.type, msgspec.inspect.IntType)
 
     @property
-    def allowed(self) -> str:
+    def allowed_values_text(self) -> str:
         """The allowed values in words, for help texts and errors."""
         match self.type:
             case msgspec.inspect.LiteralType(values=values):
@@ -161,7 +162,9 @@ FIELDS = {
 }
 
 
-def checked_values(values: Mapping[str, Any], label: Callable[[str], str] = str) -> dict[str, Any]:
+def validate_settings(
+    values: Mapping[str, Any], label: Callable[[str], str] = str
+) -> dict[str, Any]:
     """Convert values from JSON to those of `ModelSettings`. Raises `ValueError`, which names the
     field by its `label`."""
     checked = {}
@@ -173,7 +176,9 @@ def checked_values(values: Mapping[str, Any], label: Callable[[str], str] = str)
             # Reject text that could not be sent to other members, such as a lone surrogate.
             msgspec.msgpack.encode(settings)
         except (msgspec.ValidationError, UnicodeError) as error:
-            raise ValueError(f"{label(field)}: expected {FIELDS[field].allowed}") from error
+            raise ValueError(
+                f"{label(field)}: expected {FIELDS[field].allowed_values_text}"
+            ) from error
         checked[field] = getattr(settings, field)
     return checked
 
@@ -187,7 +192,7 @@ class SettingsEntry(msgspec.Struct, frozen=True):
     def register(self, field: str) -> tuple[int, bytes, Any]:
         """Return a field's last-writer-wins register: (stamp, tie-breaker, value)."""
         value = getattr(self.values, field)
-        return self.stamps.get(field, UNTOUCHED), msgspec.msgpack.encode(value), value
+        return self.stamps.get(field, NEVER_SET_STAMP), msgspec.msgpack.encode(value), value
 
     @property
     def key(self) -> str:
@@ -198,10 +203,10 @@ class SettingsEntry(msgspec.Struct, frozen=True):
         return max(self.stamps.values(), default=0)
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def retention_priority(self) -> tuple[bool, int]:
         return self.values != ModelSettings(), self.stamp
 
-    def later(self, other: "SettingsEntry") -> "SettingsEntry":
+    def merge(self, other: "SettingsEntry") -> "SettingsEntry":
         """Merge two entries for one model, taking the later value of each field."""
         values = {}
         stamps = {}
@@ -210,7 +215,7 @@ class SettingsEntry(msgspec.Struct, frozen=True):
             # Compare (stamp, tie-breaker) only: the values may not be comparable.
             stamp, _, value = max(registers, key=lambda register: register[:2])
             values[field] = value
-            if stamp != UNTOUCHED:
+            if stamp != NEVER_SET_STAMP:
                 stamps[field] = stamp
         return SettingsEntry(self.model, ModelSettings(**values), stamps)
 
@@ -226,10 +231,10 @@ class AliasEntry(msgspec.Struct, frozen=True, order=True):
         return _normalize_alias(self.name)
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def retention_priority(self) -> tuple[bool, int]:
         return bool(self.model), self.stamp
 
-    def later(self, other: "AliasEntry") -> "AliasEntry":
+    def merge(self, other: "AliasEntry") -> "AliasEntry":
         return max(self, other)
 
 
@@ -246,10 +251,10 @@ class RevisionEntry(msgspec.Struct, frozen=True, order=True):
         return self.model
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def retention_priority(self) -> tuple[bool, int]:
         return bool(self.revision.files_digest or self.offline), self.stamp
 
-    def later(self, other: "RevisionEntry") -> "RevisionEntry":
+    def merge(self, other: "RevisionEntry") -> "RevisionEntry":
         return max(self, other)
 
 
@@ -270,7 +275,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         return {entry.model: entry.values for entry in self.entries}
 
     @cached_property
-    def targets(self) -> dict[str, str]:
+    def alias_targets(self) -> dict[str, str]:
         """The model of each alias."""
         aliases = sorted(self.aliases, key=lambda alias: alias.key)
         return {alias.name: alias.model for alias in aliases if alias.model}
@@ -292,21 +297,25 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         entry = RevisionEntry(next_stamp(now, self.revisions), model, revision, offline)
         return self.merge(SettingsTable(revisions=(entry,)))
 
-    def of(self, model: str) -> ModelSettings:
+    def for_model(self, model: str) -> ModelSettings:
         """Return the settings of the model with exactly that name."""
         return self.models.get(model, ModelSettings())
 
     def aliases_of(self, model: str) -> list[str]:
-        return [alias for alias, target in self.targets.items() if target == model]
+        return [alias for alias, target in self.alias_targets.items() if target == model]
 
-    def alias_called(self, asked: str) -> str | None:
+    def find_alias(self, asked: str) -> str | None:
         """Return the alias that `asked` means. As with models, case and `:latest` do not matter."""
         return next(
-            (alias for alias in self.targets if _normalize_alias(alias) == _normalize_alias(asked)),
+            (
+                alias
+                for alias in self.alias_targets
+                if _normalize_alias(alias) == _normalize_alias(asked)
+            ),
             None,
         )
 
-    def changed(
+    def with_changes(
         self, now: float, model: str, values: Mapping[str, Any], aliases: Mapping[str, str]
     ) -> "SettingsTable":
         """Return the table with new `values` for a model and new targets for `aliases`.
@@ -333,20 +342,24 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             )
         wanted = {
             _normalize_alias(alias): target
-            for alias, target in (self.targets | dict(aliases)).items()
+            for alias, target in (self.alias_targets | dict(aliases)).items()
         }
         if sum(1 for target in wanted.values() if target) > MAX_ALIASES:
             raise ValueError(f"at most {MAX_ALIASES} aliases are allowed")
         return table
 
-    def as_newcomer(self) -> "SettingsTable":
+    def with_pre_join_stamps(self) -> "SettingsTable":
         """Return the table of a node that was alone and joins a cluster. It then counts only for
         models and aliases of which the cluster knows nothing."""
-        # `JOINED` is the lowest stamp. It loses even to a field that was never set.
-        stamps = dict.fromkeys(FIELDS, JOINED)
+        # `PRE_JOIN_STAMP` is the lowest stamp. It loses even to a field that was never set.
+        stamps = dict.fromkeys(FIELDS, PRE_JOIN_STAMP)
         entries = tuple(msgspec.structs.replace(entry, stamps=stamps) for entry in self.entries)
-        aliases = tuple(msgspec.structs.replace(entry, stamp=JOINED) for entry in self.aliases)
-        revisions = tuple(msgspec.structs.replace(entry, stamp=JOINED) for entry in self.revisions)
+        aliases = tuple(
+            msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.aliases
+        )
+        revisions = tuple(
+            msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.revisions
+        )
         return SettingsTable(entries, aliases, revisions)
 
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":

@@ -14,7 +14,7 @@ from pxd.wire import Count, Reason, ToolSupport
 
 Digest = Annotated[str, msgspec.Meta(max_length=128)]
 
-NO_LAYERS = ModelCost(
+UNKNOWN_COST = ModelCost(
     layer_bytes=(), embedding_bytes=0, lm_head_bytes=0, tied=False, kv_bytes_per_token=(), splits=()
 )
 """The placeholder cost of a model that is not described yet, or that was refused."""
@@ -45,7 +45,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     revision: Revision = Revision()
     context: Count = 0
     """The model's own context, in tokens."""
-    cost: ModelCost = NO_LAYERS
+    cost: ModelCost = UNKNOWN_COST
     """Without a vision encoder."""
     cost_with_vision: ModelCost | None = None
     why_no_images: Cause | None = Cause("text-model")

@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from pxd.cluster.causes import MAX_NAMED, NO_MEMORY, Cause
+from pxd.cluster.causes import MAX_CAUSE_ITEMS, NO_MEMORY_CODES, Cause
 from pxd.cluster.pipeline_status import Members, PipelineStatus, pipeline_status
 from pxd.cluster.plans import ModelPlan, Plan
 
@@ -37,12 +37,12 @@ class ModelStatus(msgspec.Struct, frozen=True):
     """By id, in the order of `ModelPlan.all_pipelines`."""
 
     @property
-    def ready(self) -> list[str]:
+    def ready_pipeline_ids(self) -> list[str]:
         """The ids of the pipelines that can run requests."""
-        return [pipeline_id for pipeline_id, status in self.pipelines.items() if status.ready]
+        return [pipeline_id for pipeline_id, status in self.pipelines.items() if status.is_ready]
 
     @property
-    def is_coming(self) -> bool:
+    def is_starting(self) -> bool:
         """Whether it is on its way to serving, and nothing has gone wrong."""
         return self.state in ("loading", "waiting")
 
@@ -57,7 +57,7 @@ def model_status(model: ModelPlan, members: Members) -> ModelStatus:
     if model.state == "stopped":
         return ModelStatus("stopping", None, status_by_id)
     # One ready pipeline is enough, even a retiring one.
-    if any(status.ready for status in statuses):
+    if any(status.is_ready for status in statuses):
         return ModelStatus("serving", model.cause, status_by_id)
     # The leader could not place the model, and its plan says why.
     if not model.pipelines and model.cause is not None:
@@ -67,14 +67,14 @@ def model_status(model: ModelPlan, members: Members) -> ModelStatus:
             state = "interrupted"
         return ModelStatus(state, model.cause, status_by_id)
     # The model is placed, but not ready, so the cause lies with its stages.
-    unready_stages = tuple(status.unready for status in statuses)
-    cause = Cause("stages", pipelines=unready_stages[:MAX_NAMED])
+    unready_stages = tuple(status.unready_stages for status in statuses)
+    cause = Cause("stages", pipelines=unready_stages[:MAX_CAUSE_ITEMS])
     # A pipeline is broken if a stage has failed, or if it has lost a node or a GPU.
     may_become_ready = any(not status_by_id[pipeline.id].is_broken for pipeline in model.pipelines)
     if may_become_ready:
         return ModelStatus("loading", cause, status_by_id)
     # A new plan can make up for a lost node, so a loss is only an interruption.
-    if all(status.has_failed and not status.lost for status in statuses):
+    if all(status.has_failed and not status.is_lost for status in statuses):
         return ModelStatus("failed", cause, status_by_id)
     return ModelStatus("interrupted", cause, status_by_id)
 
@@ -88,7 +88,7 @@ def unplanned_status(name: str, plan: Plan | None) -> ModelStatus:
 
 def _state_without_pipeline(cause: Cause) -> ModelState:
     """Return the state of a model that has no current pipeline because of `cause`."""
-    if cause.code in NO_MEMORY:
+    if cause.code in NO_MEMORY_CODES:
         return "no_memory"
     is_failure = cause.code in ("stages", "unsupported", "bad-plan")
     return "failed" if is_failure else "waiting"

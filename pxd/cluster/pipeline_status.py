@@ -10,25 +10,25 @@ from typing import NamedTuple, get_args
 
 import msgspec
 
-from pxd.cluster.causes import MAX_NAMED, StageCondition, StageStatus
+from pxd.cluster.causes import MAX_CAUSE_ITEMS, StageCondition, StageStatus
 from pxd.cluster.plan_acceptance import Members as Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.scheduler.capabilities import Capabilities, lowest_limit
 
-_LOST = ("dead", "left", "drained")
+_LOST_STATES = ("dead", "left", "drained")
 _WORST_FIRST = get_args(StageCondition)
 
 
 class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a pipeline, derived from the reports of its stages."""
 
-    ready: bool
-    lost: bool
+    is_ready: bool
+    is_lost: bool
     """A node or GPU is gone, or a node is drained by force. Only a new plan helps."""
     states: tuple[StageCondition, ...]
     """For each stage, the worst state among its ranks."""
-    unready: tuple[StageStatus, ...]
+    unready_stages: tuple[StageStatus, ...]
     """The details of the stages that are not ready."""
     capabilities: Capabilities
     """Combined over all ranks, within the nodes' `--max-requests`. Empty unless ready."""
@@ -42,7 +42,7 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_broken(self) -> bool:
         """Whether it will not become ready as it is."""
-        return self.lost or self.has_failed
+        return self.is_lost or self.has_failed
 
     @property
     def is_loaded(self) -> bool:
@@ -81,15 +81,18 @@ class _StageSummary(NamedTuple):
     """The reports of all ranks; empty unless the stage is ready."""
 
 
-def _stage_state(
-    stage: StagePlan, pipeline_id: str, members: Members, *, tested: bool
+def _summarize_stage(
+    stage: StagePlan, pipeline_id: str, members: Members, *, require_self_test: bool
 ) -> _StageSummary:
     """Combine the states of a stage's ranks. The worst one counts."""
-    ranks = [_rank_state(stage, rank, pipeline_id, members, tested=tested) for rank in stage.ranks]
+    ranks = [
+        _rank_state(stage, rank, pipeline_id, members, require_self_test=require_self_test)
+        for rank in stage.ranks
+    ]
     rank0, *others = (status for status, _ in ranks)
     unready = [status for status in others if status.state != "ready"]
     # Rank 0 waits for the others. While they are not ready, blame it only for its own failure.
-    if not unready or rank0.state in (*_LOST, "failed"):
+    if not unready or rank0.state in (*_LOST_STATES, "failed"):
         unready.append(rank0)
     worst = min(unready, key=lambda status: _WORST_FIRST.index(status.state))
     if worst.state == "ready":
@@ -100,13 +103,13 @@ def _stage_state(
 
 
 def _rank_state(
-    stage: StagePlan, rank: RankPlan, pipeline_id: str, members: Members, *, tested: bool
+    stage: StagePlan, rank: RankPlan, pipeline_id: str, members: Members, *, require_self_test: bool
 ) -> tuple[StageStatus, StageReport | None]:
     """Return the status of one rank, and its report if the rank is ready."""
     member = members.get(rank.node)
     name = member.record.name if member else ""
     make_status = partial(StageStatus, machine=name, start=stage.start, end=stage.end)
-    if member is None or not member.live:
+    if member is None or not member.is_live:
         return make_status("left" if member and member.state == "left" else "dead"), None
     if member.record.drain_forced:
         return make_status("drained"), None
@@ -116,7 +119,7 @@ def _rank_state(
     if report.state != "ready":
         detail = "compiling kernels" if report.compiling else report.reason
         return make_status(report.state, progress=report.progress, detail=detail), None
-    if tested and report.untested:
+    if require_self_test and report.untested:
         # The self-test has failed if it left a warning. Otherwise it is not over yet.
         failed = make_status("failed", detail=report.warning, self_test=True)
         return failed if report.warning else make_status("testing"), None
@@ -126,27 +129,32 @@ def _rank_state(
 def _has_lost_gpu(pipeline: PipelinePlan, members: Members) -> bool:
     records = (members[node].record for node in pipeline.nodes if node in members)
     return any(
-        report.pipeline == pipeline.id and record.has_lost(report.device, report.model)
+        report.pipeline == pipeline.id and record.has_lost_gpu(report.device, report.model)
         for record in records
         for report in record.stages
     )
 
 
 def pipeline_status(
-    pipeline: PipelinePlan, members: Members, *, tested: bool = True
+    pipeline: PipelinePlan, members: Members, *, require_self_test: bool = True
 ) -> PipelineStatus:
     """Return a pipeline's status. With `tested=False`, it can be ready before its self-test."""
-    stages = [_stage_state(stage, pipeline.id, members, tested=tested) for stage in pipeline.stages]
+    stages = [
+        _summarize_stage(stage, pipeline.id, members, require_self_test=require_self_test)
+        for stage in pipeline.stages
+    ]
     states = tuple(stage.state for stage in stages)
     reports = [report for stage in stages for report in stage.reports]
     ready = all(state == "ready" for state in states)
     has_lost_gpu = not ready and _has_lost_gpu(pipeline, members)
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
     return PipelineStatus(
-        ready=ready,
-        lost=any(state in _LOST for state in states) or has_lost_gpu,
+        is_ready=ready,
+        is_lost=any(state in _LOST_STATES for state in states) or has_lost_gpu,
         states=states,
-        unready=tuple(status for stage in stages for status in stage.unready)[:MAX_NAMED],
+        unready_stages=tuple(status for stage in stages for status in stage.unready)[
+            :MAX_CAUSE_ITEMS
+        ],
         capabilities=_combine_capabilities(reports, pipeline, members) if ready else Capabilities(),
         warning="; ".join(warnings) if ready else "",
     )
@@ -161,12 +169,12 @@ def _combine_capabilities(
     return msgspec.structs.replace(stages, max_requests=max_requests)
 
 
-def resumes(model: ModelPlan, before: ModelPlan | None, members: Members) -> bool:
+def is_recovering(model: ModelPlan, before: ModelPlan | None, members: Members) -> bool:
     """Whether no pipeline of the model serves now, though one did under the plan `before`."""
     # With other weights or options (`variant_id`), it counts as a new model.
     if before is None or before.variant_id != model.variant_id:
         return False
-    if any(pipeline_status(pipeline, members).ready for pipeline in model.all_pipelines):
+    if any(pipeline_status(pipeline, members).is_ready for pipeline in model.all_pipelines):
         return False
     reports = [head_report(pipeline, members) for pipeline in before.all_pipelines]
     # It has served if it was resuming already, or if a head had loaded and passed its self-test.

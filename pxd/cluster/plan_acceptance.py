@@ -1,27 +1,27 @@
 """Decides whether to accept a plan from another member, and from whom to fetch one.
 
 The leader pushes each new plan. Members also gossip the *epoch* of their plan, (term, leader,
-version), so a node that missed a push can fetch the plan from any of them. `held` is always the
-epoch of this node's plan, or None if it has none. Plans come from the network, so `flaw` validates
-their structure.
+version), so a node that missed a push can fetch the plan from any of them. `current_epoch` is
+always the epoch of this node's plan, or None if it has none. Plans come from the network, so
+`find_plan_error` validates their structure.
 """
 
 from collections.abc import Callable, Mapping
 
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, pipeline_id
-from pxd.planning.model import covers
+from pxd.planning.model import covers_all_layers
 
 Members = Mapping[str, Member]
 
 
-def is_credible(epoch: Epoch, own_id: str, leads: int, max_term: int) -> bool:
+def is_epoch_credible(epoch: Epoch, own_id: str, leader_term: int, max_term: int) -> bool:
     """Return whether a plan of this epoch, from another member, can be genuine.
 
-    `leads` is the term in which this node leads, or 0. While it leads, nobody else can have a new
-    plan in its name. A term above `max_term` is refused, since no later plan could replace it.
+    `leader_term` is the term in which this node leads, or 0. While it leads, nobody else can have a
+    new plan in its name. A term above `max_term` is refused, since no later plan could replace it.
     """
-    is_forged = epoch.leader == own_id and 0 < leads <= epoch.term
+    is_forged = epoch.leader == own_id and 0 < leader_term <= epoch.term
     return epoch.term <= max_term and not is_forged
 
 
@@ -30,13 +30,13 @@ def may_push(peer: str, plan: Plan, members: Members) -> bool:
     return plan.epoch.leader == peer and peer in members
 
 
-def applies_to(node: str, plan: Plan, held: Epoch | None) -> bool:
+def can_adopt_plan(node: str, plan: Plan, current_epoch: Epoch | None) -> bool:
     """Whether `node` may switch to `plan`. A plan made without it would unload what it serves."""
-    return held is None or node in plan.members
+    return current_epoch is None or node in plan.members
 
 
-def later_source(
-    held: Epoch | None,
+def find_peer_with_newer_plan(
+    current_epoch: Epoch | None,
     members: Members,
     unreachable: str,
     refused: Epoch | None = None,
@@ -44,16 +44,16 @@ def later_source(
 ) -> str | None:
     """Return the live member with the latest plan, to fetch the plan from it.
 
-    Returns None if no record shows a later plan than `held`. `unreachable`, which did not answer
-    the last time, is the last resort. Plans that were `refused`, or that are not `credible`, do
-    not count.
+    Returns None if no record shows a later plan than `current_epoch`. `unreachable`, which did not
+    answer the last time, is the last resort. Plans that were `refused`, or that are not `credible`,
+    do not count.
     """
     candidates = []
     for peer, member in members.items():
         epoch = member.record.plan
         if member.state not in ("alive", "suspect") or epoch is None or epoch == refused:
             continue
-        if credible(epoch) and (held is None or epoch > held):
+        if credible(epoch) and (current_epoch is None or epoch > current_epoch):
             # The latest epoch wins, and among its holders any peer over the unreachable one.
             candidates.append((epoch, peer != unreachable, peer))
     if not candidates:
@@ -62,7 +62,7 @@ def later_source(
     return best_peer
 
 
-def flaw(plan: Plan) -> str:
+def find_plan_error(plan: Plan) -> str:
     """Say what is wrong with `plan`; empty if nothing is.
 
     Each model appears once; its pipelines cover all layers in order and, unless they retire, share
@@ -72,12 +72,12 @@ def flaw(plan: Plan) -> str:
     if len(set(names)) < len(names):
         return "it plans a model twice"
     for model in plan.models:
-        if problem := model_flaw(model):
+        if problem := find_model_plan_error(model):
             return f"{model.name}: {problem}"
     return ""
 
 
-def model_flaw(model: ModelPlan) -> str:
+def find_model_plan_error(model: ModelPlan) -> str:
     """Say what is wrong with one model's plan; empty if nothing is."""
     if (model.state == "planned") != bool(model.pipelines):
         return f"its state is {model.state} with {len(model.pipelines)} pipelines"
@@ -85,7 +85,7 @@ def model_flaw(model: ModelPlan) -> str:
     if len(set(devices)) < len(devices):
         return "a device has two stages"
     # A spare is a loaded stage that no pipeline uses. `offer` is the id of its device.
-    spares = [(spare.offer, spare.start, spare.end) for spare in model.spares]
+    spares = [(spare.device_id, spare.start, spare.end) for spare in model.spares]
     if len(set(spares)) < len(spares):
         return "a device has a spare twice"
     if model.state in ("outgoing", "stopped") and model.spares:
@@ -94,7 +94,7 @@ def model_flaw(model: ModelPlan) -> str:
     if len(set(ids)) < len(ids):
         return "a pipeline is in it twice"
     for pipeline in model.all_pipelines:
-        if problem := _pipeline_flaw(model, pipeline):
+        if problem := _find_pipeline_error(model, pipeline):
             return problem
     for spare in model.spares:
         if spare.other_ranks:
@@ -113,10 +113,10 @@ def model_flaw(model: ModelPlan) -> str:
 
 
 def _devices(pipeline: PipelinePlan) -> list[str]:
-    return [rank.offer for stage in pipeline.stages for rank in stage.ranks]
+    return [rank.device_id for stage in pipeline.stages for rank in stage.ranks]
 
 
-def _pipeline_flaw(model: ModelPlan, pipeline: PipelinePlan) -> str:
+def _find_pipeline_error(model: ModelPlan, pipeline: PipelinePlan) -> str:
     stages = pipeline.stages
     devices = _devices(pipeline)
     if len(set(devices)) < len(devices):
@@ -128,7 +128,7 @@ def _pipeline_flaw(model: ModelPlan, pipeline: PipelinePlan) -> str:
             return "a group skips layers, or leaves experts to its host"
     if pipeline.id != pipeline_id(model.name, model.variant_id, stages):
         return f"{pipeline.id} is not the id of that pipeline"
-    if not covers(pipeline.placement, model.layers):
+    if not covers_all_layers(pipeline.placement, model.layers):
         ranges = ", ".join(f"[{stage.start}, {stage.end})" for stage in stages[:8])
         return f"a pipeline of {ranges} does not cover {model.layers} layers"
     return ""

@@ -4,9 +4,9 @@ A stage *reserves* KV for the context that it was planned for. What it gets beyo
 back when another stage needs it.
 
 A *rank* is one device's part of a tensor-parallel stage; any other stage is its own single rank.
-`stage.offer` is the id of a device, and a `NodeOffer` is the planner's description of that device.
-`model.basis` holds the inputs from which the model was planned. `StageSizes` computes the bytes of
-a range of layers, and is None where those inputs are missing.
+`stage.offer` is the id of a device, and a `DeviceOffer` is the planner's description of that
+device. `model.basis` holds the inputs from which the model was planned. `StageSizes` computes the
+bytes of a range of layers, and is None where those inputs are missing.
 """
 
 import math
@@ -15,19 +15,19 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spares_as_pipelines
 from pxd.cluster.records import NodeRecord
 from pxd.planning.capacity import StageSizes
-from pxd.planning.model import ModelCost, NodeOffer, offer_id
+from pxd.planning.model import DeviceOffer, ModelCost, make_device_id
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import MAX_CONTEXT
 
-Reservations = Counter[str]
-"""Bytes per device, by `StagePlan.offer`."""
+BytesByDevice = Counter[str]
+"""Bytes per device, by `StagePlan.device_id`."""
 
 
-def sizes_of(model: ModelPlan) -> StageSizes | None:
+def get_stage_sizes(model: ModelPlan) -> StageSizes | None:
     """Return the sizes of a model's stages; None if its cost is unknown or inconsistent."""
     cost = model.cost
     if model.basis is None or cost is None or not cost.is_consistent:
@@ -35,7 +35,7 @@ def sizes_of(model: ModelPlan) -> StageSizes | None:
     return StageSizes(cost, model.basis.inputs.settings.min_kv_tokens)
 
 
-def rank_sizes(
+def split_into_ranks(
     model: ModelPlan, sizes: StageSizes | None, stage: StagePlan
 ) -> list[tuple[StagePlan, StageSizes | None]]:
     """Return each rank of a stage as a stage of its own, with the sizes of its shard.
@@ -44,30 +44,30 @@ def rank_sizes(
     """
     if not stage.other_ranks:
         return [(stage, sizes)]
-    devices = {rank.offer for rank in stage.ranks}
+    devices = {rank.device_id for rank in stage.ranks}
     offers = model.basis.inputs.offers if model.basis else ()
     executor = next((offer.executor for offer in offers if offer.id in devices), "")
     return [
-        (stage.on_rank(rank), sizes.of_rank(stage.shard(rank), executor) if sizes else None)
+        (stage.on_rank(rank), sizes.for_shard(stage.shard(rank), executor) if sizes else None)
         for rank in range(len(stage.ranks))
     ]
 
 
-def as_reserved(model: ModelPlan, stage: StagePlan) -> StagePlan:
+def shrink_to_reserved_kv(model: ModelPlan, stage: StagePlan) -> StagePlan:
     """Return a stage with only the KV that it reserves."""
-    ranks = rank_sizes(model, sizes_of(model), stage)
-    return stage.with_kv([reserved_kv(sizes, rank) for rank, sizes in ranks])
+    ranks = split_into_ranks(model, get_stage_sizes(model), stage)
+    return stage.with_kv_bytes([reserved_kv_bytes(sizes, rank) for rank, sizes in ranks])
 
 
 def with_min_kv(model: ModelPlan, tokens: int) -> ModelPlan:
     """Return the model's plan with every pipeline's KV cache grown to hold at least `tokens`."""
-    unsharded = sizes_of(model)
+    unsharded = get_stage_sizes(model)
 
     def grow_kv(stage: StagePlan) -> StagePlan:
-        return stage.with_kv(
+        return stage.with_kv_bytes(
             [
-                max(rank.kv_bytes, sizes.kv(rank.start, rank.end, tokens) if sizes else 0)
-                for rank, sizes in rank_sizes(model, unsharded, stage)
+                max(rank.kv_bytes, sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0)
+                for rank, sizes in split_into_ranks(model, unsharded, stage)
             ]
         )
 
@@ -81,17 +81,17 @@ def with_min_kv(model: ModelPlan, tokens: int) -> ModelPlan:
 def planned_context(model: ModelPlan) -> int:
     """Return the longest context that a pipeline has KV planned for; 0 without pipelines."""
     contexts = (
-        min(tokens for _, tokens in planned_tokens(model, pipeline))
+        min(tokens for _, tokens in iter_kv_capacities(model, pipeline))
         for pipeline in model.all_pipelines
     )
     return min(model.max_context, max(contexts, default=0))
 
 
-def planned_tokens(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
+def iter_kv_capacities(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
     """Yield each stage or rank of a pipeline, with the number of tokens that its KV cache holds."""
     for stage in pipeline.stages:
-        unsharded = sizes_of(model) if stage.other_ranks else None
-        for rank, sizes in rank_sizes(model, unsharded, stage):
+        unsharded = get_stage_sizes(model) if stage.other_ranks else None
+        for rank, sizes in split_into_ranks(model, unsharded, stage):
             # Only llama.cpp stages have a fixed `context`. For the others it follows from the
             # bytes.
             yield rank, rank.context or _kv_tokens(sizes.model if sizes else model.cost, rank)
@@ -113,64 +113,68 @@ def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
     return sizes.num_blocks(stage.kv_bytes) * BLOCK_TOKENS
 
 
-def overcommitted(plan: Plan, record: NodeRecord) -> bool:
+def is_overcommitted(plan: Plan, record: NodeRecord) -> bool:
     """Whether the stages on any device of a node take more memory than it offers."""
-    reservations = all_reservations(plan.models, whole_cache=True)
+    reservations = bytes_reserved_by_models(plan.models, whole_cache=True)
     return any(reservations[offer] > usable for offer, usable in usable_bytes([record]).items())
 
 
-def reserved_kv(sizes: StageSizes | None, stage: StagePlan) -> int:
+def reserved_kv_bytes(sizes: StageSizes | None, stage: StagePlan) -> int:
     """Return the bytes of its KV cache that a stage or rank does not give back."""
     if sizes is None or not _has_valid_layers(sizes, stage):
         return stage.kv_bytes
-    return min(stage.kv_bytes, sizes.min_kv(stage.start, stage.end))
+    return min(stage.kv_bytes, sizes.min_kv_bytes(stage.start, stage.end))
 
 
-def reservations_of(
+def bytes_reserved_by_pipelines(
     model: ModelPlan, pipelines: Iterable[PipelinePlan], *, whole_cache: bool = False
-) -> Reservations:
+) -> BytesByDevice:
     """Return the memory that these pipelines of the model reserve or, with `whole_cache`, may fill.
     Only KV counts if the model's sizes are unknown."""
-    reservations = Reservations()
-    unsharded = sizes_of(model)
+    reservations = BytesByDevice()
+    unsharded = get_stage_sizes(model)
     offers = {offer.id: offer for offer in model.basis.inputs.offers} if model.basis else {}
     stages = (stage for pipeline in pipelines for stage in pipeline.stages)
-    ranks = (rank for stage in stages for rank in rank_sizes(model, unsharded, stage))
+    ranks = (rank for stage in stages for rank in split_into_ranks(model, unsharded, stage))
     for stage, sizes in ranks:
-        reservations[stage.offer] += stage.kv_bytes if whole_cache else reserved_kv(sizes, stage)
+        reservations[stage.device_id] += (
+            stage.kv_bytes if whole_cache else reserved_kv_bytes(sizes, stage)
+        )
         if model.basis is None or sizes is None or not _has_valid_layers(sizes, stage):
             continue
         # A device that was not among the planner's inputs gets the default overheads.
-        offer = offers.get(stage.offer) or NodeOffer(stage.offer, 0)
-        weights = sizes.resident(stage.start, stage.end, offer.expansion, stage.host_layers)
-        reservations[stage.offer] += weights + offer.overhead
-        reservations[stage.offer] += model.basis.inputs.settings.working_bytes
+        offer = offers.get(stage.device_id) or DeviceOffer(stage.device_id, 0)
+        weights = sizes.resident_bytes(stage.start, stage.end, offer.expansion, stage.host_layers)
+        reservations[stage.device_id] += weights + offer.overhead
+        reservations[stage.device_id] += model.basis.inputs.settings.working_bytes
         # Experts that are offloaded from a GPU count against the memory of its host.
         if stage.host_layers and (host := offers.get(offer.host or "")):
-            experts = sizes.experts(stage.start, stage.host_layers)
+            experts = sizes.expert_bytes(stage.start, stage.host_layers)
             reservations[host.id] += math.ceil(experts * host.expansion) + host.overhead
     return reservations
 
 
-def all_reservations(models: Iterable[ModelPlan], *, whole_cache: bool = False) -> Reservations:
-    """Sum `reservations_of` over all pipelines and spares of these models."""
+def bytes_reserved_by_models(
+    models: Iterable[ModelPlan], *, whole_cache: bool = False
+) -> BytesByDevice:
+    """Sum `bytes_reserved_by_pipelines` over all pipelines and spares of these models."""
     per_model = (
-        reservations_of(
-            model, (*model.all_pipelines, *spare_stages(model)), whole_cache=whole_cache
+        bytes_reserved_by_pipelines(
+            model, (*model.all_pipelines, *spares_as_pipelines(model)), whole_cache=whole_cache
         )
         for model in models
     )
-    return sum(per_model, Reservations())
+    return sum(per_model, BytesByDevice())
 
 
-def usable_bytes(records: Iterable[NodeRecord]) -> Reservations:
+def usable_bytes(records: Iterable[NodeRecord]) -> BytesByDevice:
     """Return how many bytes all stages on each device of these nodes may take together.
 
     That is what the device offers, in bytes, minus its share of the daemon's own memory.
     """
-    return Reservations(
+    return BytesByDevice(
         {
-            offer_id(record.id, index): max(0, device.offer - record.reserved_on(index))
+            make_device_id(record.id, index): max(0, device.offer - record.reserved_bytes_on(index))
             for record in records
             for index, device in enumerate(record.devices)
         }

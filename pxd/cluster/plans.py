@@ -5,7 +5,7 @@ has a `PipelinePlan` per replica, and that has a `StagePlan` per range of layers
 one device, or on a tensor-parallel *group*, whose devices are its *ranks*.
 
 `node` is always a peer id, and `device` an index into that node's devices. The planner joins both
-into one string, here called `offer`.
+into one string, here called `device_id`.
 """
 
 import hashlib
@@ -16,9 +16,9 @@ import msgspec
 
 from pxd.cluster.causes import Cause, Support
 from pxd.cluster.model_spec import ModelSpec
-from pxd.planning.model import EncoderTask, ModelCost, Placement, node_and_device, offer_id
-from pxd.planning.result import Basis
-from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, NoGroup
+from pxd.planning.model import EncoderTask, ModelCost, Placement, make_device_id, parse_device_id
+from pxd.planning.result import ReplanInputs
+from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, NoGroupReason
 from pxd.planning.tensor_parallel.groups import group_id
 from pxd.wire import (
     DEFAULT_VARIANT,
@@ -65,9 +65,9 @@ class RankPlan(msgspec.Struct, frozen=True):
     kv_bytes: Count = 0
 
     @property
-    def offer(self) -> str:
+    def device_id(self) -> str:
         """The planner's name for the device."""
-        return offer_id(self.node, self.device)
+        return make_device_id(self.node, self.device)
 
 
 class StagePlan(msgspec.Struct, frozen=True):
@@ -117,17 +117,17 @@ class StagePlan(msgspec.Struct, frozen=True):
         return Shard(rank, tuple(member.share for member in self.ranks))
 
     @property
-    def offer(self) -> str:
+    def device_id(self) -> str:
         """The planner's name for the device."""
-        return offer_id(self.node, self.device)
+        return make_device_id(self.node, self.device)
 
     @property
-    def holder(self) -> str:
+    def device_or_group_id(self) -> str:
         """The planner's name for the device or the group."""
-        ranks = ((rank.offer, rank.share) for rank in self.ranks)
-        return group_id(ranks) if self.other_ranks else self.offer
+        ranks = ((rank.device_id, rank.share) for rank in self.ranks)
+        return group_id(ranks) if self.other_ranks else self.device_id
 
-    def with_kv(self, sizes: Sequence[int]) -> "StagePlan":
+    def with_kv_bytes(self, sizes: Sequence[int]) -> "StagePlan":
         """Return a copy with these `kv_bytes`, one value for each rank."""
         replace = msgspec.structs.replace
         others = zip(self.other_ranks, sizes[1:], strict=True)
@@ -135,9 +135,9 @@ class StagePlan(msgspec.Struct, frozen=True):
         return replace(self, kv_bytes=sizes[0], other_ranks=ranks)
 
     @classmethod
-    def on(cls, offer: str, start: int, end: int, kv_bytes: int = 0) -> "StagePlan":
-        """Return a stage on the device that the planner calls `offer`."""
-        node, device = node_and_device(offer)
+    def from_device_id(cls, device_id: str, start: int, end: int, kv_bytes: int = 0) -> "StagePlan":
+        """Return a stage on the device that the planner calls `device_id`."""
+        node, device = parse_device_id(device_id)
         return cls(node, start, end, kv_bytes, device)
 
 
@@ -167,7 +167,7 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         """All nodes that it needs, including those of other ranks."""
         return frozenset(rank.node for stage in self.stages for rank in stage.ranks)
 
-    def stage_on(self, node: str, device: int) -> int:
+    def find_stage_index(self, node: str, device: int) -> int:
         """Return the index of the stage that has a rank on a device. Raises `ValueError` if none
         has."""
         devices_by_stage = [
@@ -193,7 +193,7 @@ class GroupingPlan(msgspec.Struct, frozen=True):
     """The tensor-parallel groups that have failed for a model, and why it has none, if so."""
 
     failures: Annotated[tuple[GroupFailure, ...], msgspec.Meta(max_length=MAX_FAILURES)] = ()
-    why_no_group: NoGroup | None = None
+    why_no_group: NoGroupReason | None = None
 
 
 class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,7 +217,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     requests. Both have only retiring pipelines."""
     cause: Cause | None = None
     """Why it has no pipelines, unless it is stopped."""
-    basis: Basis | None = None
+    basis: ReplanInputs | None = None
     """The planner's inputs, from which the memory of its stages follows."""
     full_context: Count = 0
     """The tokens that a request can have. Other models may have to give back memory for that."""
@@ -272,7 +272,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
         return self.pipelines + self.retiring
 
     @property
-    def shared_nodes(self) -> list[str]:
+    def critical_nodes(self) -> list[str]:
         """The nodes that every one of its pipelines needs."""
         nodes = [pipeline.nodes for pipeline in self.pipelines]
         return sorted(frozenset.intersection(*nodes)) if nodes else []
@@ -302,7 +302,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 def placement_of(stages: tuple[StagePlan, ...]) -> Placement:
     """Return (id of the device or group, start layer, end layer) for each stage."""
-    return tuple((stage.holder, stage.start, stage.end) for stage in stages)
+    return tuple((stage.device_or_group_id, stage.start, stage.end) for stage in stages)
 
 
 def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> str:
@@ -315,7 +315,7 @@ def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> s
     return hashlib.sha256(content).hexdigest()[:16]
 
 
-def spare_stages(model: ModelPlan) -> Iterator[PipelinePlan]:
+def spares_as_pipelines(model: ModelPlan) -> Iterator[PipelinePlan]:
     """Yield each of the model's spares as a one-stage pipeline that never gets a request."""
     for spare in model.spares:
         digest = pipeline_id(model.name, model.variant_id, (spare,))
@@ -332,7 +332,7 @@ class PlanStore:
     def epoch(self) -> Epoch | None:
         return self.plan.epoch if self.plan else None
 
-    def offer(self, plan: Plan) -> bool:
+    def update_if_newer(self, plan: Plan) -> bool:
         """Take `plan` if its epoch is greater than that of the held one; return whether it was."""
         if self.plan is not None and plan.epoch <= self.plan.epoch:
             return False

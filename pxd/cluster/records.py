@@ -96,15 +96,15 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
         """Whether its memory is separate from the host's."""
         return self.kind in GPU_KINDS and not self.integrated
 
-    def executors_of(self, gguf: bool) -> tuple[str, ...]:
+    def executors_for_format(self, gguf: bool) -> tuple[str, ...]:
         """Return the device's executors for GGUF, or those for safetensors."""
         return tuple(kind for kind in self.executors if (kind == LLAMA_CPP) == gguf)
 
-    def runs(self, gguf: bool) -> bool:
+    def can_run_format(self, gguf: bool) -> bool:
         """Return whether the device runs GGUF models or, with `gguf=False`, safetensors models."""
         return LLAMA_CPP in self.executors if gguf else self.executors != (LLAMA_CPP,)
 
-    def overhead_of(self, gguf: bool) -> int:
+    def overhead_for_format(self, gguf: bool) -> int:
         return self.gguf_overhead if gguf else self.overhead
 
 
@@ -284,7 +284,7 @@ class ModelDetails(msgspec.Struct, frozen=True, array_like=True, order=True):
     format: _Word = ""
 
 
-class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):
+class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A model of which this node has files, perhaps not all."""
 
     name: Name
@@ -298,7 +298,9 @@ class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):
     readable: bool = True
     """Whether the node can describe it and send its files; not if a download has only begun."""
     layers: Count = 0
-    runs: Annotated[tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_LAYER_RUNS)] = ()
+    layer_ranges: Annotated[
+        tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_LAYER_RUNS)
+    ] = ()
     """The layers [start, end) whose weights are here."""
     size: Count = 0
     """Bytes of all its weights."""
@@ -306,17 +308,17 @@ class HeldModel(msgspec.Struct, frozen=True, array_like=True, order=True):
     """The context length that its configuration gives; 0 if there is none."""
     capabilities: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
     """What the model can do, in Ollama's terms."""
-    own: Count = 0
+    managed_bytes: Count = 0
     """The bytes on this disk that pxd has downloaded, fetched or made, and may delete."""
-    external: Count = 0
+    external_bytes: Count = 0
     """The bytes on this disk that a user or another program put there."""
     details: ModelDetails = ModelDetails()
     lacks_vision: bool = False
     """Whether it has a vision encoder whose weights are not here."""
 
     @property
-    def whole(self) -> bool:
-        return self.runs == ((0, self.layers),)
+    def is_complete(self) -> bool:
+        return self.layer_ranges == ((0, self.layers),)
 
 
 class ModelDemand(msgspec.Struct, frozen=True, array_like=True):
@@ -396,11 +398,11 @@ MAX_FORMER_MEMBERS = 24
 
 
 class FormerModel(msgspec.Struct, frozen=True, array_like=True):
-    """A model of which a former member had weights. The fields are those of `HeldModel`."""
+    """A model of which a former member had weights. The fields are those of `ModelOnDisk`."""
 
     name: Name
     source: Name
-    whole: bool
+    is_complete: bool
 
 
 class FormerMember(msgspec.Struct, frozen=True, array_like=True):
@@ -516,7 +518,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """When the node started, in seconds since the epoch."""
     links: Annotated[tuple[PeerLink, ...], msgspec.Meta(max_length=MAX_LINKS)] = ()
     """Network paths to the peers that matter most to it."""
-    models: Annotated[tuple[HeldModel, ...], msgspec.Meta(max_length=MAX_MODELS)] = ()
+    models: Annotated[tuple[ModelOnDisk, ...], msgspec.Meta(max_length=MAX_MODELS)] = ()
     downloads: Annotated[tuple[HubDownload, ...], msgspec.Meta(max_length=MAX_DOWNLOADS)] = ()
     free_disk: Annotated[tuple[Count, ...], msgspec.Meta(max_length=2)] = ()
     """Free bytes on the disk of its data directory, and on that of the hub's cache if that is
@@ -560,11 +562,11 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         """The bytes that all devices offer to models."""
         return sum(device.offer for device in self.devices)
 
-    def offers(self, model: str) -> bool:
+    def can_send_model(self, model: str) -> bool:
         """Return whether the node can send files of a model."""
         return any(held.name == model and held.readable for held in self.models)
 
-    def reserved_on(self, device: int) -> int:
+    def reserved_bytes_on(self, device: int) -> int:
         """Return the bytes of a device's offer that stages cannot use.
 
         The daemon and each discrete GPU's executor take host memory. That is charged in equal parts
@@ -576,12 +578,14 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         total = self.reserved + num_gpus * self.devices[device].overhead
         return cdiv(total, len(self.devices) - num_gpus)
 
-    def is_fallback(self, device: int, gguf: bool) -> bool:
+    def is_fallback_cpu(self, device: int, gguf: bool) -> bool:
         """Whether a device is a CPU beside a GPU that runs this format."""
-        gpus = (other for other in self.devices if other.kind != "cpu" and other.runs(gguf))
+        gpus = (
+            other for other in self.devices if other.kind != "cpu" and other.can_run_format(gguf)
+        )
         return self.devices[device].kind == "cpu" and any(gpus)
 
-    def has_lost(self, device: int, model: str) -> bool:
+    def has_lost_gpu(self, device: int, model: str) -> bool:
         """Whether a model must do without a GPU. A stage that is still ready there stays: after an
         update of the driver, only new processes fail."""
         if device >= len(self.devices) or not self.devices[device].lost:
@@ -610,7 +614,7 @@ class RecordChanges(TypedDict, total=False):
     demands: tuple[ModelDemand, ...]
     problem: str
     links: tuple[PeerLink, ...]
-    models: tuple[HeldModel, ...]
+    models: tuple[ModelOnDisk, ...]
     downloads: tuple[HubDownload, ...]
     free_disk: tuple[int, ...]
     leaving: bool

@@ -12,9 +12,9 @@ import msgspec
 
 from pxd.wire import MAX_COUNT
 
-JOINED, UNTOUCHED = 0, 1
-"""Two stamps that lose against any change: `JOINED` marks what a node brought into the cluster,
-and `UNTOUCHED` what nobody has set."""
+PRE_JOIN_STAMP, NEVER_SET_STAMP = 0, 1
+"""Two stamps that lose against any change: `PRE_JOIN_STAMP` marks what a node brought into the
+cluster, and `NEVER_SET_STAMP` what nobody has set."""
 
 
 class Entry(Protocol):
@@ -28,10 +28,10 @@ class Entry(Protocol):
         """When it last changed, in milliseconds since the epoch."""
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def retention_priority(self) -> tuple[bool, int]:
         """The eviction order: if a map is full, the entries with the lowest rank are dropped."""
 
-    def later(self, other: Self) -> Self:
+    def merge(self, other: Self) -> Self:
         """Merge two entries with the same key."""
 
 
@@ -49,15 +49,17 @@ def merge(
     merged = {entry.key: entry for entry in ours}
     for entry in theirs:
         if entry.stamp <= max_stamp:
-            merged[entry.key] = entry.later(merged.get(entry.key, entry))
-    return tuple(sorted(merged.values(), key=lambda entry: (entry.rank, entry.key))[-limit:])
+            merged[entry.key] = entry.merge(merged.get(entry.key, entry))
+    return tuple(
+        sorted(merged.values(), key=lambda entry: (entry.retention_priority, entry.key))[-limit:]
+    )
 
 
 def next_stamp(now: float, entries: Iterable[Entry]) -> int:
     """Return a stamp for a change at `now` (Unix time) that wins over all `entries`."""
-    latest = max((entry.stamp for entry in entries), default=UNTOUCHED)
+    latest = max((entry.stamp for entry in entries), default=NEVER_SET_STAMP)
     # Use the time in milliseconds, unless this clock is behind an existing stamp.
-    return min(max(int(now * 1000), latest + 1, UNTOUCHED + 1), MAX_COUNT)
+    return min(max(int(now * 1000), latest + 1, NEVER_SET_STAMP + 1), MAX_COUNT)
 
 
 def digest(entries: object) -> bytes:

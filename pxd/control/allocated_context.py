@@ -9,9 +9,9 @@ import math
 
 from msgspec.structs import replace
 
-from pxd.cluster.plan_memory import planned_context, planned_tokens
+from pxd.cluster.plan_memory import iter_kv_capacities, planned_context
 from pxd.cluster.plans import ModelPlan, PipelinePlan
-from pxd.planning.context import MAX_RAM_CONTEXT, RAM_KINDS
+from pxd.planning.context import MAX_RAM_CONTEXT, SYSTEM_RAM_DEVICES
 
 
 def with_allocated_context(model: ModelPlan, before: ModelPlan | None, needed: int) -> ModelPlan:
@@ -31,7 +31,7 @@ def with_allocated_context(model: ModelPlan, before: ModelPlan | None, needed: i
     def sized(pipeline: PipelinePlan) -> PipelinePlan:
         # Context 0 means no limit, so that only the stages' KV memory counts.
         unlimited = _with_context(pipeline, 0)
-        context = min(tokens for _, tokens in planned_tokens(model, unlimited))
+        context = min(tokens for _, tokens in iter_kv_capacities(model, unlimited))
         context = min(context, context_limit(model, pipeline))
         # Do not grow a cache that is large enough. The 1 excludes pipelines without a cache.
         if allocated.get(pipeline.id, 0) >= max(needed, model.options.context, 1):
@@ -47,7 +47,7 @@ def with_allocated_context(model: ModelPlan, before: ModelPlan | None, needed: i
     )
 
 
-def with_headroom(model: ModelPlan | None, tokens: int) -> int:
+def round_up_context(model: ModelPlan | None, tokens: int) -> int:
     """Round up the context that a model's requests need, by up to a half, so that a growing
     conversation does not rebuild the cache at every turn."""
     if model is None or not model.spec.cost.gguf:
@@ -63,8 +63,8 @@ def with_headroom(model: ModelPlan | None, tokens: int) -> int:
 def context_limit(model: ModelPlan, pipeline: PipelinePlan) -> int:
     """The longest context that a pipeline gets, however much memory is free."""
     offers = model.basis.inputs.offers if model.basis else ()
-    in_ram = {offer.id for offer in offers if offer.kind in RAM_KINDS}
-    takes_ram = model.spec.cost.gguf and any(stage.offer in in_ram for stage in pipeline.stages)
+    in_ram = {offer.id for offer in offers if offer.kind in SYSTEM_RAM_DEVICES}
+    takes_ram = model.spec.cost.gguf and any(stage.device_id in in_ram for stage in pipeline.stages)
     if takes_ram and not model.options.context:
         return min(model.max_context, MAX_RAM_CONTEXT)
     return model.max_context

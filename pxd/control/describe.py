@@ -14,13 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.causes import MAX_SOFTWARE, Cause, Support
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan
-from pxd.control.inputs import inputs_of, nodes_by_software
+from pxd.control.inputs import inputs_from_members, nodes_by_software
 from pxd.control.snapshot import Snapshot, SpecQuery
-from pxd.planning.capacity import max_copies
+from pxd.planning.capacity import max_replicas
 from pxd.planning.model import ModelCost, with_larger_sizes
 from pxd.wire import ModelOptions
 
@@ -36,7 +36,7 @@ class Description(msgspec.Struct, frozen=True):
 
 def describe(name: str, snapshot: Snapshot) -> Description:
     """Describe a model as its executors do, without the cuts that a node has rejected since."""
-    description = _from_executors(name, snapshot)
+    description = _describe_from_answers(name, snapshot)
     spec = description.spec
     rejected = {
         cut.layer
@@ -56,12 +56,12 @@ def describe(name: str, snapshot: Snapshot) -> Description:
     )
 
 
-def _from_executors(name: str, snapshot: Snapshot) -> Description:
+def _describe_from_answers(name: str, snapshot: Snapshot) -> Description:
     """Describe a model from the executors' answers so far, and list the queries to send.
 
     A loaded model keeps the spec of the current plan, so a new leader need not wait for answers.
     """
-    options = snapshot.settings.of(name).options
+    options = snapshot.settings.for_model(name).options
     members = snapshot.members
     leader_software = members[snapshot.leader].record.software
     kinds = sorted(nodes_by_software(members), key=lambda kind: (kind != leader_software, kind))
@@ -69,11 +69,11 @@ def _from_executors(name: str, snapshot: Snapshot) -> Description:
     revision = snapshot.settings.revision_of(name)
     queries = {kind: SpecQuery(name, kind, variant, revision) for kind in kinds}
     answers = {kind: snapshot.specs[q] for kind, q in queries.items() if q in snapshot.specs}
-    current = _of_revision(snapshot.model(name), revision)
+    current = _discard_if_outdated(snapshot.model(name), revision)
     if current and (current.all_pipelines or current.spares) and _is_same_variant(current, options):
         # The model is loaded. Ask only the kinds that are not yet known to run it.
         spec = current.spec
-        able = {entry.software for entry in spec.support if entry.runs}
+        able = {entry.software for entry in spec.support if entry.can_run}
         to_ask = [query for kind, query in queries.items() if kind not in able and spec.support]
         return Description(options, to_ask, _merge_specs(name, spec, answers, current, members))
     # The spec builds on the answer of the first kind that has not refused the model. The others are
@@ -100,7 +100,7 @@ def _from_executors(name: str, snapshot: Snapshot) -> Description:
     return Description(options, to_ask, cause=Cause("describing" if kinds else "no-executor"))
 
 
-def _of_revision(model: ModelPlan | None, revision: Revision) -> ModelPlan | None:
+def _discard_if_outdated(model: ModelPlan | None, revision: Revision) -> ModelPlan | None:
     """Return `model` if it was planned with the files of `revision`, else None (it is outdated)."""
     is_valid = model and model.spec.is_known and revision.matches(model.spec.revision)
     return model if is_valid else None
@@ -124,7 +124,7 @@ def _merge_specs(
     cost = spec.cost
     with_vision = spec.cost_with_vision
     kinds = {member.record.software for member in members.values()}
-    support = {entry.software: entry for entry in spec.support if entry.runs}
+    support = {entry.software: entry for entry in spec.support if entry.can_run}
     if kinds.isdisjoint(support):
         # No node has the software that gave this spec any more, so its refusals are stale.
         cost = replace(cost, refusals=())
@@ -141,20 +141,20 @@ def _merge_specs(
         support[software] = answer.support[0]
         if not answer.is_known:
             continue
-        narrowed = _with_common_cuts(cost, answer.cost)
+        narrowed = _merge_costs(cost, answer.cost)
         same_software = {
             node: member for node, member in members.items() if member.record.software == software
         }
-        inputs = inputs_of(name, narrowed, same_software)
+        inputs = inputs_from_members(name, narrowed, same_software)
         # Giving up all cuts is worth it only for a node that holds the whole model.
         fits_one_device = any(
-            max_copies([offer], narrowed, inputs.settings) for offer in inputs.offers
+            max_replicas([offer], narrowed, inputs.settings) for offer in inputs.offers
         )
         loses_all_cuts = bool(cost.splits) and not narrowed.splits
         if (fits_one_device or not loses_all_cuts) and cuts_in_use <= {*narrowed.splits}:
             cost = narrowed
             if other := answer.cost_with_vision:
-                with_vision = _with_common_cuts(with_vision, other) if with_vision else other
+                with_vision = _merge_costs(with_vision, other) if with_vision else other
         else:
             # Keep the cuts, and do without the nodes that have this software.
             support[software] = Support(software, "other-cuts", answer.why_unsplit)
@@ -171,7 +171,7 @@ def _merge_specs(
     )
 
 
-def _with_common_cuts(cost: ModelCost, other: ModelCost) -> ModelCost:
+def _merge_costs(cost: ModelCost, other: ModelCost) -> ModelCost:
     """Merge two executors' costs of a model, keeping only the cuts that both allow.
 
     Executors that send different values across a cut have no cuts in common.
@@ -185,7 +185,9 @@ def _with_common_cuts(cost: ModelCost, other: ModelCost) -> ModelCost:
     return replace(
         cost,
         # The kind "" stands for any executor.
-        shardings=tuple((kind, shardings[kind]) for kind in ("", *KINDS) if kind in shardings),
+        shardings=tuple(
+            (kind, shardings[kind]) for kind in ("", *EXECUTOR_KINDS) if kind in shardings
+        ),
         splits=tuple(sorted(common)),
-        refusals=tuple(sorted(refused[kind] for kind in refused.keys() & KINDS)),
+        refusals=tuple(sorted(refused[kind] for kind in refused.keys() & EXECUTOR_KINDS)),
     )

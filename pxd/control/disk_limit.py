@@ -31,11 +31,11 @@ def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | No
     Also returns None if the model is not GGUF, or if the node reports no free space figure.
     """
     stored = next((stored for stored in record.models if stored.name == model), None)
-    if not cost.gguf or not record.free_disk or (stored and stored.whole):
+    if not cost.gguf or not record.free_disk or (stored and stored.is_complete):
         return None
     # `free_disk[0]` is the disk of the data directory. The bytes that pxd already stores for this
     # model count as available.
-    budget_bytes = USABLE_SHARE * (record.free_disk[0] + (stored.own if stored else 0))
+    budget_bytes = USABLE_SHARE * (record.free_disk[0] + (stored.managed_bytes if stored else 0))
     vision_bytes = cost.vision.weight_bytes if cost.vision else 0
     if not cost.layers or cost.total_bytes + vision_bytes <= budget_bytes:
         return None
@@ -45,7 +45,9 @@ def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | No
     prefix_bytes = [0, *accumulate(sizes)]
     # Start with the longest range that is on disk already. Add a layer as long as every range of
     # that length fits.
-    num_layers = max((end - start for start, end in stored.runs), default=0) if stored else 0
+    num_layers = (
+        max((end - start for start, end in stored.layer_ranges), default=0) if stored else 0
+    )
     while num_layers < cost.layers:
         ranges = zip(prefix_bytes, prefix_bytes[num_layers + 1 :], strict=False)
         if max(after - before for before, after in ranges) > budget_bytes:

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
-from pxd.control.inputs import lacks_device
+from pxd.control.inputs import uses_missing_device
 from pxd.control.moves import is_idle, is_loading
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.model import MAX_REFUSAL
-from pxd.planning.result import Basis
-from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, GroupingGoal
+from pxd.planning.result import ReplanInputs
+from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, TpConstraints
 
 FAILED_S = 3.0
 """How long a group may have a failed rank before it is given up."""
@@ -33,9 +33,9 @@ FORGET_S = 6 * 3600.0
 """The longest retry delay, and also how long a failed backend is avoided."""
 
 
-def grouping_goal(
-    basis: Basis, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
-) -> GroupingGoal | None:
+def get_tp_constraints(
+    basis: ReplanInputs, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
+) -> TpConstraints | None:
     """Return the constraints on a model's TP groups, or None if no node has `--tp`.
 
     `current` is the same variant of the model in the plan in force.
@@ -43,23 +43,23 @@ def grouping_goal(
     if all(offer.ranks == 1 for offer in basis.inputs.offers):
         return None
     if current is None:
-        return GroupingGoal()
+        return TpConstraints()
     waits = _why_regrouping_waits(basis, current, snapshot, timers)
-    failures = _failures(current, snapshot, timers)
+    failures = _update_failures(current, snapshot, timers)
     over_tls = [failure.devices for failure in failures if not failure.expired]
     if waits == "busy":
         # Changing to a backend loads the stage again.
-        stages = (stage for pipeline in current.pipelines for stage in _groups(pipeline))
-        over_tls += [_devices(stage) for stage in stages if stage.collective == "tls"]
-    return GroupingGoal(
-        waits=waits,
+        stages = (stage for pipeline in current.pipelines for stage in _tp_stages(pipeline))
+        over_tls += [_device_ids(stage) for stage in stages if stage.collective == "tls"]
+    return TpConstraints(
+        wait_reason=waits,
         failures=failures,
-        without_backends=frozenset().union(*over_tls),
+        tls_only_devices=frozenset().union(*over_tls),
     )
 
 
 def _why_regrouping_waits(
-    basis: Basis, current: ModelPlan, snapshot: Snapshot, timers: Timers
+    basis: ReplanInputs, current: ModelPlan, snapshot: Snapshot, timers: Timers
 ) -> Literal["", "loading", "busy"]:
     """Return why regrouping must wait, or an empty string if it need not.
 
@@ -67,12 +67,14 @@ def _why_regrouping_waits(
     """
     if basis.rebalance:
         return ""
-    if lacks_device(basis.inputs, basis.previous) or is_loading(current, snapshot):
+    if uses_missing_device(basis.inputs, basis.previous) or is_loading(current, snapshot):
         return "loading"
     return "busy" if current.pipelines and not is_idle(current.name, snapshot, timers) else ""
 
 
-def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[GroupFailure, ...]:
+def _update_failures(
+    current: ModelPlan, snapshot: Snapshot, timers: Timers
+) -> tuple[GroupFailure, ...]:
     """Return the plan's group failures that still count, plus any new ones.
 
     A TLS failure blocks its group for a delay, and then becomes `expired`: it blocks nothing, but
@@ -89,10 +91,10 @@ def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[G
         elif not is_kept_long:
             failures[failure.devices, failure.collective] = replace(failure, expired=True)
     for pipeline in current.pipelines:
-        for stage in _groups(pipeline):
-            key = _devices(stage), stage.collective
+        for stage in _tp_stages(pipeline):
+            key = _device_ids(stage), stage.collective
             last = failures.get(key)
-            reason = _why_failing(pipeline, stage, snapshot.members, timers)
+            reason = _detect_failure(pipeline, stage, snapshot.members, timers)
             if reason is not None and (last is None or last.expired):
                 failures[key] = GroupFailure(
                     *key, reason[:MAX_REFUSAL], last.times + 1 if last else 1
@@ -100,7 +102,7 @@ def _failures(current: ModelPlan, snapshot: Snapshot, timers: Timers) -> tuple[G
     return tuple(failures.values())[-MAX_FAILURES:]
 
 
-def _why_failing(
+def _detect_failure(
     pipeline: PipelinePlan, stage: StagePlan, members: Members, timers: Timers
 ) -> str | None:
     """Return why the TP group of `stage` should be given up, or None if it should not.
@@ -109,19 +111,21 @@ def _why_failing(
     """
     status = pipeline_status(pipeline, members)
     # Whatever is wrong may come from a node that is about to be declared dead.
-    if status.lost or any(member.state == "suspect" for member in members.values()):
+    if status.is_lost or any(member.state == "suspect" for member in members.values()):
         return None
     if "failed" in status.states and timers.has_lasted(("group failed", pipeline.id), FAILED_S):
-        return next((unready.detail for unready in status.unready if unready.state == "failed"), "")
+        return next(
+            (unready.detail for unready in status.unready_stages if unready.state == "failed"), ""
+        )
     first_rank = stage_report(members[stage.node].record, pipeline.id, stage.device)
     if stage.collective != "tls" and first_rank is not None and first_rank.breaks >= MAX_BREAKS:
         return f"it broke {first_rank.breaks} times"
     return None
 
 
-def _groups(pipeline: PipelinePlan) -> Iterator[StagePlan]:
+def _tp_stages(pipeline: PipelinePlan) -> Iterator[StagePlan]:
     return (stage for stage in pipeline.stages if stage.other_ranks)
 
 
-def _devices(stage: StagePlan) -> tuple[str, ...]:
-    return tuple(sorted(rank.offer for rank in stage.ranks))
+def _device_ids(stage: StagePlan) -> tuple[str, ...]:
+    return tuple(sorted(rank.device_id for rank in stage.ranks))

@@ -34,7 +34,7 @@ _DEVICES = {
 }
 
 
-def imagined_node(
+def make_hypothetical_node(
     name: str, machine: MachineSpec, num_gpus: int = 1, ram_gib: float = 0.0
 ) -> NodeRecord:
     """The record of an otherwise idle machine.
@@ -42,14 +42,14 @@ def imagined_node(
     Args:
         ram_gib: The RAM of a PC with graphics cards. With 0, it offers only the cards.
     """
-    device = _device(machine)
+    device = _make_device(machine)
     devices = [device] if num_gpus == 1 else [replace(device, gpu=n) for n in range(num_gpus)]
     if ram_gib and device.has_own_memory:
-        devices.append(_device(replace(CPU, memory_gib=ram_gib)))
+        devices.append(_make_device(replace(CPU, memory_gib=ram_gib)))
     return NodeRecord(id=name, name=name, devices=tuple(devices), reserved=DAEMON_BYTES)
 
 
-def _device(machine: MachineSpec) -> Device:
+def _make_device(machine: MachineSpec) -> Device:
     memory = int(machine.memory_gib * GIB)
     efficiency = AMD_FLOPS_EFFICIENCY if machine.device == "rocm" else 1.0
     device = replace(

@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
-from pxd.cluster.plan_memory import planned_tokens
+from pxd.cluster.plan_memory import iter_kv_capacities
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
-from pxd.control.capacity import MAX_LOADED
+from pxd.control.capacity import MAX_LOADED_MODELS
 from pxd.control.snapshot import Snapshot
-from pxd.planning.replan import disjoint
+from pxd.planning.replan import select_disjoint
 
-MAX_MERGED_MODELS = 2 * MAX_LOADED
+MAX_MERGED_MODELS = 2 * MAX_LOADED_MODELS
 """Keeps the next plan within its size limit, however many sides there were."""
 
 
@@ -31,7 +31,7 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
     versions = {model.name: [model] for model in latest.models}
     for plan in earlier:
         for model in plan.models:
-            held = _held_part(model, versions.get(model.name, []), members)
+            held = _keep_running_pipelines(model, versions.get(model.name, []), members)
             if held.all_pipelines or model.name in versions:
                 versions.setdefault(model.name, []).append(held)
     models = [_merge_model(candidates, snapshot) for candidates in versions.values()]
@@ -41,14 +41,18 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
     return Plan(latest.epoch, tuple(models[:MAX_MERGED_MODELS]))
 
 
-def _held_part(model: ModelPlan, later: Sequence[ModelPlan], members: Members) -> ModelPlan:
+def _keep_running_pipelines(
+    model: ModelPlan, later: Sequence[ModelPlan], members: Members
+) -> ModelPlan:
     """Remove the pipelines that a node has given up, and those that `later` versions have too."""
     known_ids = {pipeline.id for version in later for pipeline in version.all_pipelines}
 
     def is_kept(pipeline: PipelinePlan) -> bool:
         status = pipeline_status(pipeline, members)
         # A stage is only "planned" if its node does not report it.
-        return pipeline.id not in known_ids and not status.lost and "planned" not in status.states
+        return (
+            pipeline.id not in known_ids and not status.is_lost and "planned" not in status.states
+        )
 
     return replace(
         model,
@@ -73,8 +77,8 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     # ones retire.
     candidates = [pipeline for version in compatible for pipeline in version.pipelines]
     candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
-    placements = disjoint(
-        pipeline.placement for pipeline in _with_enough_context(best, candidates, snapshot)
+    placements = select_disjoint(
+        pipeline.placement for pipeline in _drop_undersized_pipelines(best, candidates, snapshot)
     )
     retiring = [pipeline for version in compatible for pipeline in version.retiring]
     retiring += [
@@ -83,7 +87,7 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         if pipeline.placement not in placements and pipeline_status(pipeline, members).is_loaded
     ]
     spares = {
-        (spare.offer, spare.start, spare.end): spare
+        (spare.device_id, spare.start, spare.end): spare
         for version in compatible
         for spare in version.spares
     }
@@ -98,16 +102,16 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     return merged
 
 
-def _with_enough_context(
+def _drop_undersized_pipelines(
     model: ModelPlan, pipelines: Sequence[PipelinePlan], snapshot: Snapshot
 ) -> list[PipelinePlan]:
     """Leave out the duplicates that are too small for the model's requests. The planner would
     enlarge them, at the cost of other models that serve on their nodes."""
     contexts = {
-        pipeline.id: min(tokens for _, tokens in planned_tokens(model, pipeline))
+        pipeline.id: min(tokens for _, tokens in iter_kv_capacities(model, pipeline))
         for pipeline in pipelines
     }
-    needed = min(snapshot.use(model.name).tokens, max(contexts.values(), default=0))
+    needed = min(snapshot.usage_of(model.name).context_needed, max(contexts.values(), default=0))
     return [pipeline for pipeline in pipelines if contexts[pipeline.id] >= needed]
 
 
@@ -116,7 +120,7 @@ def _preference(model: ModelPlan, snapshot: Snapshot) -> tuple[bool, bool, int, 
     settings = snapshot.settings
     loaded = _loaded_pipelines(model, snapshot.members)
     has_revision = settings.revision_of(model.name).matches(model.spec.revision)
-    has_options = model.options == settings.of(model.name).options
+    has_options = model.options == settings.for_model(model.name).options
     num_requests = sum(snapshot.members[pipeline.head].record.running for pipeline in loaded)
     num_stages = sum(len(pipeline.stages) for pipeline in loaded)
     return (

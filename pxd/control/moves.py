@@ -1,8 +1,8 @@
-"""Says how much of a model's plan may change, in the form of the planner's `Basis`.
+"""Says how much of a model's plan may change, in the form of the planner's `ReplanInputs`.
 
 Nothing moves unasked while it works (rule 6 of README.md). This module decides how many pipelines a
-model should have, and whether it may be planned from scratch (`Basis.rebalance`). Pipelines that
-have lost a node are always repaired, and the others move only for a clear gain: see
+model should have, and whether it may be planned from scratch (`ReplanInputs.rebalance`). Pipelines
+that have lost a node are always repaired, and the others move only for a clear gain: see
 `pxd.planning.replan`.
 
 A pipeline's head is its first stage, which schedules its requests.
@@ -13,10 +13,15 @@ from msgspec.structs import replace
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import StageReport
-from pxd.control.inputs import lacks_device, offers_key, placements_before, surviving_stages
-from pxd.control.snapshot import FullReplan, Memory, Snapshot
+from pxd.control.inputs import (
+    find_surviving_stages,
+    offers_key,
+    placements_to_keep,
+    uses_missing_device,
+)
+from pxd.control.snapshot import FullReplan, ReconcilerState, Snapshot
 from pxd.control.timers import Timers
-from pxd.planning.result import Basis, PlanInputs, Spare
+from pxd.planning.result import PlanInputs, ReplanInputs, Spare
 from pxd.wire import MAX_REPLICAS
 
 IDLE_S = 30.0
@@ -32,14 +37,14 @@ CROWDED_SLOWDOWN = 1.5
 """Fewer requests also crowd a pipeline if they slow its tokens down by this factor."""
 
 
-def basis_for(
+def build_replan_inputs(
     wanted: ModelPlan,
     inputs: PlanInputs,
     current: ModelPlan | None,
     snapshot: Snapshot,
-    memory: Memory,
+    memory: ReconcilerState,
     timers: Timers,
-) -> Basis:
+) -> ReplanInputs:
     """Return the planner's starting point. `current` is the same variant in the plan in force.
 
     Updates `memory.full_replans` and runs `timers`.
@@ -51,14 +56,14 @@ def basis_for(
     if current is None:
         _note_full_replan(name, inputs, snapshot, memory)
         previous = () if is_pinned else memory.placements.get(name, ())
-        return Basis(
+        return ReplanInputs(
             inputs=inputs, previous=previous, rebalance=True, max_pipelines=limit, on_disk=on_disk
         )
-    basis = Basis(
+    basis = ReplanInputs(
         inputs=inputs,
-        previous=placements_before(current),
-        spares=tuple(Spare(stage.offer, stage.start, stage.end) for stage in current.spares),
-        loaded=surviving_stages(inputs, current, snapshot.members),
+        previous=placements_to_keep(current),
+        spares=tuple(Spare(stage.device_id, stage.start, stage.end) for stage in current.spares),
+        loaded=find_surviving_stages(inputs, current, snapshot.members),
         max_pipelines=limit,
         load=load,
         on_disk=on_disk,
@@ -72,8 +77,8 @@ def is_loading(model: ModelPlan, snapshot: Snapshot) -> bool:
 
 
 def is_idle(name: str, snapshot: Snapshot, timers: Timers) -> bool:
-    use = snapshot.use(name)
-    return not use.busy and timers.is_past(use.used_at + IDLE_S)
+    use = snapshot.usage_of(name)
+    return not use.is_busy and timers.is_past(use.used_at + IDLE_S)
 
 
 def _wanted_pipelines(
@@ -101,7 +106,7 @@ def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:
     """The mean requests per pipeline if they queue or slow each other markedly, else 0."""
     members = snapshot.members
     heads = [head for line in model.pipelines if (head := head_report(line, members))]
-    if not snapshot.use(model.name).running or len(heads) < len(model.pipelines):
+    if not snapshot.usage_of(model.name).running or len(heads) < len(model.pipelines):
         return 0
     if any(head.testing for head in heads):
         return 0
@@ -131,7 +136,8 @@ def _machines_with_files(
         node
         for node, member in snapshot.members.items()
         for held in member.record.models
-        if held.whole and (held.name, held.fingerprint) == (wanted.name, wanted.spec.files_digest)
+        if held.is_complete
+        and (held.name, held.fingerprint) == (wanted.name, wanted.spec.files_digest)
     }
     if current is not None:
         machines |= {standby.node for standby in current.standby}
@@ -139,14 +145,14 @@ def _machines_with_files(
 
 
 def _with_full_replan(
-    basis: Basis,
+    basis: ReplanInputs,
     current: ModelPlan,
     snapshot: Snapshot,
-    memory: Memory,
+    memory: ReconcilerState,
     timers: Timers,
     *,
     is_asked: bool,
-) -> Basis:
+) -> ReplanInputs:
     """Return `basis`, with `rebalance` set if the model is due to be planned from scratch.
 
     That happens once for each set of nodes and speeds, when another model has left and none takes
@@ -161,13 +167,15 @@ def _with_full_replan(
     if last is None:
         tried = offers_key(current.basis.inputs) if current.basis else frozenset()
         last = FullReplan(tried, num_others)
-    last = memory.full_replans[name] = replace(last, others=max(last.others, num_others))
+    last = memory.full_replans[name] = replace(
+        last, max_other_models=max(last.max_other_models, num_others)
+    )
     offer_ids = {offer.id for offer in inputs.offers}
-    is_device_away = any(offer not in offer_ids for offer, *_ in last.key)
+    is_device_away = any(offer not in offer_ids for offer, *_ in last.offers_key)
     may_return = is_device_away and not timers.has_lasted(("away", name), AWAY_S)
     # Repair first. `was_mended` makes a plan from scratch follow later.
-    if lacks_device(inputs, basis.previous):
-        memory.full_replans[name] = replace(last, was_mended=True)
+    if uses_missing_device(inputs, basis.previous):
+        memory.full_replans[name] = replace(last, was_repaired=True)
         return basis
     if not is_asked:
         # Stages that load would be dropped for others that are not loaded either.
@@ -177,15 +185,17 @@ def _with_full_replan(
             return basis
     other_model_waits = any(use.waiting for other, use in snapshot.uses.items() if other != name)
     load_has_ended = not current.options.replicas and len(current.pipelines) > 1
-    nodes_changed = last.was_mended or key != last.key
-    memory_was_freed = num_others < last.others and not other_model_waits
+    nodes_changed = last.was_repaired or key != last.offers_key
+    memory_was_freed = num_others < last.max_other_models and not other_model_waits
     if is_asked or load_has_ended or nodes_changed or memory_was_freed:
         _note_full_replan(name, inputs, snapshot, memory)
         return replace(basis, rebalance=True)
     return basis
 
 
-def _note_full_replan(name: str, inputs: PlanInputs, snapshot: Snapshot, memory: Memory) -> None:
+def _note_full_replan(
+    name: str, inputs: PlanInputs, snapshot: Snapshot, memory: ReconcilerState
+) -> None:
     memory.full_replans[name] = FullReplan(offers_key(inputs), _count_other_models(name, snapshot))
 
 

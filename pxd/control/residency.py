@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from pxd.cluster.causes import MAX_NAMED, Cause
+from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.model_status import ModelStatus, model_status
-from pxd.control.capacity import Capacity, Needs
+from pxd.control.capacity import ContextByModel, FitPlanner
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 
@@ -37,18 +37,18 @@ NO_FIT_S = 30.0
 
 
 class Residents(msgspec.Struct, frozen=True):
-    needs: Needs
+    contexts: ContextByModel
     """The models to have loaded, pinned or not. All others are to be unloaded."""
-    stranded: list[str]
+    waiting_for_node: list[str]
     """Models on demand that stay in the plan, although they do not fit now."""
     pending: dict[str, Cause]
     """Why the other models that requests wait for are not loaded."""
-    owner_waits: bool
+    is_pinned_waiting: bool
     """Whether a request to a pinned model waits for the memory of those that are unloaded."""
 
 
 def choose_residents(
-    snapshot: Snapshot, capacity: Capacity, undescribed: Mapping[str, Cause], timers: Timers
+    snapshot: Snapshot, capacity: FitPlanner, undescribed: Mapping[str, Cause], timers: Timers
 ) -> Residents:
     """Decide which models to have loaded, and why the other requested models must wait.
 
@@ -69,12 +69,12 @@ class _Residency:
     def __init__(
         self,
         snapshot: Snapshot,
-        capacity: Capacity,
+        capacity: FitPlanner,
         undescribed: Mapping[str, Cause],
         timers: Timers,
     ) -> None:
         self._snapshot = snapshot
-        self._capacity = capacity
+        self._planner = capacity
         self._timers = timers
         self._undescribed = undescribed
         self._pinned = [name for name in snapshot.choice.names if name not in undescribed]
@@ -86,9 +86,9 @@ class _Residency:
         """The status of each on-demand model. A stopping model may still stay, if no other needs
         its memory any more."""
         self._loads = {
-            name: self._load_times(name, status) for name, status in self._statuses.items()
+            name: self._track_load_times(name, status) for name, status in self._statuses.items()
         }
-        self._pending = self._failures()
+        self._pending = self._find_failed_loads()
         self._granted: dict[str, int] = {}
         """The models to have loaded, each with its tokens of context."""
         self._promised: dict[str, int] = {}
@@ -112,16 +112,16 @@ class _Residency:
         owner_waits = not self._promised.keys().isdisjoint(pinned)
         return Residents(self._granted, stranded, pending, owner_waits)
 
-    def _load_times(self, name: str, status: ModelStatus) -> _LoadTimes | None:
+    def _track_load_times(self, name: str, status: ModelStatus) -> _LoadTimes | None:
         """Return when a model's last load began and ended, or None while it does not serve."""
         timers = self._timers
-        is_reloading = not status.ready and timers.held(("ready", name))
-        started_at = timers.began(("load", name), anew=is_reloading)
-        if not status.ready:
+        is_reloading = not status.ready_pipeline_ids and timers.was_running(("ready", name))
+        started_at = timers.keep_running(("load", name), restart=is_reloading)
+        if not status.ready_pipeline_ids:
             return None
-        return _LoadTimes(started_at, ready_at=timers.began(("ready", name)))
+        return _LoadTimes(started_at, ready_at=timers.keep_running(("ready", name)))
 
-    def _failures(self) -> dict[str, Cause]:
+    def _find_failed_loads(self) -> dict[str, Cause]:
         """Return the cause for each model whose load failed recently."""
         timers = self._timers
         plan = self._snapshot.plan
@@ -143,12 +143,12 @@ class _Residency:
 
     def _is_still_wanted(self, name: str) -> bool:
         """Whether a model on demand is still wanted. `pxd stop` sets its `keep_alive` to 0."""
-        use = self._snapshot.use(name)
+        use = self._snapshot.usage_of(name)
         load = self._loads[name]
         if name in self._pending or name in self._undescribed:
             return False
-        if use.busy or not use.keep_alive:
-            return use.busy
+        if use.is_busy or not use.keep_alive:
+            return use.is_busy
         # A client that has given up on a long load usually asks again.
         if load is None:
             return True
@@ -160,8 +160,8 @@ class _Residency:
 
         Returns the models that no longer fit, but keep their stages in case a lost node returns.
         """
-        tokens_in_use = {name: self._tokens_in_use(name) for name in (*self._pinned, *residents)}
-        if self._capacity.fits(tokens_in_use):
+        tokens_in_use = {name: self._context_in_use(name) for name in (*self._pinned, *residents)}
+        if self._planner.fits(tokens_in_use):
             self._granted = tokens_in_use
             return []
         self._granted = dict.fromkeys(self._pinned, 0)
@@ -169,52 +169,54 @@ class _Residency:
         for name in (*self._pinned, *self._most_wanted_first(residents)):
             # Try the context in use, then the shortest.
             for tokens in (tokens_in_use[name], 0):
-                if self._capacity.fits(self._granted | {name: tokens}):
+                if self._planner.fits(self._granted | {name: tokens}):
                     self._granted[name] = tokens
                     break
             else:
-                if self._waits_for_node(name):
+                if self._should_wait_for_node(name):
                     stranded.append(name)
         return stranded
 
-    def _waits_for_node(self, name: str) -> bool:
+    def _should_wait_for_node(self, name: str) -> bool:
         """Return whether a model that no longer fits should wait for a lost node."""
         model = self._snapshot.model(name)
         members = self._snapshot.members
         # Do not wait if only other models are in the way, on demand or pinned ("crowded").
-        if model is None or self._capacity.fits({name: 0}):
+        if model is None or self._planner.fits({name: 0}):
             return False
-        if self._capacity.refusal(name).code == "crowded":
+        if self._planner.explain_no_fit(name).code == "crowded":
             return False
         nodes = {node for pipeline in model.all_pipelines for node in pipeline.nodes}
         nodes.intersection_update(members)
         # A drained node was taken out on purpose.
-        if not self._snapshot.use(name).busy and any(members[n].record.drained for n in nodes):
+        if not self._snapshot.usage_of(name).is_busy and any(
+            members[n].record.drained for n in nodes
+        ):
             return False
         return not self._timers.has_lasted(("no fit", name), NO_FIT_S)
 
-    def _tokens_in_use(self, name: str) -> int:
+    def _context_in_use(self, name: str) -> int:
         """Return the tokens of its current context that a model's requests need (rule 5)."""
-        use = self._snapshot.use(name)
+        use = self._snapshot.usage_of(name)
         holds = use.running or (use.waiting and not self._is_stopping(name))
-        return min(use.tokens, self._capacity.context(name)) if holds else 0
+        return min(use.context_needed, self._planner.current_context(name)) if holds else 0
 
     def _admit(self, name: str) -> Cause | None:
         """Grant a model the memory that its requests wait for, or begin to free it (rule 4).
 
         Returns None if the memory is granted, and otherwise the reason why not.
         """
-        capacity = self._capacity
+        capacity = self._planner
         granted = self._granted
         promised = self._promised
         if name in self._undescribed:
             return self._undescribed[name]
-        need = {name: min(self._snapshot.use(name).tokens, capacity.full_context(name))}
+        need = {name: min(self._snapshot.usage_of(name).context_needed, capacity.max_context(name))}
         # The default is -1 because 0 is a valid grant.
         if granted.get(name, -1) >= need[name]:
             return None
         if not capacity.fits({name: 0}):
-            return capacity.refusal(name)
+            return capacity.explain_no_fit(name)
 
         # Pinned models and earlier waiters cannot be evicted for this model.
         pinned = {other: granted[other] for other in self._pinned}
@@ -223,7 +225,7 @@ class _Residency:
             return _waiting_cause([*promised] or [other for other in pinned if pinned[other]])
         evictable = [other for other in granted if other not in required]
         victims = self._choose_victims(evictable, required)
-        if not victims and capacity.fits(granted | promised | need, now=True):
+        if not victims and capacity.fits(granted | promised | need, keep_others=True):
             granted.update(need)
             return None
 
@@ -237,14 +239,14 @@ class _Residency:
             victims or [other for other in (*leaving, *promised) if other != name]
         )
 
-    def _choose_victims(self, residents: list[str], needs: Needs) -> list[str]:
-        """Return the `residents` to evict so that `needs` fit. The most wanted ones stay."""
+    def _choose_victims(self, residents: list[str], needs: ContextByModel) -> list[str]:
+        """Return the `residents` to evict so that `contexts` fit. The most wanted ones stay."""
         held = {name: self._granted[name] for name in self._most_wanted_first(residents)}
-        if self._capacity.fits(held | dict(needs)):
+        if self._planner.fits(held | dict(needs)):
             return []
         staying = dict(needs)
         for name, tokens in held.items():
-            if self._capacity.fits(staying | {name: tokens}):
+            if self._planner.fits(staying | {name: tokens}):
                 staying[name] = tokens
         return [name for name in held if name not in staying]
 
@@ -257,17 +259,19 @@ class _Residency:
         - Yes, if it does not serve or is idle.
         - Otherwise, once it has served for its whole turn.
         """
-        use = self._snapshot.use(name)
+        use = self._snapshot.usage_of(name)
         load = self._loads.get(name)
         timers = self._timers
         if waiter in self._pinned or self._is_stopping(name):
             return True
         if use.waiting_since is not None:
             # Rule 6: a model that is loading for waiting requests is not evicted.
-            is_first = use.waiting_since < (self._snapshot.use(waiter).waiting_since or math.inf)
+            is_first = use.waiting_since < (
+                self._snapshot.usage_of(waiter).waiting_since or math.inf
+            )
             if load is None or is_first:
                 return False
-        if load is None or not use.busy:
+        if load is None or not use.is_busy:
             return True
         load_s = load.ready_at - load.started_at
         turn_s = max(MIN_TURN_S, TURN_FACTOR * load_s)
@@ -278,14 +282,14 @@ class _Residency:
 
     def _most_wanted_first(self, names: Iterable[str]) -> list[str]:
         def rank(name: str) -> tuple[bool, bool, bool, float, str]:
-            use = self._snapshot.use(name)
+            use = self._snapshot.usage_of(name)
             serves = self._loads.get(name) is not None
-            return not self._is_stopping(name), use.busy, serves, use.used_at, name
+            return not self._is_stopping(name), use.is_busy, serves, use.used_at, name
 
         return sorted(names, key=rank, reverse=True)
 
 
 def _waiting_cause(models_ahead: list[str]) -> Cause:
     """Return the cause to report for a model that waits behind `models_ahead`."""
-    names = tuple(dict.fromkeys(models_ahead))[:MAX_NAMED]
+    names = tuple(dict.fromkeys(models_ahead))[:MAX_CAUSE_ITEMS]
     return Cause("turn", names) if names else Cause("planning")

@@ -8,8 +8,8 @@ Stages that are no longer needed stay loaded as *spares* while nothing else need
 After a brief outage, a node therefore finds its neighbors' layers still loaded.
 
 A model that is no longer wanted is "outgoing" while it still takes requests until its successor
-serves, and "stopped" once it takes no new ones. `owner_waits` means that a pinned model, one that
-the owner chose to keep loaded, waits for memory. `Reservations` are bytes by device.
+serves, and "stopped" once it takes no new ones. `is_pinned_waiting` means that a pinned model, one
+that the owner chose to keep loaded, waits for memory. `BytesByDevice` are bytes by device.
 """
 
 import math
@@ -18,12 +18,17 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from pxd.cluster.causes import MAX_NAMED, Cause
+from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.model_status import model_status
 from pxd.cluster.pipeline_status import Members, has_leaving_node, head_report, pipeline_status
-from pxd.cluster.plan_memory import Reservations, as_reserved, reservations_of, usable_bytes
+from pxd.cluster.plan_memory import (
+    BytesByDevice,
+    bytes_reserved_by_pipelines,
+    shrink_to_reserved_kv,
+    usable_bytes,
+)
 from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan
-from pxd.control.inputs import quarantined_for
+from pxd.control.inputs import quarantined_models
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 
@@ -35,18 +40,18 @@ PROPAGATION_S = 2.0
 """Time until all nodes know that a model was stopped, and have reported their requests since."""
 REPLACED_GRACE_S = 60.0
 """How long requests may go on with a model that is no longer pinned."""
-OWNER_GRACE_S = 5.0
+PREEMPTED_GRACE_S = 5.0
 """How long requests to an on-demand model may go on while a pinned model waits for its memory."""
 OFFLOAD_S = 20.0
 """How long a stopped model may go on offloading its KV cache."""
-OFFLOAD_WAITED_S = 2.0
+URGENT_OFFLOAD_S = 2.0
 """Replaces `OFFLOAD_S` while requests wait for a model."""
-DISUSE_S = 600.0
+SPARE_TTL_S = 600.0
 """How long an unneeded stage stays loaded while nothing else needs its memory."""
 
 
 def roll_out(
-    models: Sequence[ModelPlan], snapshot: Snapshot, timers: Timers, *, owner_waits: bool
+    models: Sequence[ModelPlan], snapshot: Snapshot, timers: Timers, *, is_pinned_waiting: bool
 ) -> list[ModelPlan]:
     """Add retiring pipelines and spares to `models`. Outgoing and stopped models are left out once
     none of their pipelines remain."""
@@ -54,17 +59,19 @@ def roll_out(
     models = [_with_loaded_variant(model, snapshot.model(model.name)) for model in models]
     # Memory goes to the new pipelines first, then to retiring ones, and last to spares.
     reservations = sum(
-        (reservations_of(model, model.pipelines) for model in models), Reservations()
+        (bytes_reserved_by_pipelines(model, model.pipelines) for model in models), BytesByDevice()
     )
     usable = usable_bytes(member.record for member in members.values())
     retiring: dict[str, list[PipelinePlan]] = {model.name: [] for model in models}
     for model in models:
         if (old := snapshot.model(model.name)) is None:
             continue
-        for pipeline in _pipelines_to_retire(model, old, snapshot, timers, owner_waits=owner_waits):
-            needed = reservations_of(old, [pipeline])
+        for pipeline in _pipelines_to_retire(
+            model, old, snapshot, timers, owner_waits=is_pinned_waiting
+        ):
+            needed = bytes_reserved_by_pipelines(old, [pipeline])
             if _fits(needed, reservations, usable):
-                retiring[model.name].append(_as_reserved(old, pipeline))
+                retiring[model.name].append(_shrink_pipeline_kv(old, pipeline))
                 reservations += needed
     rolled_out = []
     for model in models:
@@ -72,7 +79,9 @@ def roll_out(
         unused = [
             stage
             for stage in _unused_stages(model, snapshot.model(model.name), members)
-            if not timers.has_lasted((model.name, stage.offer, stage.start, stage.end), DISUSE_S)
+            if not timers.has_lasted(
+                (model.name, stage.device_id, stage.start, stage.end), SPARE_TTL_S
+            )
         ]
         spares, reservations = _choose_spares(model, unused, reservations, usable, members)
         if model.retiring or model.state not in ("outgoing", "stopped"):
@@ -87,12 +96,12 @@ def _pipelines_to_retire(
     members = snapshot.members
     candidates = list(_retirement_candidates(model, old, members))
     if model.state == "stopped":
-        if candidates and not _has_stopped(old, snapshot, timers, owner_waits=owner_waits):
+        if candidates and not _can_unload(old, snapshot, timers, owner_waits=owner_waits):
             yield from candidates
         return
     # A node that leaves need not wait for a still newer pipeline, such as one with groups.
     has_stand_in = model.state != "outgoing" and any(
-        pipeline_status(candidate, members).ready and not has_leaving_node(candidate, members)
+        pipeline_status(candidate, members).is_ready and not has_leaving_node(candidate, members)
         for candidate in candidates
     )
     for pipeline in candidates:
@@ -105,7 +114,7 @@ def _pipelines_to_retire(
         yield pipeline
 
 
-def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool) -> bool:
+def _can_unload(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool) -> bool:
     """Return whether a model that takes no new requests can be unloaded now (rule 4).
 
     The model stays until its running requests have ended and its KV cache is offloaded, or until
@@ -114,12 +123,12 @@ def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_wa
     if not old.on_demand:
         grace_s = REPLACED_GRACE_S
     elif owner_waits:
-        grace_s = OWNER_GRACE_S
+        grace_s = PREEMPTED_GRACE_S
     else:
         grace_s = math.inf
     stop_timer = ("stopped", old.name)
     plan = snapshot.plan
-    live = (member for member in snapshot.members.values() if member.live)
+    live = (member for member in snapshot.members.values() if member.is_live)
     all_nodes_know = old.state == "stopped" and all(
         plan and m.record.plan == plan.epoch for m in live
     )
@@ -127,52 +136,52 @@ def _has_stopped(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_wa
     all_nodes_know |= timers.has_lasted(stop_timer, PROPAGATION_S)
     if timers.has_lasted(stop_timer, grace_s):
         return True
-    if not all_nodes_know or snapshot.use(old.name).running:
+    if not all_nodes_know or snapshot.usage_of(old.name).running:
         return False
     heads = (head_report(pipeline, snapshot.members) for pipeline in old.all_pipelines)
     has_waiters = owner_waits or any(use.waiting for use in snapshot.uses.values())
-    offload_limit_s = OFFLOAD_WAITED_S if has_waiters else OFFLOAD_S
+    offload_limit_s = URGENT_OFFLOAD_S if has_waiters else OFFLOAD_S
     is_offloading = any(head and head.offloading for head in heads)
     return not is_offloading or timers.has_lasted(("offloading", old.name), offload_limit_s)
 
 
-def _as_reserved(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
+def _shrink_pipeline_kv(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
     """Return the pipeline with only the KV cache that it reserves now, because the new plan may be
     for a longer context."""
-    stages = (as_reserved(model, stage) for stage in pipeline.stages)
+    stages = (shrink_to_reserved_kv(model, stage) for stage in pipeline.stages)
     return msgspec.structs.replace(pipeline, stages=tuple(stages))
 
 
-def _fits(needed: Reservations, reserved: Reservations, usable: Reservations) -> bool:
+def _fits(needed: BytesByDevice, reserved: BytesByDevice, usable: BytesByDevice) -> bool:
     return all(needed[node] + reserved[node] <= usable[node] for node in needed)
 
 
 def _choose_spares(
     model: ModelPlan,
     unused: Sequence[StagePlan],
-    reservations: Reservations,
-    usable: Reservations,
+    reservations: BytesByDevice,
+    usable: BytesByDevice,
     members: Members,
-) -> tuple[tuple[StagePlan, ...], Reservations]:
+) -> tuple[tuple[StagePlan, ...], BytesByDevice]:
     """Return the spares that fit, and `reservations` with their memory added.
 
     The `unused` stages are already loaded, so they come before the planner's spares.
     """
     kept: dict[tuple[str, int, int], StagePlan] = {}
     stages = (stage for pipeline in model.pipelines for stage in pipeline.stages)
-    layers_by_offer = Counter({rank.offer: s.end - s.start for s in stages for rank in s.ranks})
+    layers_by_offer = Counter({rank.device_id: s.end - s.start for s in stages for rank in s.ranks})
     for spare in (*unused, *model.spares):
         member = members.get(spare.node)
-        key = (spare.offer, spare.start, spare.end)
+        key = (spare.device_id, spare.start, spare.end)
         if member is None or key in kept:
             continue
-        needed = reservations_of(model, [PipelinePlan(SPARE_PREFIX, (spare,))])
-        num_layers = layers_by_offer[spare.offer] + spare.end - spare.start
+        needed = bytes_reserved_by_pipelines(model, [PipelinePlan(SPARE_PREFIX, (spare,))])
+        num_layers = layers_by_offer[spare.device_id] + spare.end - spare.start
         max_layers = member.record.max_layers
         if _fits(needed, reservations, usable) and (max_layers is None or num_layers <= max_layers):
             kept[key] = spare
             reservations = reservations + needed  # `+=` would change the caller's counter.
-            layers_by_offer[spare.offer] = num_layers
+            layers_by_offer[spare.device_id] = num_layers
     return tuple(kept.values()), reservations
 
 
@@ -204,12 +213,16 @@ def _unused_stages(
     stages = (stage for pipeline in old.all_pipelines for stage in pipeline.stages)
     for stage in (*stages, *old.spares):
         member = members.get(stage.node)
-        if (stage.offer, stage.start, stage.end) in needed or member is None or stage.other_ranks:
+        if (
+            (stage.device_id, stage.start, stage.end) in needed
+            or member is None
+            or stage.other_ranks
+        ):
             continue
         # Yield each stage only once.
-        needed.add((stage.offer, stage.start, stage.end))
+        needed.add((stage.device_id, stage.start, stage.end))
         record = member.record
-        if record.drained or record.leaving or model.name in quarantined_for(record):
+        if record.drained or record.leaving or model.name in quarantined_models(record):
             continue
         if any(report.state == "failed" for report in record.stages):
             # The stage may have failed for lack of memory.
@@ -230,8 +243,8 @@ def is_replaced(model: ModelPlan, members: Members) -> bool:
     if model.state in ("outgoing", "stopped"):
         return model.state == "stopped"
     states = [pipeline_status(pipeline, members) for pipeline in model.pipelines]
-    return any(state.ready for state in states) and all(
-        state.ready or state.has_failed for state in states
+    return any(state.is_ready for state in states) and all(
+        state.is_ready or state.has_failed for state in states
     )
 
 
@@ -242,7 +255,7 @@ def _retirement_candidates(
     if old.variant_id != model.variant_id or old.spec.files_digest != model.spec.files_digest:
         return
     current_ids = {pipeline.id for pipeline in model.pipelines}
-    reused_stages = _needed_to_start(model, old)
+    reused_stages = _find_reused_stages(model, old)
     for pipeline in old.pipelines:
         can_retire = pipeline.id not in current_ids and not reused_stages & set(pipeline.placement)
         if can_retire and pipeline_status(pipeline, members).is_loaded:
@@ -252,10 +265,12 @@ def _retirement_candidates(
             yield pipeline
 
 
-def _needed_to_start(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, int]]:
+def _find_reused_stages(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, int]]:
     """Return the new pipelines' stages if the `old` plan has them all, else an empty set."""
     stages = [stage for pipeline in old.pipelines for stage in pipeline.stages]
-    loaded = {(stage.holder, stage.start, stage.end) for stage in (*stages, *old.spares)}
+    loaded = {
+        (stage.device_or_group_id, stage.start, stage.end) for stage in (*stages, *old.spares)
+    }
     old_ids = {pipeline.id for pipeline in old.pipelines}
     new_stages = {
         placed_stage
@@ -266,7 +281,7 @@ def _needed_to_start(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, in
     return new_stages if new_stages <= loaded else set()
 
 
-def end_unwanted(
+def add_ending_models(
     wanted: Sequence[ModelPlan], pending: Iterable[Cause], snapshot: Snapshot
 ) -> list[ModelPlan]:
     """Return the models that still have to end, and those that are `wanted`.
@@ -296,7 +311,7 @@ def end_unwanted(
                 retiring=(),
                 full_context=0,
                 state="outgoing" if stays else "stopped",
-                cause=Cause("replaced", choice.names[:MAX_NAMED]) if stays else None,
+                cause=Cause("replaced", choice.names[:MAX_CAUSE_ITEMS]) if stays else None,
             )
         )
     return [*ending, *wanted]

@@ -4,10 +4,10 @@ Each model is planned in turn with the memory that the others leave. Every model
 pipeline before any gets a second one or a spare. Existing first pipelines stay. If memory is short,
 all aim at the same context, unless people or requests asked for more.
 
-`plan_beside` has two phases. First it *secures* pipelines for every model. Then it plans each model
+`plan_models` has two phases. First it *secures* pipelines for every model. Then it plans each model
 in full, with the memory that is neither planned nor secured for the others.
 
-`Reservations` are bytes by device. A context is a range of tokens, from `min_kv_tokens` to
+`BytesByDevice` are bytes by device. A context is a range of tokens, from `min_kv_tokens` to
 `max_kv_tokens`, so `_with_max_context(request, 0)` asks for the shortest. A `PlanRequest` is a job
 for the planner, not an inference request.
 """
@@ -19,8 +19,8 @@ from functools import lru_cache
 import msgspec
 from msgspec.structs import replace
 
-from pxd.cluster.causes import MAX_NAMED, Cause
-from pxd.cluster.plan_memory import Reservations, all_reservations, with_min_kv
+from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
+from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models, with_min_kv
 from pxd.cluster.plans import (
     MAX_SLOWDOWN,
     GroupingPlan,
@@ -29,18 +29,24 @@ from pxd.cluster.plans import (
     RankPlan,
     StagePlan,
     pipeline_id,
-    spare_stages,
+    spares_as_pipelines,
 )
-from pxd.control.inputs import beside
+from pxd.control.inputs import with_memory_taken
 from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import free_context, holds_model, longest, target_context, with_context
-from pxd.planning.model import node_and_device
+from pxd.planning.context import (
+    bisect_max_tokens,
+    can_hold_model,
+    choose_context,
+    max_context_without_offloading,
+    target_context,
+)
+from pxd.planning.model import parse_device_id
 from pxd.planning.planner import allocate_stage
-from pxd.planning.replan import can_serve, decide, with_kept_context
-from pxd.planning.result import Basis, ClusterPlan
+from pxd.planning.replan import can_serve, choose_replan_context, replan
+from pxd.planning.result import ClusterPlan, ReplanInputs
 from pxd.planning.shortage import with_vision_saving
-from pxd.planning.tensor_parallel.goal import GroupingGoal
+from pxd.planning.tensor_parallel.goal import TpConstraints
 from pxd.planning.tensor_parallel.requested import choose_groups
 from pxd.scheduler.blocks import round_up_to_blocks
 
@@ -52,34 +58,36 @@ NOTICEABLE_RATIO = 1.3
 class PlanRequest(msgspec.Struct, frozen=True):
     """A model to plan. `basis` holds the planner's inputs as if it had all nodes to itself.
 
-    `before` is the same variant in the plan in force.
+    `current_plan` is the same variant in the plan in force.
     """
 
     model: ModelPlan
-    basis: Basis
-    before: ModelPlan | None = None
-    grouping: GroupingGoal | None = None
+    basis: ReplanInputs
+    current_plan: ModelPlan | None = None
+    grouping: TpConstraints | None = None
     """None unless a node has `--tp`."""
 
 
-def plan_beside(requests: Sequence[PlanRequest], reserved: Reservations) -> list[ModelPlan]:
+def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> list[ModelPlan]:
     """Make one plan for each request, without using the memory in `reserved`.
 
     The stages of all these models, together with `reserved`, never take more memory than a node
-    offers. A single model with all memory is planned as in `pxd.planning.replan.decide`.
+    offers. A single model with all memory is planned as in `pxd.planning.replan.replan`.
     """
     secured: list[ModelPlan | None] = [None] * len(requests)
     if len(requests) > 1:
         requests = _with_common_context(requests, reserved)
-        secured = _secure_pipelines(requests, reserved)
+        secured = _guarantee_pipelines(requests, reserved)
     # A model that lacks an absent node keeps its stages loaded, unless other models need the memory
     # for their first pipeline.
-    loaded = [request.before for request, kept in zip(requests, secured, strict=True) if not kept]
-    held_by_waiting = all_reservations(filter(None, loaded))
+    loaded = [
+        request.current_plan for request, kept in zip(requests, secured, strict=True) if not kept
+    ]
+    held_by_waiting = bytes_reserved_by_models(filter(None, loaded))
     plans: list[ModelPlan] = []
     for index, request in enumerate(requests):
         later_plans = filter(None, secured[index + 1 :])
-        taken = reserved + all_reservations(plans) + all_reservations(later_plans)
+        taken = reserved + bytes_reserved_by_models(plans) + bytes_reserved_by_models(later_plans)
         plan = None
         if held_by_waiting and request.basis.previous and secured[index] is not None:
             plan = _plan_model(request, taken + held_by_waiting, secured[index])
@@ -88,32 +96,35 @@ def plan_beside(requests: Sequence[PlanRequest], reserved: Reservations) -> list
         others = tuple(other.model.name for other in requests if other is not request)
         # Name the other models if they are why this one does not fit.
         if plan.cause and taken and others and _fits_alone(request):
-            cause = replace(plan.cause, code="crowded", models=others[:MAX_NAMED])
+            cause = replace(plan.cause, code="crowded", models=others[:MAX_CAUSE_ITEMS])
             plan = replace(plan, cause=cause)
         plans.append(plan)
     return plans
 
 
-def plan_shortest(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
+def plan_with_min_context(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
     """Plan one pipeline for each model that fits, with its minimum context."""
     shortest = [_with_max_context(request, 0) for request in requests]
-    return [*filter(None, _reserve(shortest, Reservations(), first_only=True))]
+    return [*filter(None, _reserve_pipelines(shortest, BytesByDevice(), first_only=True))]
 
 
-def longest_context(request: PlanRequest, taken: Reservations) -> int:
+def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     """Return a model's longest context in tokens, without the memory that is `taken`.
 
     Both its current pipelines and a new one count. Returns 0 if the model does not fit.
     """
     contexts = [0]
     max_tokens = request.basis.inputs.settings.max_kv_tokens
-    kept = kept_pipelines(request, taken)
+    kept = keep_existing_pipelines(request, taken)
     if kept and kept.basis:
         inputs = kept.basis.inputs
-        contexts += [free_context(inputs, line.placement, max_tokens) for line in kept.pipelines]
+        contexts += [
+            max_context_without_offloading(inputs, line.placement, max_tokens)
+            for line in kept.pipelines
+        ]
     if not (kept and request.grouping):
-        inputs = with_context(beside(request.basis.inputs, taken))
-        contexts.append(inputs.settings.min_kv_tokens if holds_model(inputs) else 0)
+        inputs = choose_context(with_memory_taken(request.basis.inputs, taken))
+        contexts.append(inputs.settings.min_kv_tokens if can_hold_model(inputs) else 0)
     return max(contexts)
 
 
@@ -125,11 +136,11 @@ def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
 
 
 def _fits_alone(request: PlanRequest) -> bool:
-    return holds_model(request.basis.inputs)
+    return can_hold_model(request.basis.inputs)
 
 
 def _with_common_context(
-    requests: Sequence[PlanRequest], reserved: Reservations
+    requests: Sequence[PlanRequest], reserved: BytesByDevice
 ) -> list[PlanRequest]:
     """Limit the contexts to the longest for which all models fit into the sum of all memory. Those
     that do not fit with any are left out of the sum."""
@@ -149,7 +160,7 @@ def _with_common_context(
     def all_fit(tokens: int) -> bool:
         return sum(_min_bytes(request, tokens) for request in fitting) <= memory
 
-    common_tokens = longest(0, max_tokens, all_fit)
+    common_tokens = bisect_max_tokens(0, max_tokens, all_fit)
     return [_with_max_context(request, common_tokens) for request in requests]
 
 
@@ -159,7 +170,7 @@ def _min_bytes(request: PlanRequest, tokens: int) -> int:
     model = inputs.model
     settings = inputs.settings
     weights = (model.total_bytes * offer.expansion + offer.overhead for offer in inputs.offers)
-    kv = StageSizes(model, settings.max_kv_tokens).min_kv(0, model.layers)
+    kv = StageSizes(model, settings.max_kv_tokens).min_kv_bytes(0, model.layers)
     return math.ceil(min(weights, default=0)) + model.vision_bytes + settings.working_bytes + kv
 
 
@@ -176,8 +187,8 @@ def _with_settings(request: PlanRequest, **changes: int) -> PlanRequest:
     return replace(request, basis=replace(basis, inputs=inputs))
 
 
-def _secure_pipelines(
-    requests: Sequence[PlanRequest], reserved: Reservations
+def _guarantee_pipelines(
+    requests: Sequence[PlanRequest], reserved: BytesByDevice
 ) -> list[ModelPlan | None]:
     """Return the pipelines that each model is guaranteed, or None for a model that gets none.
 
@@ -185,23 +196,23 @@ def _secure_pipelines(
     then lacks a pipeline, or a new model its target context, allow only one pipeline per model. If
     a model still has none, use minimum contexts, provided that more models then fit.
     """
-    plans = _reserve(requests, reserved, first_only=False)
+    plans = _reserve_pipelines(requests, reserved, first_only=False)
     if all(
-        plan is not None and (request.basis.previous or _has_context(plan, request))
+        plan is not None and (request.basis.previous or _has_target_context(plan, request))
         for request, plan in zip(requests, plans, strict=True)
     ):
         return plans
-    plans = _reserve(requests, reserved, first_only=True)
+    plans = _reserve_pipelines(requests, reserved, first_only=True)
     if None not in plans:
         return plans
-    shortest = _reserve(
+    shortest = _reserve_pipelines(
         [_with_max_context(request, 0) for request in requests], reserved, first_only=True
     )
     return shortest if shortest.count(None) < plans.count(None) else plans
 
 
-def _reserve(
-    requests: Sequence[PlanRequest], reserved: Reservations, *, first_only: bool
+def _reserve_pipelines(
+    requests: Sequence[PlanRequest], reserved: BytesByDevice, *, first_only: bool
 ) -> list[ModelPlan | None]:
     """Keep the existing pipelines that fit, then plan one for each model that has none.
 
@@ -211,17 +222,17 @@ def _reserve(
     # Two passes: every model gets its minimum context before any keeps a longer one.
     for pass_requests in ([_with_max_context(request, 0) for request in requests], requests):
         for index, request in enumerate(pass_requests):
-            others = all_reservations(filter(None, (*plans[:index], *plans[index + 1 :])))
-            kept = kept_pipelines(request, reserved + others)
+            others = bytes_reserved_by_models(filter(None, (*plans[:index], *plans[index + 1 :])))
+            kept = keep_existing_pipelines(request, reserved + others)
             plans[index] = _with_first_pipeline(kept) if kept and first_only else kept
     for index, request in enumerate(requests):
         if plans[index] is None:
-            plan = _plan_model(request, reserved + all_reservations(filter(None, plans)))
+            plan = _plan_model(request, reserved + bytes_reserved_by_models(filter(None, plans)))
             plans[index] = _with_first_pipeline(plan) if plan.pipelines else None
     return plans
 
 
-def _has_context(plan: ModelPlan, request: PlanRequest) -> bool:
+def _has_target_context(plan: ModelPlan, request: PlanRequest) -> bool:
     assert plan.basis is not None, "plans are made from a basis"
     return plan.basis.inputs.settings.min_kv_tokens >= target_context(request.basis.inputs.settings)
 
@@ -230,17 +241,17 @@ def _with_first_pipeline(plan: ModelPlan) -> ModelPlan:
     return replace(plan, pipelines=plan.pipelines[:1], spares=())
 
 
-def kept_pipelines(request: PlanRequest, reserved: Reservations) -> ModelPlan | None:
+def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> ModelPlan | None:
     """Return a plan with the existing pipelines that can stay unchanged, or None if none can."""
-    pipelines = request.before.all_pipelines if request.before else ()
+    pipelines = request.current_plan.all_pipelines if request.current_plan else ()
     existing = [pipeline for pipeline in pipelines if pipeline.placement in request.basis.previous]
     if not existing:
         return None
-    inputs = beside(request.basis.inputs, reserved)
+    inputs = with_memory_taken(request.basis.inputs, reserved)
     goal = request.grouping
     if goal is not None:
         # This keeps the planner from forming new TP groups across nodes.
-        goal = replace(goal, waits="loading")
+        goal = replace(goal, wait_reason="loading")
     basis, _ = _choose_context_and_groups(
         replace(request.basis, inputs=inputs, rebalance=False), goal
     )
@@ -251,7 +262,7 @@ def kept_pipelines(request: PlanRequest, reserved: Reservations) -> ModelPlan | 
 
 
 def _plan_model(
-    request: PlanRequest, taken: Reservations, secured: ModelPlan | None = None
+    request: PlanRequest, taken: BytesByDevice, secured: ModelPlan | None = None
 ) -> ModelPlan:
     """Plan a model beside the reservations of others. `secured` holds the pipelines reserved for
     it."""
@@ -263,32 +274,32 @@ def _plan_model_cached(
     request: PlanRequest, reserved: frozenset[tuple[str, int]], secured: ModelPlan | None
 ) -> ModelPlan:
     """Plan a model. This is cached because most calls of `reconcile` repeat the last one."""
-    taken = Reservations(dict(reserved))
+    taken = BytesByDevice(dict(reserved))
     previous = request.basis.previous
     if secured is not None:
         previous = tuple(
             dict.fromkeys((*(line.placement for line in secured.pipelines), *previous))
         )
-    inputs = beside(request.basis.inputs, taken)
+    inputs = with_memory_taken(request.basis.inputs, taken)
     basis, grouping = _choose_context_and_groups(
         replace(request.basis, inputs=inputs, previous=previous), request.grouping
     )
-    cluster_plan = decide(basis)
+    cluster_plan = replan(basis)
     plan = replace(request.model, basis=basis, grouping=grouping)
     if cluster_plan.shortage is not None:
         shortage = with_vision_saving(cluster_plan.shortage, basis.inputs, plan.spec.cost)
         cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
         return replace(plan, state="waiting", cause=cause)
-    return _with_pipelines(plan, cluster_plan, request.before)
+    return _with_pipelines(plan, cluster_plan, request.current_plan)
 
 
 @lru_cache(maxsize=MAX_CACHED_PLANS)
 def _choose_context_and_groups(
-    basis: Basis, goal: GroupingGoal | None
-) -> tuple[Basis, GroupingPlan | None]:
+    basis: ReplanInputs, goal: TpConstraints | None
+) -> tuple[ReplanInputs, GroupingPlan | None]:
     """Decide on the context and the groups."""
     if goal is None:
-        return with_kept_context(basis), None
+        return choose_replan_context(basis), None
     choice = choose_groups(basis, goal)
     return choice.basis, GroupingPlan(goal.failures, choice.why_no_group)
 
@@ -305,28 +316,30 @@ def _with_pipelines(
     problem = Problem(plan.basis.inputs)
     keeps_host_layers = not plan.basis.rebalance
     old_pipelines = (
-        (*before.all_pipelines, *spare_stages(before)) if before and keeps_host_layers else ()
+        (*before.all_pipelines, *spares_as_pipelines(before))
+        if before and keeps_host_layers
+        else ()
     )
     on_host = {
-        (s.offer, s.start, s.end): s.host_layers for line in old_pipelines for s in line.stages
+        (s.device_id, s.start, s.end): s.host_layers for line in old_pipelines for s in line.stages
     }
 
     def plan_stage(node: str, start: int, end: int) -> StagePlan:
         allocated = allocate_stage(problem, node, start, end)
         if group := problem.groups.get(node):
             first, *others = (
-                RankPlan(*node_and_device(offer), share, rank_needs.kv_bytes)
+                RankPlan(*parse_device_id(offer), share, rank_needs.kv_bytes)
                 for (offer, share), rank_needs in zip(group.ranks, allocated.ranks, strict=True)
             )
             return replace(
-                StagePlan.on(first.offer, start, end, first.kv_bytes),
+                StagePlan.from_device_id(first.device_id, start, end, first.kv_bytes),
                 share=first.share,
                 other_ranks=tuple(others),
                 collective=group.collective,
             )
         limit = problem.sizes.max_host_layers(problem.budgets[node], start, end)
         host_layers = max(allocated.host_layers, min(on_host.get((node, start, end), 0), limit))
-        stage = StagePlan.on(node, start, end, allocated.kv_bytes)
+        stage = StagePlan.from_device_id(node, start, end, allocated.kv_bytes)
         return replace(stage, host_layers=host_layers)
 
     pipelines = []

@@ -12,7 +12,7 @@ from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
-from pxd.control.inputs import Key
+from pxd.control.inputs import OffersKey
 from pxd.planning.model import Placement
 from pxd.wire import ModelOptions, Name
 
@@ -53,26 +53,26 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     def model(self, name: str) -> ModelPlan | None:
         return self.plan.model(name) if self.plan else None
 
-    def use(self, name: str) -> ModelUse:
+    def usage_of(self, name: str) -> ModelUse:
         return self.uses.get(name, ModelUse())
 
 
 class FullReplan(msgspec.Struct, frozen=True):
     """The nodes for which a model was last planned from scratch."""
 
-    key: Key
-    others: int
+    offers_key: OffersKey
+    max_other_models: int
     """The most other models that have been loaded at once since then."""
-    was_mended: bool = False
+    was_repaired: bool = False
     """Whether a pipeline has lost a node since then. What took over was chosen in a hurry."""
 
 
 @dataclass
-class Memory:
+class ReconcilerState:
     """What the leader keeps between two calls. A new leader starts without any, and loses nothing
     but time."""
 
-    since: dict[Hashable, float] = field(default_factory=dict)
+    timer_starts: dict[Hashable, float] = field(default_factory=dict)
     """When each condition that `Timers` tracks began to hold."""
     placements: dict[str, tuple[Placement, ...]] = field(default_factory=dict)
     """Where models on demand were last. Those nodes have the files for the next load."""
@@ -82,7 +82,7 @@ class Memory:
 class Decision(msgspec.Struct, frozen=True):
     plan: Plan | None
     """The plan to publish; None if the one in force stays."""
-    memory: Memory
+    state: ReconcilerState
     wake_at: float = math.inf
     """When to reconcile again if nothing changes."""
     queries: frozenset[SpecQuery] = frozenset()

@@ -8,23 +8,23 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from pxd.cluster.plan_memory import Reservations, reservations_of
+from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines
 from pxd.cluster.plans import ModelPlan, Standby
 from pxd.control.disk_limit import storable_layers
-from pxd.control.inputs import beside, without_machine
+from pxd.control.inputs import with_memory_taken, without_machine
 from pxd.control.snapshot import Snapshot
-from pxd.planning.context import settings_for
-from pxd.planning.model import node_and_device
-from pxd.planning.replan import decide, with_kept_context
-from pxd.planning.result import Basis, PlanInputs
+from pxd.planning.context import make_plan_settings
+from pxd.planning.model import parse_device_id
+from pxd.planning.replan import choose_replan_context, replan
+from pxd.planning.result import PlanInputs, ReplanInputs
 
 MAX_CANDIDATES = 32
 """In a large cluster, only so many of the largest devices are considered, to bound the time."""
 
 
-def with_standby(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPlan]:
+def assign_standby_nodes(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPlan]:
     """Set `standby` of all models."""
-    return [replace(model, standby=_standby(model, models, snapshot)) for model in models]
+    return [replace(model, standby=_choose_standby(model, models, snapshot)) for model in models]
 
 
 def takeover_inputs(
@@ -36,23 +36,26 @@ def takeover_inputs(
     context unless `--context` forbids that.
     """
     pinned = (other for other in models if not other.on_demand and other.name != model.name)
-    taken = sum((reservations_of(other, other.pipelines[:1]) for other in pinned), Reservations())
-    inputs = beside(inputs, taken)
-    return replace(inputs, settings=settings_for(inputs.model, model.options.context))
+    taken = sum(
+        (bytes_reserved_by_pipelines(other, other.pipelines[:1]) for other in pinned),
+        BytesByDevice(),
+    )
+    inputs = with_memory_taken(inputs, taken)
+    return replace(inputs, settings=make_plan_settings(inputs.model, model.options.context))
 
 
-def _standby(
+def _choose_standby(
     model: ModelPlan, models: Sequence[ModelPlan], snapshot: Snapshot
 ) -> tuple[Standby, ...]:
     """Return the layers that each machine should store for `model`.
 
-    `model.shared_nodes` are the machines that all of its pipelines need. `--replicas 1` turns
+    `model.critical_nodes` are the machines that all of its pipelines need. `--replicas 1` turns
     standby off.
     """
-    if model.on_demand or model.options.replicas == 1 or not (model.basis and model.shared_nodes):
+    if model.on_demand or model.options.replicas == 1 or not (model.basis and model.critical_nodes):
         return ()
     before = snapshot.model(model.name)
-    if before and before.standby and _layout(snapshot.models) == _layout(models):
+    if before and before.standby and _layout_key(snapshot.models) == _layout_key(models):
         return before.standby  # Measurements alone must not start downloads.
 
     inputs = takeover_inputs(model.basis.inputs, model, models)
@@ -60,21 +63,21 @@ def _standby(
     on_disk = set(model.basis.on_disk)
     # Most free memory first.
     largest = sorted(inputs.offers, key=lambda offer: offer.taken - offer.memory)
-    others = [offer.node for offer in largest if offer.node not in model.shared_nodes]
-    candidates = {*model.shared_nodes, *on_disk, *others[:MAX_CANDIDATES]}
+    others = [offer.node for offer in largest if offer.node not in model.critical_nodes]
+    candidates = {*model.critical_nodes, *on_disk, *others[:MAX_CANDIDATES]}
     inputs = replace(inputs, offers=tuple(o for o in inputs.offers if o.node in candidates))
 
     ranges: dict[str, tuple[int, int]] = {}
-    for lost in model.shared_nodes:
-        basis = Basis(
+    for lost in model.critical_nodes:
+        basis = ReplanInputs(
             inputs=without_machine(inputs, lost),
             previous=previous,
             max_pipelines=1,
             on_disk=tuple(sorted(on_disk | ranges.keys())),
         )
-        for pipeline in decide(with_kept_context(basis)).pipelines:
+        for pipeline in replan(choose_replan_context(basis)).pipelines:
             for offer, start, end in set(pipeline.placement).difference(*previous):
-                node, _ = node_and_device(offer)
+                node, _ = parse_device_id(offer)
                 # A machine stores one range, which is widened to cover each loss if its disk
                 # allows.
                 low, high = ranges.get(node, (start, end))
@@ -86,7 +89,7 @@ def _standby(
     return tuple(Standby(node, *layers) for node, layers in sorted(ranges.items()))
 
 
-def _layout(models: Sequence[ModelPlan]) -> object:
+def _layout_key(models: Sequence[ModelPlan]) -> object:
     """The pipelines of the pinned models, and the machines that they were planned for."""
     return [
         (

@@ -139,7 +139,7 @@ class Doctor:
 
     def _addresses_of(self, peer: str) -> tuple[str, ...]:
         member = self._cluster.members.get(peer)
-        return member.record.addresses if member and member.live else ()
+        return member.record.addresses if member and member.is_live else ()
 
     async def examine(self) -> DoctorReport:
         """Run all checks, one diagnosis at a time. Takes little more than `DEADLINE_S`."""

@@ -7,7 +7,7 @@ of preference, so the last one is the fallback.
 
 from collections.abc import Sequence
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord, device_labels
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
@@ -43,7 +43,7 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
         remedy = "reinstall pxd with its dependencies; `python -c 'import mlx.core'` shows more"
         return [findings.problem("engine", text, remedy)]
     fallback = device.executors[-1]
-    others = (kind for kind in KINDS if kind not in (*device.executors, LLAMA_CPP))
+    others = (kind for kind in EXECUTOR_KINDS if kind not in (*device.executors, LLAMA_CPP))
     details = tuple(f"{kind}: {_explain_not_chosen(kind)}" for kind in others)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
     speed = device_speed(device.tflops, device.bandwidth)
@@ -60,7 +60,7 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
         reason, remedy = explain_unused(gpu)
         text += f", not on the {gpu} GPU: {reason}"
         return [findings.warning("engine", text, remedy, details)]
-    preferred = [_check_preferred(kind) for kind in device.executors_of(gguf=False)[:-1]]
+    preferred = [_check_preferred(kind) for kind in device.executors_for_format(gguf=False)[:-1]]
     return [findings.ok("engine", text, "", details), *preferred]
 
 
@@ -78,7 +78,7 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
         f"{label} {device.name}".strip(): device
         for label, device in zip(device_labels(devices), devices, strict=True)
     }
-    seen = [name for name, device in names.items() if device.runs(gguf=True)]
+    seen = [name for name, device in names.items() if device.can_run_format(gguf=True)]
     if not seen:
         reason = (
             "sees none of this node's devices" if is_installed(LLAMA_CPP) else "is not installed"
@@ -129,7 +129,9 @@ def several_devices(record: NodeRecord) -> list[Finding]:
         held = ", ".join(f"{stage.model} {layer_range(stage.start, stage.end)}" for stage in stages)
         # A spare device is the last resort for every model format that it can run.
         is_spare = all(
-            record.is_fallback(index, gguf) for gguf in (False, True) if device.runs(gguf)
+            record.is_fallback_cpu(index, gguf)
+            for gguf in (False, True)
+            if device.can_run_format(gguf)
         )
         idle = "only for models that do not fit otherwise" if is_spare else "holds no layers"
         name = f"{label} {device.name}".strip()

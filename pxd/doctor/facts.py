@@ -139,7 +139,7 @@ def gather(
                 bandwidth=bandwidths.get(peer),
                 relayed=peer in relayed,
                 here=host is not None and (host in own_hosts or host.startswith("127.")),
-                group=_group_path(own_record, peer).worst(
+                group=_group_path(own_record, peer).merge_pessimistically(
                     _group_path(member.record, own_record.id)
                 ),
             )

@@ -72,13 +72,13 @@ def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
     """
     results = []
     for name, source in sources.items():
-        holders = [peer.name for peer in facts.live if peer.record.offers(name)]
+        holders = [peer.name for peer in facts.live if peer.record.can_send_model(name)]
         try:
             if hugging_face.cached_directory(source) is not None:
                 continue
             text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
         except ModelError as error:
-            if facts.own_record.offers(name):
+            if facts.own_record.can_send_model(name):
                 continue  # a GGUF file, or a copy that was made here
             if not holders:
                 remedy = (

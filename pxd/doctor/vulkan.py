@@ -17,7 +17,7 @@ _INTEL_INTEGRATED = "0000:00:02.0"
 
 def vulkan(devices: Sequence[Device], system: Path = Path("/")) -> list[Finding]:
     """Report what the machine's GPUs lack, unless llama.cpp has a GPU among `devices`."""
-    if any(device.kind != "cpu" and device.runs(gguf=True) for device in devices):
+    if any(device.kind != "cpu" and device.can_run_format(gguf=True) for device in devices):
         return []
     results = []
     for address, maker in hardware.display_controllers(system).items():

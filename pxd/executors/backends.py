@@ -8,7 +8,7 @@ for embeddings or reranking, which generates no text.
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import Device
 from pxd.executors.kv_cache.offload_thread import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
@@ -59,7 +59,7 @@ class Backend:
         """This backend, or PyTorch's for the encoders that MLX has no code for."""
         from pxd.executors.loading.model_files import open_files
 
-        kind = KINDS[self.kind]
+        kind = EXECUTOR_KINDS[self.kind]
         files = open_files(path)
         family = files.architecture
         if family in kind.encoders or files.format == "gguf":
@@ -99,12 +99,12 @@ class Backend:
             if self.kind == "torch":
                 import_quickly("torch")
                 without_compiler()
-            return getattr(import_quickly(f"{KINDS[self.kind].package}.{module}"), name)
+            return getattr(import_quickly(f"{EXECUTOR_KINDS[self.kind].package}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
             raise ExecutorError(f"the {self.kind} engine cannot be used here: {error}") from error
 
 
 def check_kind(kind: str) -> None:
     """Check that `kind` names a kind of executor. Raises `ExecutorError`."""
-    if kind not in KINDS:
-        raise ExecutorError(f"unknown engine {kind!r}; choose from {', '.join(KINDS)}")
+    if kind not in EXECUTOR_KINDS:
+        raise ExecutorError(f"unknown engine {kind!r}; choose from {', '.join(EXECUTOR_KINDS)}")

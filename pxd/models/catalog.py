@@ -17,13 +17,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.model_names import (
+    find_similar_names,
     is_quantization,
-    nearest,
+    normalize_model_name,
     resolve_model_name,
     suggest_names,
-    without_affixes,
 )
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.models.read_cost import scaled_cost
@@ -135,7 +135,7 @@ class CatalogEntry(msgspec.Struct, frozen=True):
             cost = encoder_cost(self.config, self.parameters, context)
         else:
             cost = repository.cost.expanded()
-        unable = (kind for kind in KINDS if kind not in repository.executors)
+        unable = (kind for kind in EXECUTOR_KINDS if kind not in repository.executors)
         return replace(cost, refusals=tuple(map(ExecutorRefusal, unable)))
 
     def cost_with_vision(self, repository: Repository) -> ModelCost | None:
@@ -199,7 +199,7 @@ def repositories_of(name: str) -> list[str]:
 
 def entry_called(name: str) -> CatalogEntry | None:
     """Find a short name. Its size may be left out if the list has only one."""
-    name = without_affixes(name).lower()
+    name = normalize_model_name(name).lower()
     entries = [entry for entry in catalog() if name in (entry.name, entry.name.partition(":")[0])]
     return entries[0] if len(entries) == 1 else None
 
@@ -235,10 +235,10 @@ def unknown_model_advice(asked: str, names: Collection[str]) -> str:
         return f"`pxd pull {known.name}` downloads it; {suggest_names(asked, names)}"
     advice = [suggest_names(asked, names)] if names else []
     known_models = {name: name for name in names}
-    similar = nearest(asked, (entry.name for entry in catalog()))
+    similar = find_similar_names(asked, (entry.name for entry in catalog()))
     if absent := [name for name in similar if not asked_for(name, known_models)]:
         advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
-    words = re.findall(r"[a-z]+|\d[\d.]*b?", without_affixes(asked).rpartition("/")[2].lower())
+    words = re.findall(r"[a-z]+|\d[\d.]*b?", normalize_model_name(asked).rpartition("/")[2].lower())
     advice.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` searches Hugging Face")
     return "; ".join(advice)
 

@@ -40,9 +40,9 @@ from pxd.planning.cost.tensors import (
     TensorSizes,
     find_layers,
     layer_number,
-    sort_tensors,
+    sum_tensor_sizes,
 )
-from pxd.planning.cost.vision import vision_weights
+from pxd.planning.cost.vision import count_vision_parameters
 from pxd.units import cdiv
 from pxd.weights import gguf
 from pxd.weights.safetensors import TensorInfo, read_header
@@ -277,7 +277,7 @@ def describe_files(
         sizes = _estimated_sizes(config, index, layers, tied)
         vision_bytes = _vision_bytes(config, shards)
     else:
-        sizes = sort_tensors(loaded_bytes, layers)
+        sizes = sum_tensor_sizes(loaded_bytes, layers)
         vision_bytes = sum(size for name, size in loaded_bytes.items() if VISION.search(name))
     return ModelFiles(
         architecture=config.architecture,
@@ -322,7 +322,7 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
     headers = {path.name: gguf.read_header(path) for path in paths}
     # Reversed, so that the first file wins if two have a tensor of the same name.
     shards = {tensor: file for file in reversed(headers) for tensor in headers[file].tensors}
-    sizes = sort_tensors({name: tensor.nbytes for name, tensor in tensors.items()}, layers)
+    sizes = sum_tensor_sizes({name: tensor.nbytes for name, tensor in tensors.items()}, layers)
     vision = headers[MMPROJ].tensors.values() if MMPROJ in headers else ()
     layout = [
         (
@@ -573,7 +573,7 @@ def _vision_bytes(config: ModelConfig, tensors: Iterable[str]) -> int:
     is_packed = any(re.search(r"\.(scales|qweight|weight_scale)", name) for name in names)
     plain = 4 if config.dtype == "float32" else 2
     element_bytes = min(config.element_bytes, 1) if is_packed else plain
-    return int(vision_weights(config.raw, config.hidden_size or 0) * element_bytes)
+    return int(count_vision_parameters(config.raw, config.hidden_size or 0) * element_bytes)
 
 
 def _layout_digest(

@@ -11,7 +11,7 @@ from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
 from pxd.models.gguf.cost import read_gguf_cost
 from pxd.models.pooling import read_embedding
-from pxd.planning.cost.encoders import FAMILIES, encoder_cost, encoder_task, max_positions
+from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_cost, encoder_task, max_positions
 from pxd.planning.model import EncoderTask, ModelCost
 from pxd.weights.safetensors import read_header
 
@@ -74,8 +74,8 @@ def _tokenizer_limit(directory: Path) -> float:
 def _why_unsupported(config: ModelConfig) -> str:
     """Return why pxd cannot run this safetensors encoder correctly; empty if it can."""
     raw = config.raw
-    if config.architecture not in FAMILIES:
-        return f"pxd runs the encoders {', '.join(FAMILIES)}"
+    if config.architecture not in ENCODER_FAMILIES:
+        return f"pxd runs the encoders {', '.join(ENCODER_FAMILIES)}"
     if config.quantization is not None:
         return "its weights are quantized; use the original model, or a GGUF file of it"
     # transformers ignores these settings.

@@ -16,10 +16,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.cluster.records import NodeRecord
-from pxd.control.inputs import inputs_for
+from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import CatalogEntry, Repository
 from pxd.planning.auto.problem import with_rated_speeds
-from pxd.planning.context import holds_model
+from pxd.planning.context import can_hold_model
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.planning.result import ClusterPlan, PlanInputs
@@ -91,7 +91,7 @@ def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoi
     gguf = list(_gguf_choices(entry, nodes))
     # GGUF competes only if some node would use it on its main device. Tensor parallelism needs
     # safetensors, and a CPU with llama.cpp is slower than a GPU without it.
-    if any(node.devices[0].runs(gguf=True) and not _forms_groups(node) for node in nodes):
+    if any(node.devices[0].can_run_format(gguf=True) and not _forms_groups(node) for node in nodes):
         choices += gguf
     if best := _best(choices):
         return best
@@ -144,7 +144,7 @@ def plan_files(
     inputs = _inputs(repository, with_kv_bits(entry.cost(repository), kv_bits), nodes)
     if cost := entry.cost_with_vision(repository):
         with_vision = replace(inputs, model=with_kv_bits(cost, kv_bits))
-        if holds_model(with_vision) or not holds_model(inputs):
+        if can_hold_model(with_vision) or not can_hold_model(inputs):
             inputs = with_vision
     penalty = KV_PENALTY if kv_bits == 8 else 0.0
     if repository.is_gguf:
@@ -165,7 +165,7 @@ def _inputs(repository: Repository, cost: ModelCost, nodes: Collection[NodeRecor
     depend on it."""
     # Disks are left out: the model may already be on them, under another name.
     able = (replace(node, free_disk=()) for node in nodes if repository.runs_on(node))
-    inputs = inputs_for(repository.id, cost, able)
+    inputs = inputs_from_records(repository.id, cost, able)
     return replace(with_rated_speeds(inputs), links=())
 
 
@@ -183,7 +183,7 @@ def safetensors_for(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repos
         """Return (nodes that run it, those with a fast executor, whether any node runs it). The
         counts are 0 if it does not fit."""
         running = [node for node in nodes if repository.runs_on(node)]
-        if not holds_model(_inputs(repository, entry.cost(repository), running)):
+        if not can_hold_model(_inputs(repository, entry.cost(repository), running)):
             return 0, 0, bool(running)
         fast = [node for node in running if _fast_executor(node) in repository.executors]
         return len(running), len(fast), True
@@ -203,13 +203,13 @@ def better_than(
     if best == held or not choice.plan.pipelines:
         return None
     is_better = best.is_gguf != held.is_gguf or best.size > held.size
-    return best if is_better or not holds_model(_inputs(held, entry.cost(held), nodes)) else None
+    return best if is_better or not can_hold_model(_inputs(held, entry.cost(held), nodes)) else None
 
 
 def _fast_executor(node: NodeRecord) -> str:
     """Return "mlx" on a Mac, "sglang" where that works, and otherwise an empty string."""
     device = node.devices[0]
-    kind = next(iter(device.executors_of(gguf=False)), "")
+    kind = next(iter(device.executors_for_format(gguf=False)), "")
     if kind == "mlx" and device.kind == "metal":
         return kind
     if kind == "sglang" and not node.downgrades:

@@ -14,7 +14,7 @@ from pxd.models.store.containment import check_directory
 from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
-from pxd.planning.cost.tensors import StoredTensor, with_tensors
+from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
 from pxd.planning.model import Experts, ModelCost
 from pxd.weights.safetensors import read_header
 
@@ -38,7 +38,7 @@ def read_cost(directory: Path) -> ModelCost:
             return cost
         model_files = describe_files(directory, to_plan=True)
         if model_files.exact:
-            return with_tensors(cost, config, read_tensors(directory, model_files))
+            return refine_with_tensors(cost, config, read_tensors(directory, model_files))
     except ValueError as error:
         raise ModelError(f"{path}: {error}") from error
     return scaled_cost(

@@ -159,7 +159,7 @@ class Gossip:
         self._network.on_peer(self._peer_changed)
         self._network.on_vanished(self._peer_vanished)
         for peer in self._network.peers():
-            self._membership.connected(peer)
+            self._membership.on_connected(peer)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._keep_persisted)
@@ -197,7 +197,9 @@ class Gossip:
             await self.wait_changed()
 
     def _has_leader_after(self, term: int) -> bool:
-        return any(member.live and member.record.leads > term for member in self.members.values())
+        return any(
+            member.is_live and member.record.leads > term for member in self.members.values()
+        )
 
     async def _say_goodbye(self, peer: str, message: GossipMessage, timeout: float) -> None:
         try:
@@ -216,14 +218,14 @@ class Gossip:
         if not self._running:
             return
         if up:
-            self._membership.connected(peer)
+            self._membership.on_connected(peer)
         else:
-            self._membership.disconnected(trio.current_time(), peer)
+            self._membership.on_disconnected(trio.current_time(), peer)
         self._dispatch()
 
     def _peer_vanished(self, peer: str) -> None:
         if self._running:
-            self._membership.vanished(trio.current_time(), peer)
+            self._membership.on_connection_refused(trio.current_time(), peer)
             self._dispatch()
 
     async def _run_timers(self) -> None:

@@ -1,4 +1,4 @@
 """Decides which node holds which layers of one model.
 
-Start at `replan.decide`. Nothing here does I/O or reads a clock.
+Start at `replan.replan`. Nothing here does I/O or reads a clock.
 """

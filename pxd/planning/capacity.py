@@ -15,9 +15,9 @@ from itertools import accumulate, pairwise
 
 import msgspec
 
-from pxd.planning.model import MAX_SIZE, ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import MAX_SIZE, DeviceOffer, ModelCost, PlanSettings
 from pxd.planning.result import PlanInputs
-from pxd.planning.tensor_parallel.groups import Group, narrowed
+from pxd.planning.tensor_parallel.groups import Group, shard_model_cost
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import Shard
 
@@ -25,15 +25,15 @@ from pxd.wire import Shard
 class Budget(msgspec.Struct, frozen=True, order=True):
     """What one device or TP group may hold."""
 
-    weights: int
+    weight_bytes: int
     """Bytes of weights, as they are stored in the files."""
-    kv: int
+    kv_bytes: int
     """Bytes of KV cache."""
-    layers: int
-    total: int = MAX_SIZE
+    max_layers: int
+    total_bytes: int = MAX_SIZE
     """Bytes of weights and KV cache together. Weights count `expansion` times."""
     expansion: float = 1.0
-    host: int = 0
+    host_expert_bytes: int = 0
     """Stored bytes of routed experts that the host's RAM can hold in addition."""
     ranks: tuple["Budget", ...] = ()
     """The budget of each rank. Only a TP group has `ranks`, `shares` and `executor`."""
@@ -42,21 +42,21 @@ class Budget(msgspec.Struct, frozen=True, order=True):
     is_fallback: bool = False
     """Whether this is the CPU beside a GPU."""
 
-    def kv_beside(self, weights: int) -> int:
+    def kv_bytes_left(self, weights: int) -> int:
         """The bytes for KV that so many bytes of stored weights leave; negative if they exceed the
         total."""
-        return min(self.kv, self.total - math.ceil(weights * self.expansion))
+        return min(self.kv_bytes, self.total_bytes - math.ceil(weights * self.expansion))
 
 
-def budget_of(offer: NodeOffer, model: ModelCost, settings: PlanSettings) -> Budget:
+def compute_budget(offer: DeviceOffer, model: ModelCost, settings: PlanSettings) -> Budget:
     """Return what one stage may use of an offer, after other models and fixed overheads."""
-    memory = max(0, offer.memory - offer.taken - fixed_bytes(offer, settings))
+    memory = max(0, offer.memory - offer.taken - overhead_bytes(offer, settings))
     limit = model.layers if offer.max_layers is None else min(offer.max_layers, model.layers)
     return Budget(
-        weights=math.floor(memory * settings.weight_share / offer.expansion),
-        kv=math.floor(memory * settings.kv_share),
-        layers=limit,
-        total=memory,
+        weight_bytes=math.floor(memory * settings.weight_share / offer.expansion),
+        kv_bytes=math.floor(memory * settings.kv_share),
+        max_layers=limit,
+        total_bytes=memory,
         expansion=offer.expansion,
         is_fallback=offer.fallback,
     )
@@ -66,10 +66,10 @@ def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> 
     """Combine the budgets of a TP group's ranks. `budgets` is keyed by offer id."""
     ranks = tuple(budgets[offer] for offer, _ in group.ranks)
     return Budget(
-        weights=sum(rank.weights for rank in ranks),
-        kv=sum(rank.kv for rank in ranks),
-        layers=min(rank.layers for rank in ranks),
-        total=sum(rank.total for rank in ranks),
+        weight_bytes=sum(rank.weight_bytes for rank in ranks),
+        kv_bytes=sum(rank.kv_bytes for rank in ranks),
+        max_layers=min(rank.max_layers for rank in ranks),
+        total_bytes=sum(rank.total_bytes for rank in ranks),
         expansion=max(rank.expansion for rank in ranks),
         ranks=ranks,
         shares=tuple(share for _, share in group.ranks),
@@ -77,13 +77,15 @@ def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> 
     )
 
 
-def budgets_of(inputs: PlanInputs) -> dict[str, Budget]:
+def compute_budgets(inputs: PlanInputs) -> dict[str, Budget]:
     """Return the budget of each TP group and each ungrouped offer, by id.
 
     Raises ValueError if a group names an offer that is missing or already in a group.
     """
     offers = {offer.id: offer for offer in inputs.offers}
-    budgets = {id: budget_of(offer, inputs.model, inputs.settings) for id, offer in offers.items()}
+    budgets = {
+        id: compute_budget(offer, inputs.model, inputs.settings) for id, offer in offers.items()
+    }
     for group in inputs.groups:
         members = [offer for offer, _ in group.ranks]
         if len(budgets.keys() & offers.keys() & {*members}) < len(members):
@@ -108,8 +110,8 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     if not gpus or not any(model.experts):
         return {}
     sizes = StageSizes(model, inputs.settings.min_kv_tokens)
-    experts = sizes.experts(0, model.layers)
-    stays_on_gpu = max(1, sum(model.layer_bytes) - experts + sizes.min_kv(0, model.layers))
+    experts = sizes.expert_bytes(0, model.layers)
+    stays_on_gpu = max(1, sum(model.layer_bytes) - experts + sizes.min_kv_bytes(0, model.layers))
     changed = {}
     for host in (offer for offer in inputs.offers if offer.id in gpus and offer.id in budgets):
         # The host also holds the GPU's checkpoints of recurrent state.
@@ -117,35 +119,35 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
         free = (host.memory - host.taken - host.reserved) // len(gpus[host.id]) - overhead
         taken = host.taken
         for gpu in gpus[host.id]:
-            useful = min(experts, experts * budgets[gpu].total // stays_on_gpu)
+            useful = min(experts, experts * budgets[gpu].total_bytes // stays_on_gpu)
             lent = min(useful, int(free / host.expansion))
             if lent > 0:
-                changed[gpu] = msgspec.structs.replace(budgets[gpu], host=lent)
+                changed[gpu] = msgspec.structs.replace(budgets[gpu], host_expert_bytes=lent)
                 taken += math.ceil(lent * host.expansion) + overhead
         rest = msgspec.structs.replace(host, taken=taken)
-        changed[host.id] = budget_of(rest, model, inputs.settings)
+        changed[host.id] = compute_budget(rest, model, inputs.settings)
     return changed
 
 
-def fixed_bytes(offer: NodeOffer, settings: PlanSettings) -> int:
+def overhead_bytes(offer: DeviceOffer, settings: PlanSettings) -> int:
     """What a node with one stage needs beside weights and KV."""
     return offer.reserved + offer.overhead + settings.working_bytes
 
 
-def max_copies(offers: Iterable[NodeOffer], model: ModelCost, settings: PlanSettings) -> int:
+def max_replicas(offers: Iterable[DeviceOffer], model: ModelCost, settings: PlanSettings) -> int:
     """An upper bound on how many copies of the model these offers hold together."""
-    budgets = [budget_of(offer, model, settings) for offer in offers]
+    budgets = [compute_budget(offer, model, settings) for offer in offers]
     size = max(1, model.total_bytes)
     layers = max(1, model.layers)
     return min(
-        sum(budget.weights for budget in budgets) // size,
-        sum(budget.layers for budget in budgets) // layers,
+        sum(budget.weight_bytes for budget in budgets) // size,
+        sum(budget.max_layers for budget in budgets) // layers,
     )
 
 
 def layer_capacity(weights: int, model: ModelCost, *, embedding: bool, lm_head: bool) -> int:
-    """Count the layers of mean size that fit into `weights` bytes beside these ends."""
-    budget = weights - model.ends_bytes(embedding=embedding, lm_head=lm_head)
+    """Count the layers of mean size that fit into `weight_bytes` bytes beside these ends."""
+    budget = weights - model.non_layer_bytes(embedding=embedding, lm_head=lm_head)
     if embedding:
         budget -= model.vision_bytes
     return max(0, budget * model.layers // max(1, sum(model.layer_bytes)))
@@ -177,56 +179,58 @@ class StageSizes:
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0
         if model.gguf:  # llama.cpp keeps its checkpoints outside the blocks.
             self._min_token_bytes = 1
-        self._of_ranks: dict[tuple[bool, int, int, str], StageSizes] = {}
+        self._shard_cache: dict[tuple[bool, int, int, str], StageSizes] = {}
 
-    def of_rank(self, shard: Shard | None, executor: str) -> "StageSizes":
+    def for_shard(self, shard: Shard | None, executor: str) -> "StageSizes":
         """Return the sizes on one rank of a TP group, or `self` if `shard` is None."""
         if shard is None:
             return self
         key = shard.rank == 0, shard.shares[shard.rank], sum(shard.shares), executor
-        if key not in self._of_ranks:
-            model = narrowed(self.model, self.model.sharding_on(executor), shard)
-            self._of_ranks[key] = StageSizes(model, self.min_kv_tokens)
-        return self._of_ranks[key]
+        if key not in self._shard_cache:
+            model = shard_model_cost(self.model, self.model.sharding_on(executor), shard)
+            self._shard_cache[key] = StageSizes(model, self.min_kv_tokens)
+        return self._shard_cache[key]
 
-    def weights(self, start: int, end: int, host_layers: int = 0) -> int:
+    def weight_bytes(self, start: int, end: int, host_layers: int = 0) -> int:
         """Return the stored bytes of layers [start, end), with any embedding and `lm_head`.
 
         The routed experts of the first `host_layers` layers are not counted.
         """
-        layers = self._weights[end] - self._weights[start] - self.experts(start, host_layers)
+        layers = self._weights[end] - self._weights[start] - self.expert_bytes(start, host_layers)
         last = end == self.model.layers
-        return layers + self.model.ends_bytes(embedding=start == 0, lm_head=last)
+        return layers + self.model.non_layer_bytes(embedding=start == 0, lm_head=last)
 
-    def vision(self, start: int) -> int:
+    def vision_bytes(self, start: int) -> int:
         """Bytes of the vision encoder on a stage that begins at layer `start`."""
         return 0 if start else self._vision
 
-    def resident(self, start: int, end: int, expansion: float, host_layers: int = 0) -> int:
-        """Bytes that `weights` and `vision` take on a node with that `expansion`."""
-        return math.ceil(self.weights(start, end, host_layers) * expansion) + self.vision(start)
+    def resident_bytes(self, start: int, end: int, expansion: float, host_layers: int = 0) -> int:
+        """Bytes that `weight_bytes` and `vision_bytes` take on a node with that `expansion`."""
+        return math.ceil(
+            self.weight_bytes(start, end, host_layers) * expansion
+        ) + self.vision_bytes(start)
 
-    def experts(self, start: int, layers: int) -> int:
+    def expert_bytes(self, start: int, layers: int) -> int:
         """Bytes of the routed experts of so many layers from `start` on."""
         return self._experts[start + layers] - self._experts[start]
 
-    def kv(self, start: int, end: int, tokens: int) -> int:
+    def kv_bytes(self, start: int, end: int, tokens: int) -> int:
         """Bytes of a cache for `tokens` positions of layers [start, end), with their state."""
         token_bytes = max(self._kv[end] - self._kv[start], self._min_token_bytes)
         return CacheSizes(token_bytes, self._state[end] - self._state[start], 0).bytes_for(tokens)
 
-    def min_kv(self, start: int, end: int) -> int:
+    def min_kv_bytes(self, start: int, end: int) -> int:
         """Bytes of a cache for `min_kv_tokens` positions."""
-        return self.kv(start, end, self.min_kv_tokens)
+        return self.kv_bytes(start, end, self.min_kv_tokens)
 
     def max_host_layers(self, budget: Budget, start: int, end: int) -> int:
         """Return the most layers from `start` on whose routed experts fit into the host's RAM."""
-        if not budget.host:
+        if not budget.host_expert_bytes:
             return 0
-        limit = self._experts[start] + budget.host
+        limit = self._experts[start] + budget.host_expert_bytes
         return bisect_right(self._experts, limit, start, end + 1) - 1 - start
 
-    def host_layers(self, budget: Budget, start: int, end: int) -> int:
+    def min_host_layers(self, budget: Budget, start: int, end: int) -> int:
         """Return the fewest layers whose routed experts must be in RAM for the stage to fit."""
         counts = range(self.max_host_layers(budget, start, end))
         return bisect_left(counts, True, key=lambda count: self._fits(budget, start, end, count))
@@ -236,30 +240,32 @@ class StageSizes:
         be."""
         if budget.ranks:
             return all(
-                self.of_rank(Shard(rank, budget.shares), budget.executor).fits(limits, start, end)
+                self.for_shard(Shard(rank, budget.shares), budget.executor).fits(limits, start, end)
                 for rank, limits in enumerate(budget.ranks)
             )
-        if end - start > budget.layers:
+        if end - start > budget.max_layers:
             return False
         return self._fits(budget, start, end, self.max_host_layers(budget, start, end))
 
     def _fits(self, budget: Budget, start: int, end: int, host_layers: int) -> bool:
-        weights = self.weights(start, end, host_layers)
-        weights += math.ceil(self.vision(start) / budget.expansion)
-        return weights <= budget.weights and self.min_kv(start, end) <= budget.kv_beside(weights)
+        weights = self.weight_bytes(start, end, host_layers)
+        weights += math.ceil(self.vision_bytes(start) / budget.expansion)
+        return weights <= budget.weight_bytes and self.min_kv_bytes(
+            start, end
+        ) <= budget.kv_bytes_left(weights)
 
-    def reach(self, budget: Budget, position: int) -> int:
-        """Index of the farthest cut that a stage from the cut at index `position` can get to."""
-        start = self.cuts[position]
+    def farthest_cut(self, budget: Budget, start_cut: int) -> int:
+        """Index of the farthest cut that a stage from the cut at index `start_cut` can get to."""
+        start = self.cuts[start_cut]
         last = len(self.cuts) - 1
-        if position < last and self.fits(budget, start, self.cuts[last]):
+        if start_cut < last and self.fits(budget, start, self.cuts[last]):
             return last
         # The last cut is left out: it alone adds `lm_head`, so sizes below it grow steadily.
-        inner = self.cuts[position + 1 : last]
-        return position + bisect_left(
+        inner = self.cuts[start_cut + 1 : last]
+        return start_cut + bisect_left(
             inner, True, key=lambda end: not self.fits(budget, start, end)
         )
 
-    def holds_any(self, budget: Budget) -> bool:
+    def can_hold_any_stage(self, budget: Budget) -> bool:
         """Whether the node could hold at least one piece between neighboring cuts."""
         return any(self.fits(budget, start, end) for start, end in pairwise(self.cuts))

@@ -14,7 +14,7 @@ import msgspec
 
 from pxd.planning.links import Link
 from pxd.planning.machines import CPU, MachineSpec, find_machine
-from pxd.planning.model import NodeOffer
+from pxd.planning.model import DeviceOffer
 
 MAX_BYTES = 1 << 20
 MAX_NODES = 2000
@@ -42,7 +42,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
     of the device "mlx". Each offer adds up all memory of a node's GPUs, for `CLASSIC_RATIOS`.
     """
 
-    offers: tuple[NodeOffer, ...]
+    offers: tuple[DeviceOffer, ...]
     links: tuple[Link, ...]
     machines: Mapping[str, str]
     order: tuple[str, ...]
@@ -83,13 +83,13 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
     file = decode_json(raw, _File)
     if sum(node.count or 1 for node in file.nodes) > MAX_NODES:
         raise ValueError(f"nodes: there are more than {MAX_NODES}")
-    offers: dict[str, NodeOffer] = {}
+    offers: dict[str, DeviceOffer] = {}
     machines: dict[str, str] = {}
     nodes: dict[str, NodeSpec] = {}
     devices = set()
     for index, node in enumerate(file.nodes):
         where = f"nodes[{index}] ({node.id!r})"
-        machine = _machine(node, where)
+        machine = _resolve_machine(node, where)
         devices.add(machine.device)
         for name in node.ids:
             if name in offers:
@@ -100,15 +100,15 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
             machines[name] = prefix + machine.name
     return ClusterSpec(
         offers=tuple(offers.values()),
-        links=tuple(_links(file, offers)),
+        links=tuple(_parse_links(file, offers)),
         machines=machines,
-        order=_order(file.water_fill_only, offers),
+        order=_parse_order(file.water_fill_only, offers),
         all_mlx=devices == {"mlx"},
         nodes=nodes,
     )
 
 
-def _machine(node: _Node, where: str) -> MachineSpec:
+def _resolve_machine(node: _Node, where: str) -> MachineSpec:
     """One GPU of the node: the catalog's values with the file's own on top."""
     if not node.id.isprintable():
         raise ValueError(f"{where}: an id must be printable")
@@ -141,12 +141,12 @@ def _machine(node: _Node, where: str) -> MachineSpec:
     return MachineSpec(name, device, tflops, memory, bandwidth, known.source, known.integrated)
 
 
-def _links(file: _File, nodes: Mapping[str, NodeOffer]) -> Iterator[Link]:
-    for a, b, ms in _pairs("rtt_ms", file.rtt_ms, nodes):
+def _parse_links(file: _File, nodes: Mapping[str, DeviceOffer]) -> Iterator[Link]:
+    for a, b, ms in _iter_table("rtt_ms", file.rtt_ms, nodes):
         if not 0 <= ms <= _MAX_VALUE:
             raise ValueError(f"rtt_ms[{a!r}][{b!r}]: {ms:g} ms is not a valid round-trip time")
         yield Link(a, b, rtt=max(ms, _MIN_RTT_MS) / 1e3)
-    for a, b, value in _pairs("bandwidth_gbps", file.bandwidth_gbps, nodes):
+    for a, b, value in _iter_table("bandwidth_gbps", file.bandwidth_gbps, nodes):
         if not 0 < value <= _MAX_VALUE:
             raise ValueError(
                 f"bandwidth_gbps[{a!r}][{b!r}]: {value:g} GB/s is not a valid bandwidth"
@@ -154,8 +154,8 @@ def _links(file: _File, nodes: Mapping[str, NodeOffer]) -> Iterator[Link]:
         yield Link(a, b, bandwidth=value)
 
 
-def _pairs(
-    name: str, table: _Table, nodes: Mapping[str, NodeOffer]
+def _iter_table(
+    name: str, table: _Table, nodes: Mapping[str, DeviceOffer]
 ) -> Iterator[tuple[str, str, float]]:
     """Yield (from node, to node, value) for each entry of the file's table `name`."""
     for a, row in table.items():
@@ -163,7 +163,7 @@ def _pairs(
         yield from ((a, b, value) for b, value in row.items() if a != b)
 
 
-def _order(order: Sequence[str] | None, nodes: Mapping[str, NodeOffer]) -> tuple[str, ...]:
+def _parse_order(order: Sequence[str] | None, nodes: Mapping[str, DeviceOffer]) -> tuple[str, ...]:
     if order is None:
         return ()
     _check_known("water_fill_only", order, nodes)
@@ -172,7 +172,7 @@ def _order(order: Sequence[str] | None, nodes: Mapping[str, NodeOffer]) -> tuple
     return tuple(order)
 
 
-def _check_known(where: str, names: Iterable[str], nodes: Mapping[str, NodeOffer]) -> None:
+def _check_known(where: str, names: Iterable[str], nodes: Mapping[str, DeviceOffer]) -> None:
     for name in names:
         if name not in nodes:
             raise ValueError(f"{where}: there is no node {name!r} among the nodes")
@@ -183,15 +183,15 @@ def decode_json(raw: bytes, kind: type[_T]) -> _T:
     try:
         return msgspec.json.decode(raw, type=kind)
     except msgspec.ValidationError as error:
-        raise ValueError(in_words(error)) from error
+        raise ValueError(format_validation_error(error)) from error
     except msgspec.DecodeError as error:
-        raise ValueError(f"it is not JSON: {_locate(str(error), raw)}") from error
+        raise ValueError(f"it is not JSON: {_add_line_and_column(str(error), raw)}") from error
     except (UnicodeDecodeError, RecursionError) as error:
         raise ValueError(f"it is not JSON: {error}") from error
 
 
 # msgspec's phrases, and what users read instead.
-_WORDS = {
+_PLAIN_WORDING = {
     " | null": "",
     "`float`": "a number",
     "`int`": "a whole number",
@@ -203,10 +203,10 @@ _WORDS = {
 }
 
 
-def in_words(error: msgspec.ValidationError) -> str:
+def format_validation_error(error: msgspec.ValidationError) -> str:
     """Reword a validation error for users. Field names are untrusted, so they are sanitized."""
     what, _, where = str(error).partition(" - at `$")
-    for word, plain in _WORDS.items():
+    for word, plain in _PLAIN_WORDING.items():
         what = what.replace(word, plain)
     what = "".join(c if c.isprintable() else "\ufffd" for c in what[:_MAX_REASON])
     what = what[0].lower() + what[1:]
@@ -214,7 +214,7 @@ def in_words(error: msgspec.ValidationError) -> str:
     return f"{path}: {what}" if path else what
 
 
-def _locate(what: str, raw: bytes) -> str:
+def _add_line_and_column(what: str, raw: bytes) -> str:
     """Replace the byte offset in a decoder's error message with a line and column."""
     match = re.search(r"^(?:JSON is malformed: )?(.*) \(byte (\d+)\)$", what)
     if match is None:

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from pxd.planning.capacity import Budget, StageSizes, budgets_of
-from pxd.planning.fixed_layers import fixed_placements, has_fixed
+from pxd.planning.capacity import Budget, StageSizes, compute_budgets
+from pxd.planning.fixed_layers import build_fixed_pipelines, has_fixed_layers
 from pxd.planning.model import AGENT_CONTEXT, ModelCost, Placement, PlanSettings
 from pxd.planning.result import PlanInputs
-from pxd.planning.strategies.farthest import farthest_placement
+from pxd.planning.strategies.farthest import find_farthest_chain
 from pxd.planning.working_memory import working_bytes
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 
@@ -24,13 +24,13 @@ MIN_CONTEXT = 1024
 """Unless people ask for less, a model waits for more memory rather than serve a shorter one."""
 DEFAULT_CONTEXT = 32_768
 """The context of a model whose files state none."""
-RAM_KINDS = ("cpu", "metal")
+SYSTEM_RAM_DEVICES = ("cpu", "metal")
 MAX_RAM_CONTEXT = AGENT_CONTEXT
 """llama.cpp holds its whole context from the load on. On these devices that is the owner's RAM, so
 a longer one needs `--context`."""
 
 
-def settings_for(model: ModelCost, requested: int = 0) -> PlanSettings:
+def make_plan_settings(model: ModelCost, requested: int = 0) -> PlanSettings:
     """Settings for exactly the `requested` context or, if that is 0, for the longest that fits."""
     max_tokens = requested or model.context or DEFAULT_CONTEXT
     # Where an encoder truncates texts must not depend on the memory that happens to be free.
@@ -47,61 +47,66 @@ def target_context(settings: PlanSettings) -> int:
     return max(settings.min_kv_tokens, min(settings.max_kv_tokens, AGENT_CONTEXT))
 
 
-def with_context(inputs: PlanInputs) -> PlanInputs:
+def choose_context(inputs: PlanInputs) -> PlanInputs:
     """Decide on the context, which becomes `min_kv_tokens`. Applying it again changes nothing."""
     low = inputs.settings.min_kv_tokens
     high = target_context(inputs.settings)
     if low == high:
-        return for_tokens(inputs, low)
+        return with_exact_context(inputs, low)
     # Layers on the CPU beside a GPU are so slow that they do not go there for context alone.
     offers = tuple(replace(o, max_layers=0) if o.fallback else o for o in inputs.offers)
-    tokens = max_context(replace(inputs, offers=offers), low, high)
+    tokens = find_max_context(replace(inputs, offers=offers), low, high)
     if not tokens and offers != inputs.offers:
-        tokens = max_context(inputs, low, high)
-    return for_tokens(inputs, tokens or low)
+        tokens = find_max_context(inputs, low, high)
+    return with_exact_context(inputs, tokens or low)
 
 
-def holds_model(inputs: PlanInputs) -> bool:
+def can_hold_model(inputs: PlanInputs) -> bool:
     """Whether the offers hold one pipeline."""
     sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
-    if has_fixed(inputs):
-        return bool(fixed_placements(inputs, sizes))
-    budgets = budgets_of(inputs)
-    if sum(budget.weights + budget.host for budget in budgets.values()) < inputs.model.total_bytes:
+    if has_fixed_layers(inputs):
+        return bool(build_fixed_pipelines(inputs, sizes))
+    budgets = compute_budgets(inputs)
+    if (
+        sum(budget.weight_bytes + budget.host_expert_bytes for budget in budgets.values())
+        < inputs.model.total_bytes
+    ):
         return False
     # With memory to spare any order will do, and the search for one is slow in a large cluster.
     reached = 0
     for budget in budgets.values():
-        reached = sizes.reach(budget, reached)
+        reached = sizes.farthest_cut(budget, reached)
         if sizes.cuts[reached] == inputs.model.layers:
             return True
-    farthest_layer, _ = farthest_placement(sizes, budgets)
+    farthest_layer, _ = find_farthest_chain(sizes, budgets)
     return farthest_layer == inputs.model.layers
 
 
-def for_tokens(inputs: PlanInputs, tokens: int) -> PlanInputs:
+def with_exact_context(inputs: PlanInputs, tokens: int) -> PlanInputs:
     """The same inputs for a KV cache of exactly so many positions."""
     settings = replace(inputs.settings, min_kv_tokens=tokens, max_kv_tokens=tokens)
     return replace(inputs, settings=settings)
 
 
-def max_context(inputs: PlanInputs, low: int, high: int) -> int:
+def find_max_context(inputs: PlanInputs, low: int, high: int) -> int:
     """The longest context from `low` to `high` that one pipeline holds; 0 if there is none."""
-    return longest(low, high, lambda tokens: holds_model(for_tokens(inputs, tokens)))
+    return bisect_max_tokens(
+        low, high, lambda tokens: can_hold_model(with_exact_context(inputs, tokens))
+    )
 
 
-def context_of_placement(inputs: PlanInputs, placement: Placement, high: int) -> int:
+def max_context_of_placement(inputs: PlanInputs, placement: Placement, high: int) -> int:
     """The longest context up to `high` that a pipeline holds, if it holds `min_kv_tokens`."""
-    return _context_within(budgets_of(inputs), inputs, placement, high)
+    return _context_within(compute_budgets(inputs), inputs, placement, high)
 
 
-def free_context(inputs: PlanInputs, placement: Placement, high: int) -> int:
-    """Like `context_of_placement`, but without moving any more experts to RAM."""
+def max_context_without_offloading(inputs: PlanInputs, placement: Placement, high: int) -> int:
+    """Like `max_context_of_placement`, but without moving any more experts to RAM."""
     sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
-    budgets = budgets_of(inputs)
+    budgets = compute_budgets(inputs)
     for node, start, end in placement:
-        offloaded = sizes.experts(start, sizes.host_layers(budgets[node], start, end))
-        budgets[node] = replace(budgets[node], host=offloaded)
+        offloaded = sizes.expert_bytes(start, sizes.min_host_layers(budgets[node], start, end))
+        budgets[node] = replace(budgets[node], host_expert_bytes=offloaded)
     return _context_within(budgets, inputs, placement, high)
 
 
@@ -112,16 +117,16 @@ def _context_within(
         sizes = StageSizes(inputs.model, tokens)
         return all(sizes.fits(budgets[node], start, end) for node, start, end in placement)
 
-    return longest(inputs.settings.min_kv_tokens, high, holds)
+    return bisect_max_tokens(inputs.settings.min_kv_tokens, high, holds)
 
 
-def longest(low: int, high: int, holds: Callable[[int], bool]) -> int:
-    """Return the most tokens in [low, high] for which `holds` is true, or 0 if there are none.
+def bisect_max_tokens(low: int, high: int, fits: Callable[[int], bool]) -> int:
+    """Return the most tokens in [low, high] for which `fits` is true, or 0 if there are none.
 
-    This is a binary search in steps of a KV block, so `holds` must be monotonic.
+    This is a binary search in steps of a KV block, so `fits` must be monotonic.
     """
-    if holds(high):
+    if fits(high):
         return high
     steps = range(low, high, BLOCK_TOKENS)
-    count = bisect_left(steps, True, key=lambda tokens: not holds(tokens))
+    count = bisect_left(steps, True, key=lambda tokens: not fits(tokens))
     return steps[count - 1] if count else 0

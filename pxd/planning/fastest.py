@@ -7,8 +7,8 @@ not depend on the machines outside the set, so another machine can never lengthe
 In a large cluster, only the most promising machines are tried.
 
 A session is a coding agent's conversation. A node is a device or tensor-parallel group, as an index
-into `Problem.nodes`; a fallback is the CPU beside a GPU. `NO_PIPELINE` has infinite seconds and an
-empty `order`, so it loses every `min`, and `best.order` tests whether anything was found.
+into `Problem.node_ids`; a fallback is the CPU beside a GPU. `NO_PIPELINE` has infinite seconds and
+an empty `order`, so it loses every `min`, and `best.order` tests whether anything was found.
 """
 
 import math
@@ -17,11 +17,11 @@ from itertools import chain, combinations
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.estimate import ScoredPipeline, score
+from pxd.planning.auto.estimate import ScoredPipeline, score_pipeline
 from pxd.planning.auto.problem import Problem
 from pxd.planning.session import SessionTimer
-from pxd.planning.stage_graph import NO_PIPELINE, TIE, StageGraph, TimedPipeline
-from pxd.planning.strategies.farthest import farthest_placement
+from pxd.planning.stage_graph import ALMOST_ONE, NO_PIPELINE, StageGraph, TimedPipeline
+from pxd.planning.strategies.farthest import find_farthest_chain
 
 MACHINE_GAIN = 1.05
 """How many times faster a session must get for another machine to be used."""
@@ -37,10 +37,10 @@ Machine = tuple[int, ...]
 """The nodes of a problem that are on one machine, its CPU last."""
 
 
-def machines_of(problem: Problem, nodes: Iterable[int]) -> list[Machine]:
+def group_by_machine(problem: Problem, nodes: Iterable[int]) -> list[Machine]:
     """Group nodes by their machines. A TP group belongs to the machine of its rank 0."""
     machines: dict[str, list[int]] = {}
-    for node in sorted(nodes, key=lambda node: (node in problem.fallbacks, node)):
+    for node in sorted(nodes, key=lambda node: (node in problem.fallback_cpus, node)):
         machines.setdefault(problem.machine_of(node), []).append(node)
     return [tuple(devices) for devices in machines.values()]
 
@@ -51,44 +51,48 @@ class SessionSearch:
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
         self._timer = SessionTimer(problem)
-        self._plans: dict[tuple[tuple[Machine, ...], bool], TimedPipeline] = {}
+        self._cache: dict[tuple[tuple[Machine, ...], bool], TimedPipeline] = {}
         self._graph = StageGraph(problem, self._timer)
-        whole = self._timer.serial.plus(self._timer.num_chunks - 1, self._timer.chunk).whole_model_s
-        self._whole_s = [float(whole[kind]) for kind in problem.kinds]
+        whole = self._timer.serial_times.plus(
+            self._timer.num_chunks - 1, self._timer.chunk_times
+        ).whole_model_s
+        self._solo_session_s = [float(whole[kind]) for kind in problem.class_index]
         """The session on each node alone, if it had the memory."""
 
-    def seconds(self, pipeline: ScoredPipeline) -> float:
+    def session_seconds(self, pipeline: ScoredPipeline) -> float:
         """The time of the session on a pipeline."""
-        return self._timer.seconds(pipeline.order, pipeline.ends)
+        return self._timer.session_seconds(pipeline.order, pipeline.ends)
 
-    def fastest(self, nodes: Iterable[int], *, frugal: bool = False) -> ScoredPipeline | None:
+    def find_fastest(self, nodes: Iterable[int], *, frugal: bool = False) -> ScoredPipeline | None:
         """Return the best pipeline on some of `nodes`; None if they do not hold the model.
 
         Args:
             frugal: Use another machine only for its memory, and never for its speed.
         """
-        machines = machines_of(self._problem, nodes)
+        machines = group_by_machine(self._problem, nodes)
         if len(machines) <= MAX_EXACT_MACHINES:
-            best = self._plan(tuple(machines), frugal)
+            best = self._search_subsets(tuple(machines), frugal)
         else:
-            best = min(self._plan(shortlist, frugal) for shortlist in self._shortlists(machines))
+            best = min(
+                self._search_subsets(shortlist, frugal) for shortlist in self._shortlists(machines)
+            )
             if not best.order:
-                best = self._tight_fit(machines)
-        return score(self._problem, best.order, best.ends) if best.order else None
+                best = self._search_tight_fit(machines)
+        return score_pipeline(self._problem, best.order, best.ends) if best.order else None
 
-    def _plan(self, machines: tuple[Machine, ...], frugal: bool) -> TimedPipeline:
+    def _search_subsets(self, machines: tuple[Machine, ...], frugal: bool) -> TimedPipeline:
         """Return the best pipeline on these machines or on a subset of them."""
-        if (machines, frugal) in self._plans:
-            return self._plans[machines, frugal]
+        if (machines, frugal) in self._cache:
+            return self._cache[machines, frugal]
         best = NO_PIPELINE
-        if self._may_hold(machines):
+        if self._has_memory_for_weights(machines):
             if len(machines) <= MAX_EXACT_MACHINES:
                 subsets = combinations(machines, len(machines) - 1)
-                best = min(self._plan(subset, frugal) for subset in subsets)
+                best = min(self._search_subsets(subset, frugal) for subset in subsets)
             if not (frugal and best.order):
                 for devices in self._device_choices(machines):
-                    best = min(best, self._on_devices(devices, best.seconds / MACHINE_GAIN))
-        self._plans[machines, frugal] = best
+                    best = min(best, self._search_devices(devices, best.seconds / MACHINE_GAIN))
+        self._cache[machines, frugal] = best
         return best
 
     def _device_choices(self, machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
@@ -97,83 +101,89 @@ class SessionSearch:
         If the GPUs hold the model, they come first, and then again with the CPUs that may help.
         Like another machine, those CPUs must shorten the session by `MACHINE_GAIN`.
         """
-        fallbacks = self._problem.fallbacks
+        fallbacks = self._problem.fallback_cpus
         gpus = [
             tuple(node for node in machine if node not in fallbacks) or machine
             for machine in machines
         ]
-        if gpus == list(machines) or not self._fitting_order(gpus):
+        if gpus == list(machines) or not self._find_fitting_order(gpus):
             yield machines
             return
         yield gpus
-        limit_s = MAX_CPU_SLOWDOWN * max(self._whole_s[node] for node in chain(*gpus))
+        limit_s = MAX_CPU_SLOWDOWN * max(self._solo_session_s[node] for node in chain(*gpus))
         with_cpus = []
         for cards, machine in zip(gpus, machines, strict=True):
-            is_cpu_too_slow = self._whole_s[machine[-1]] > limit_s
-            if is_cpu_too_slow or self._holds_without_ram(cards):
+            is_cpu_too_slow = self._solo_session_s[machine[-1]] > limit_s
+            if is_cpu_too_slow or self._fits_without_offloading(cards):
                 with_cpus.append(cards)
             else:
                 with_cpus.append(machine)
         if with_cpus != gpus and len(machines) <= MAX_PERMUTED_MACHINES:
             yield with_cpus
 
-    def _holds_without_ram(self, gpus: Machine) -> bool:
+    def _fits_without_offloading(self, gpus: Machine) -> bool:
         """Whether these GPUs hold the model without keeping experts in RAM."""
         problem = self._problem
-        names = (problem.nodes[node] for node in gpus)
-        budgets = {name: replace(problem.budgets[name], host=0) for name in names}
-        return farthest_placement(problem.sizes, budgets)[0] == problem.model.layers
+        names = (problem.node_ids[node] for node in gpus)
+        budgets = {name: replace(problem.budgets[name], host_expert_bytes=0) for name in names}
+        return find_farthest_chain(problem.sizes, budgets)[0] == problem.model.layers
 
-    def _on_devices(self, machines: Sequence[Machine], limit_s: float) -> TimedPipeline:
+    def _search_devices(self, machines: Sequence[Machine], limit_s: float) -> TimedPipeline:
         """Return the best pipeline on these devices, if it takes less than `limit_s` seconds."""
         nodes = list(chain(*machines))
         if len(nodes) == 1:
-            return self._on_one_device(nodes[0], limit_s)
+            return self._time_single_device(nodes[0], limit_s)
         if len(machines) <= MAX_PERMUTED_MACHINES and len(nodes) <= MAX_PERMUTED_DEVICES:
-            return self._graph.in_any_order(nodes, limit_s)
+            return self._graph.search_any_order(nodes, limit_s)
         best = NO_PIPELINE
         # The order matters most for which devices get the model's two ends.
         for first in sorted({0, 1, len(machines) - 1}):
             order = list(chain(*machines[first:], *machines[:first]))
-            best = min(best, self._graph.in_order(order, min(limit_s, best.seconds * TIE)))
+            best = min(
+                best, self._graph.search_fixed_order(order, min(limit_s, best.seconds * ALMOST_ONE))
+            )
         if not best.order and limit_s == math.inf:
-            return self._tight_fit(machines)
+            return self._search_tight_fit(machines)
         return best
 
-    def _tight_fit(self, machines: Sequence[Machine]) -> TimedPipeline:
+    def _search_tight_fit(self, machines: Sequence[Machine]) -> TimedPipeline:
         """Find a pipeline where only few orders hold the model."""
-        order = self._fitting_order(machines)
-        return self._graph.in_order(order, math.inf) if order else NO_PIPELINE
+        order = self._find_fitting_order(machines)
+        return self._graph.search_fixed_order(order, math.inf) if order else NO_PIPELINE
 
-    def _fitting_order(self, machines: Sequence[Machine]) -> list[int]:
+    def _find_fitting_order(self, machines: Sequence[Machine]) -> list[int]:
         """Some nodes of these machines in an order that holds the model; empty if there is none."""
         problem = self._problem
-        if not self._may_hold(machines):
+        if not self._has_memory_for_weights(machines):
             return []
-        names = (problem.nodes[node] for node in chain(*machines))
+        names = (problem.node_ids[node] for node in chain(*machines))
         budgets = {name: problem.budgets[name] for name in names}
-        reached, order = farthest_placement(problem.sizes, budgets)
-        return [problem.index_of[name] for name in order] if reached == problem.model.layers else []
-
-    def _on_one_device(self, node: int, limit_s: float) -> TimedPipeline:
-        problem = self._problem
-        if not problem.can_hold(problem.nodes[node], 0, problem.model.layers):
-            return NO_PIPELINE
-        seconds = self._timer.seconds((node,), (problem.last,))
+        reached, order = find_farthest_chain(problem.sizes, budgets)
         return (
-            TimedPipeline(seconds, (node,), (problem.last,)) if seconds < limit_s else NO_PIPELINE
+            [problem.node_index[name] for name in order] if reached == problem.model.layers else []
         )
 
-    def _may_hold(self, machines: Iterable[Machine]) -> bool:
-        """Whether the machines have room for the weights alone. `TIE` is 1 but for rounding
+    def _time_single_device(self, node: int, limit_s: float) -> TimedPipeline:
+        problem = self._problem
+        if not problem.can_hold(problem.node_ids[node], 0, problem.model.layers):
+            return NO_PIPELINE
+        seconds = self._timer.session_seconds((node,), (problem.last_cut_index,))
+        return (
+            TimedPipeline(seconds, (node,), (problem.last_cut_index,))
+            if seconds < limit_s
+            else NO_PIPELINE
+        )
+
+    def _has_memory_for_weights(self, machines: Iterable[Machine]) -> bool:
+        """Whether the machines have room for the weights alone. `ALMOST_ONE` is 1 but for rounding
         errors."""
-        return sum(map(self._weight_share, machines)) >= TIE
+        return sum(map(self._weight_share, machines)) >= ALMOST_ONE
 
     def _weight_share(self, machine: Machine) -> float:
         """An upper bound on the share of the model's weights that a machine holds."""
         problem = self._problem
-        budgets = (problem.budgets[problem.nodes[node]] for node in machine)
-        memory = sum(budget.weights + budget.host for budget in budgets)
+        budgets = (problem.budgets[problem.node_ids[node]] for node in machine)
+        memory = sum(budget.weight_bytes + budget.host_expert_bytes for budget in budgets)
         return max(1, memory) / max(1, problem.model.total_bytes)
 
     def _shortlists(self, machines: list[Machine]) -> Iterator[tuple[Machine, ...]]:
@@ -181,11 +191,11 @@ class SessionSearch:
         the best neighbors of the very fastest and of the very largest."""
 
         def seconds(machine: Machine) -> float:
-            return self._whole_s[machine[0]]
+            return self._solo_session_s[machine[0]]
 
         def neighbors(first: Machine) -> list[Machine]:
             def with_hops(machine: Machine) -> float:
-                hop = self._timer.hops((first[0], machine[0]))[0]
+                hop = self._timer.serial_hop_seconds((first[0], machine[0]))[0]
                 return seconds(machine) + hop / min(1.0, self._weight_share(machine))
 
             return sorted(machines, key=with_hops)
@@ -193,17 +203,19 @@ class SessionSearch:
         fastest = sorted(machines, key=seconds)
         largest = sorted(fastest, key=lambda machine: -min(1.0, self._weight_share(machine)))
         for ranked in (fastest, largest, neighbors(fastest[0]), neighbors(largest[0])):
-            count = max(MAX_EXACT_MACHINES, self._num_needed(ranked))
+            count = max(MAX_EXACT_MACHINES, self._count_machines_needed(ranked))
             yield tuple(sorted(ranked[:count]))
 
-    def _num_needed(self, machines: Sequence[Machine]) -> int:
+    def _count_machines_needed(self, machines: Sequence[Machine]) -> int:
         """How many of the first machines hold the model, if each is filled in turn."""
         problem = self._problem
         reached = 0
         for count, machine in enumerate(machines, 1):
             for node in machine:
-                if node not in problem.fallbacks:
-                    reached = problem.sizes.reach(problem.budgets[problem.nodes[node]], reached)
-            if reached == problem.last:
+                if node not in problem.fallback_cpus:
+                    reached = problem.sizes.farthest_cut(
+                        problem.budgets[problem.node_ids[node]], reached
+                    )
+            if reached == problem.last_cut_index:
                 return count
         return len(machines)

@@ -12,17 +12,17 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from pxd.planning.capacity import Budget, StageSizes, budgets_of
-from pxd.planning.model import Placement, can_follow, node_and_device
+from pxd.planning.capacity import Budget, StageSizes, compute_budgets
+from pxd.planning.model import Placement, can_follow, parse_device_id
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import devices_of
 
 
-def has_fixed(inputs: PlanInputs) -> bool:
+def has_fixed_layers(inputs: PlanInputs) -> bool:
     return any(offer.fixed_layers for offer in inputs.offers)
 
 
-def fixed_holders(inputs: PlanInputs) -> dict[tuple[str, int, int], list[str]]:
+def devices_by_fixed_range(inputs: PlanInputs) -> dict[tuple[str, int, int], list[str]]:
     """Map each fixed range, as (node, start, end), to the node's groups and devices, in order."""
     offers = {offer.id: offer for offer in inputs.offers}
     first_ranks = {group.id: offers[group.ranks[0][0]] for group in inputs.groups}
@@ -39,7 +39,7 @@ def fixed_holders(inputs: PlanInputs) -> dict[tuple[str, int, int], list[str]]:
     return holders
 
 
-def stages_on(
+def place_range_on_devices(
     devices: Sequence[str], start: int, end: int, sizes: StageSizes, budgets: Mapping[str, Budget]
 ) -> Placement:
     """Place layers [start, end) on as few of a node's `devices` as possible, evenly if that fits.
@@ -54,52 +54,54 @@ def stages_on(
     with_ram = {device: budgets[device] for device in devices}
     gpus = [device for device in devices if not budgets[device].is_fallback]
     for count in range(1, len(gpus) + 1):
-        without_ram = {device: replace(budgets[device], host=0) for device in gpus[:count]}
+        without_ram = {
+            device: replace(budgets[device], host_expert_bytes=0) for device in gpus[:count]
+        }
         for max_pieces in (math.ceil((last - first) / count), last - first):
-            if stages := _fill(without_ram, sizes, first, last, max_pieces):
+            if stages := _fill_devices(without_ram, sizes, first, last, max_pieces):
                 return stages
-    return _fill(with_ram, sizes, first, last, last - first)
+    return _fill_devices(with_ram, sizes, first, last, last - first)
 
 
-def _fill(
+def _fill_devices(
     budgets: Mapping[str, Budget], sizes: StageSizes, first: int, last: int, max_pieces: int
 ) -> Placement:
     """Fill devices in turn from the cut `first` on; empty if they do not get to the cut `last`."""
     stages = []
     start = first
     for device, budget in budgets.items():
-        end = min(sizes.reach(budget, start), start + max_pieces, last)
+        end = min(sizes.farthest_cut(budget, start), start + max_pieces, last)
         if end > start:
             stages.append((device, sizes.cuts[start], sizes.cuts[end]))
         start = end
     return tuple(stages) if start == last else ()
 
 
-def fixed_placements(
+def build_fixed_pipelines(
     inputs: PlanInputs, sizes: StageSizes, kept: Sequence[Placement] = ()
 ) -> list[Placement]:
     """Build as many pipelines as possible from the nodes with fixed layers.
 
     A pipeline in `kept` stays if each of its nodes holds exactly its fixed range.
     """
-    holders = fixed_holders(inputs)
-    budgets = budgets_of(inputs)
+    holders = devices_by_fixed_range(inputs)
+    budgets = compute_budgets(inputs)
     placements = [placement for placement in kept if _matches_fixed_layers(placement, holders)]
     skipping = {offer.id for offer in inputs.offers if offer.skips_layers}
     # A segment is the stages of one node. It is empty if the node's range does not fit.
     segments = [
-        stages_on(devices, start, end, sizes, budgets)
+        place_range_on_devices(devices, start, end, sizes, budgets)
         for (_, start, end), devices in holders.items()
     ]
     # Each round chains the segments of free nodes, by start layer, into one more pipeline.
     while True:
         busy = {
-            node_and_device(offer)[0] for placement in placements for offer in devices_of(placement)
+            parse_device_id(offer)[0] for placement in placements for offer in devices_of(placement)
         }
         routes: dict[int, Placement] = {0: ()}  # by the layer that they reach
         for stages in sorted(filter(None, segments), key=lambda segment: segment[0][1]):
             device, start, end = stages[0]
-            if any(node_and_device(offer)[0] in busy for offer in devices_of(stages)):
+            if any(parse_device_id(offer)[0] in busy for offer in devices_of(stages)):
                 continue
             for reached in sorted(routes):
                 if can_follow(reached, start, end) and (reached == start or device in skipping):

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from pxd.planning.model import NodeId, NodeOffer, Seconds, Speed
+from pxd.planning.model import DeviceOffer, NodeId, Seconds, Speed
 
 DEFAULT_RTT_S = 0.001
 DEFAULT_BANDWIDTH = 0.117
@@ -42,7 +42,7 @@ class GroupPath(msgspec.Struct, frozen=True, array_like=True, order=True):
     rdma: bool = False
     """Whether it is trusted, and both ends have RDMA on it."""
 
-    def worst(self, other: "GroupPath") -> "GroupPath":
+    def merge_pessimistically(self, other: "GroupPath") -> "GroupPath":
         """Combine what both ends say. A measurement by one of them counts for both."""
         timed = [path for path in (self, other) if path.p90] or [self]
         return GroupPath(
@@ -73,10 +73,10 @@ class Links:
     better than gigabit Ethernet.
     """
 
-    def __init__(self, links: Iterable[Link] = (), offers: Iterable[NodeOffer] = ()) -> None:
+    def __init__(self, links: Iterable[Link] = (), offers: Iterable[DeviceOffer] = ()) -> None:
         """All `offers` of one node share its links."""
         links = sorted(links)
-        self._nodes = {offer.id: offer.node for offer in offers if offer.device}
+        self._node_by_device = {offer.id: offer.node for offer in offers if offer.device}
         self._rtt = _both_ways({(link.a, link.b): link.rtt for link in links if link.rtt})
         self._bandwidth = _both_ways(
             {(link.a, link.b): link.bandwidth for link in links if link.bandwidth}
@@ -84,7 +84,7 @@ class Links:
         self._group = {(link.a, link.b): link.group for link in links}
         self._unmeasured_rtt = max([DEFAULT_RTT_S, *self._rtt.values()])
         self._unmeasured_bandwidth = min([DEFAULT_BANDWIDTH, *self._bandwidth.values()])
-        self.uniform = not (self._rtt or self._bandwidth or self._nodes)
+        self.is_uniform = not (self._rtt or self._bandwidth or self._node_by_device)
         """Whether nothing has been measured, so that all pairs are alike."""
 
     def rtt(self, a: str, b: str) -> float:
@@ -96,7 +96,7 @@ class Links:
             else self._rtt.get(pair, self._unmeasured_rtt)
         )
 
-    def transfer(self, a: str, b: str, size: float) -> float:
+    def transfer_seconds(self, a: str, b: str, size: float) -> float:
         """Seconds until `size` bytes sent by `a` have arrived at `b`."""
         if a == b:
             return 0.0
@@ -116,10 +116,12 @@ class Links:
     def group_path(self, a: str, b: str) -> GroupPath:
         """What two nodes know about the path between them; nothing for two devices of one node."""
         a, b = self._machines_of(a, b)
-        return self._group.get((a, b), GroupPath()).worst(self._group.get((b, a), GroupPath()))
+        return self._group.get((a, b), GroupPath()).merge_pessimistically(
+            self._group.get((b, a), GroupPath())
+        )
 
     def _machines_of(self, a: str, b: str) -> tuple[str, str]:
-        return self._nodes.get(a, a), self._nodes.get(b, b)
+        return self._node_by_device.get(a, a), self._node_by_device.get(b, b)
 
 
 def _both_ways(table: dict[tuple[str, str], float]) -> dict[tuple[str, str], float]:

@@ -15,13 +15,13 @@ import re
 
 import msgspec
 
-from pxd.planning.model import NodeOffer
+from pxd.planning.model import DeviceOffer
 
 _GIB = 1 << 30
 _SUGGESTIONS = 4
-_NOISE = re.compile(r"^(nvidia|geforce|tesla|apple|amd|radeon|rtx|rx)+")
+_BRAND_PREFIX = re.compile(r"^(nvidia|geforce|tesla|apple|amd|radeon|rtx|rx)+")
 _NICKNAMES = {"strixhalo": "ryzenaimax395", "gb10": "dgxspark"}
-_UNIT = re.compile(r"(?<=\d)\s*(gib|gb|g)(?![a-z0-9])")
+_MEMORY_UNIT = re.compile(r"(?<=\d)\s*(gib|gb|g)(?![a-z0-9])")
 
 
 class MachineSpec(msgspec.Struct, frozen=True):
@@ -39,9 +39,9 @@ class MachineSpec(msgspec.Struct, frozen=True):
     source: str
     integrated: bool = False
 
-    def offer(self, node: str, num_gpus: int = 1) -> NodeOffer:
+    def offer(self, node: str, num_gpus: int = 1) -> DeviceOffer:
         """Return one offer with the summed memory and speed of `num_gpus` such devices."""
-        return NodeOffer(
+        return DeviceOffer(
             id=node,
             memory=math.floor(num_gpus * self.memory_gib * _GIB),
             tflops=num_gpus * self.tflops,
@@ -179,10 +179,10 @@ _GPUS = tuple(
 MACHINES = (*_GPUS, CPU)
 
 
-def _key(name: str) -> str:
+def _normalize_name(name: str) -> str:
     """The part that all spellings of one machine have in common."""
-    key = re.sub(r"[^a-z0-9]", "", _UNIT.sub("", name.casefold()))
-    key = _NOISE.sub("", key) or key
+    key = re.sub(r"[^a-z0-9]", "", _MEMORY_UNIT.sub("", name.casefold()))
+    key = _BRAND_PREFIX.sub("", key) or key
     for nickname, known in _NICKNAMES.items():
         key = key.replace(nickname, known)
     return key
@@ -191,9 +191,16 @@ def _key(name: str) -> str:
 _STEMS = [machine.name.removesuffix(f"-{machine.memory_gib:g}") for machine in MACHINES]
 # By the name alone where memory tells nothing apart, by name and memory, and by the whole name.
 _BY_KEY = {
-    **{_key(stem): m for stem, m in zip(_STEMS, MACHINES, strict=True) if _STEMS.count(stem) == 1},
-    **{_key(f"{machine.name}-{machine.memory_gib:g}"): machine for machine in reversed(MACHINES)},
-    **{_key(machine.name): machine for machine in MACHINES},
+    **{
+        _normalize_name(stem): m
+        for stem, m in zip(_STEMS, MACHINES, strict=True)
+        if _STEMS.count(stem) == 1
+    },
+    **{
+        _normalize_name(f"{machine.name}-{machine.memory_gib:g}"): machine
+        for machine in reversed(MACHINES)
+    },
+    **{_normalize_name(machine.name): machine for machine in MACHINES},
 }
 
 
@@ -202,11 +209,11 @@ def find_machine(name: str) -> MachineSpec:
 
     Raises ValueError with near names when there is none.
     """
-    key = _key(name)
+    key = _normalize_name(name)
     if key in _BY_KEY:
         return _BY_KEY[key]
     names = [machine.name for machine in MACHINES]
-    near = [known for known in names if key and _key(known).startswith(key)]
+    near = [known for known in names if key and _normalize_name(known).startswith(key)]
     near = near or difflib.get_close_matches(name.casefold(), names, _SUGGESTIONS)
     hint = f" (did you mean {' or '.join(near[:_SUGGESTIONS])}?)" if near else ""
     raise ValueError(f"unknown machine {name!r}{hint}")

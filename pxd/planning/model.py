@@ -24,15 +24,15 @@ Expansion = Annotated[float, msgspec.Meta(ge=1, le=1000)]
 PerLayer = Annotated[tuple[Size, ...], msgspec.Meta(max_length=4096)]
 
 
-def offer_id(node: str, device: int) -> str:
+def make_device_id(node: str, device: int) -> str:
     """The planner's name for a device of a node. The first device has the node's own id."""
     return f"{node}#{device}" if device else node
 
 
-def node_and_device(offer: str) -> tuple[str, int]:
-    """The inverse of `offer_id`."""
-    match = re.fullmatch(r"(.+)#([1-9][0-9]?)", offer)
-    return (match[1], int(match[2])) if match else (offer, 0)
+def parse_device_id(device_id: str) -> tuple[str, int]:
+    """The inverse of `make_device_id`."""
+    match = re.fullmatch(r"(.+)#([1-9][0-9]?)", device_id)
+    return (match[1], int(match[2])) if match else (device_id, 0)
 
 
 class MeasuredSpeed(msgspec.Struct, frozen=True, order=True):
@@ -52,7 +52,7 @@ class MeasuredSpeed(msgspec.Struct, frozen=True, order=True):
     chunk: Size = 0
 
 
-class NodeOffer(msgspec.Struct, frozen=True):
+class DeviceOffer(msgspec.Struct, frozen=True):
     """The memory and speed that one device offers to a model. Sizes are in bytes."""
 
     id: NodeId
@@ -91,8 +91,8 @@ class NodeOffer(msgspec.Struct, frozen=True):
 
     @property
     def node(self) -> str:
-        """The machine. It makes one offer for each `device`, whose `id` is `offer_id`."""
-        return node_and_device(self.id)[0] if self.device else self.id
+        """The machine. It makes one offer for each `device`, whose `id` is `make_device_id`."""
+        return parse_device_id(self.id)[0] if self.device else self.id
 
 
 class Experts(msgspec.Struct, frozen=True):
@@ -149,7 +149,7 @@ EncoderTask = Literal["", "embedding", "rerank"]
 """What an encoder is for, as its capability is called; empty for a model that writes text."""
 
 
-def encoder_of(capabilities: Container[str]) -> EncoderTask:
+def encoder_task_from_capabilities(capabilities: Container[str]) -> EncoderTask:
     """What a model with these capabilities is for."""
     if "completion" in capabilities:
         return ""
@@ -254,9 +254,9 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def total_bytes(self) -> int:
         """Bytes of all weights of the language model, on one node."""
-        return sum(self.layer_bytes) + self.ends_bytes()
+        return sum(self.layer_bytes) + self.non_layer_bytes()
 
-    def ends_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
+    def non_layer_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
         """Bytes beside the layers on a node that has these ends of the model."""
         if lm_head and self.mtp_bytes > 0 and not self.gguf:
             embedding = True  # The MTP head embeds tokens.
@@ -269,7 +269,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
 
 class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):
     """What a stage needs beside its weights: `working_bytes` for its largest step, and KV for
-    `min_kv_tokens` positions. `context.with_context` raises those as far as `max_kv_tokens`.
+    `min_kv_tokens` positions. `context.choose_context` raises those as far as `max_kv_tokens`.
 
     The classic allocators go by ratios instead: weights may take `weight_share` of an offer, KV
     gets `kv_share`, and the rest is for everything else.
@@ -315,15 +315,15 @@ Placement = Annotated[tuple[tuple[_Holder, Layer, Layer], ...], msgspec.Meta(max
 """(offer or group, start layer, end layer) of each stage of a pipeline, in order."""
 
 
-def can_follow(reached: int, start: int, end: int) -> bool:
+def can_follow(previous_end: int, start: int, end: int) -> bool:
     """Whether a stage of layers [start, end) can go on where layers [0, reached) have run.
 
-    It skips the layers before `reached`. A stage that embeds is always the first.
+    It skips the layers before `previous_end`. A stage that embeds is always the first.
     """
-    return start <= reached < end and (start > 0 or reached == 0)
+    return start <= previous_end < end and (start > 0 or previous_end == 0)
 
 
-def covers(placement: Placement, layers: int) -> bool:
+def covers_all_layers(placement: Placement, layers: int) -> bool:
     """Whether the stages run all layers of a model, in order."""
     ends = [0, *(end for *_, end in placement)]
     return ends[-1] == layers and all(

@@ -2,41 +2,46 @@
 
 `auto` maximizes the sum over pipelines of their peak tokens/s, where a pipeline slower than the
 workload's latency bound counts for less; but it takes two pipelines or more rather than one where
-that costs no more than `auto.redundancy.REDUNDANCY_SHARE` of the sum. Few nodes, or few kinds of
+that costs no more than `auto.redundancy.MAX_REDUNDANCY_COST` of the sum. Few nodes, or few kinds of
 nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give starting
 points for a local search. The classic allocators' own plans are always among the candidates, so
 `auto` is never worse than those, except for what a second pipeline may cost.
 
 The classic allocators are Parallax's `greedy` and `dp`, in `strategies/`. A node is a device or
-tensor-parallel group, given by its id or as an index into `Problem.nodes`.
+tensor-parallel group, given by its id or as an index into `Problem.node_ids`.
 """
 
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import LoadedRanges, as_placement, best_pipelines, score_placement
-from pxd.planning.auto.estimate import ScoredPipeline, estimate
-from pxd.planning.auto.exact_search import best_partitions, effort_of
-from pxd.planning.auto.local_search import LocalSearch, regions
-from pxd.planning.auto.node_orders import orders
-from pxd.planning.auto.problem import Problem, known_speeds
-from pxd.planning.auto.redundancy import is_redundant, preferred, value_of
-from pxd.planning.context import with_context
-from pxd.planning.fixed_layers import fixed_placements, has_fixed
+from pxd.planning.auto.cutting import (
+    LoadedRanges,
+    as_placement,
+    find_best_pipelines,
+    score_placement,
+)
+from pxd.planning.auto.estimate import ScoredPipeline, estimate_pipeline
+from pxd.planning.auto.exact_search import estimate_search_cost, find_best_partitions
+from pxd.planning.auto.local_search import LocalSearch, group_nodes_by_latency
+from pxd.planning.auto.node_orders import candidate_orders
+from pxd.planning.auto.problem import Problem, fill_in_speeds
+from pxd.planning.auto.redundancy import choose_best_plan, is_redundant, total_score
+from pxd.planning.context import choose_context
+from pxd.planning.fixed_layers import build_fixed_pipelines, has_fixed_layers
 from pxd.planning.model import Allocation, Placement, StageAllocation
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
 from pxd.planning.session import SessionTimer
 from pxd.planning.shortage import find_shortage
-from pxd.planning.spares import stand_by
-from pxd.planning.strategies.dynamic import dynamic
-from pxd.planning.strategies.farthest import farthest_placement
-from pxd.planning.strategies.given_order import cut_placement
-from pxd.planning.strategies.greedy import greedy
+from pxd.planning.spares import assign_spares
+from pxd.planning.strategies.dynamic import allocate_dp
+from pxd.planning.strategies.farthest import find_farthest_chain
+from pxd.planning.strategies.given_order import split_exactly
+from pxd.planning.strategies.greedy import allocate_greedy
 
 EXACT_EFFORT = 12_000_000
-"""The maximum effort for an exact search; see `auto.exact_search.effort_of`."""
-SEARCHES = 3
+"""The maximum effort for an exact search; see `auto.exact_search.estimate_search_cost`."""
+NUM_SEARCH_SEEDS = 3
 """How many starting points the local search gets. They share the effort below."""
 SEARCH_EFFORT = 9_000_000
 EFFORT_PER_NODE = 30_000
@@ -48,22 +53,26 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
     The result does not depend on the order of offers and links. Raises ValueError for two offers of
     one node, and for a model whose per-layer values are inconsistent.
     """
-    problem = Problem(with_context(inputs))
-    if has_fixed(inputs):
-        return plan_fixed(problem)
-    nodes = [node for node in range(len(problem.nodes)) if node not in problem.fallbacks]
-    pipelines = divide(problem, nodes) if strategy == "auto" else allocate(problem, nodes, strategy)
-    return describe_plan(problem, pipelines)
+    problem = Problem(choose_context(inputs))
+    if has_fixed_layers(inputs):
+        return plan_fixed_layers(problem)
+    nodes = [node for node in range(len(problem.node_ids)) if node not in problem.fallback_cpus]
+    pipelines = (
+        partition_for_throughput(problem, nodes)
+        if strategy == "auto"
+        else run_classic_allocator(problem, nodes, strategy)
+    )
+    return build_cluster_plan(problem, pipelines)
 
 
-def plan_fixed(problem: Problem, kept: Sequence[Placement] = ()) -> ClusterPlan:
-    """Plan nodes that have `--layers`, using `fixed_placements`. The plan has no spares."""
-    placements = fixed_placements(problem.inputs, problem.sizes, kept)
+def plan_fixed_layers(problem: Problem, kept: Sequence[Placement] = ()) -> ClusterPlan:
+    """Plan nodes that have `--layers`, using `build_fixed_pipelines`. The plan has no spares."""
+    placements = build_fixed_pipelines(problem.inputs, problem.sizes, kept)
     pipelines = [score_placement(problem, placement) for placement in placements]
-    return replace(describe_plan(problem, pipelines, kept=placements), spares=())
+    return replace(build_cluster_plan(problem, pipelines, kept=placements), spares=())
 
 
-def plan_placement(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
+def plan_in_given_order(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
     """One pipeline over exactly these nodes in this order, water-filled by compute, if one fits.
 
     A node whose compute is not known counts as the mean of the others. Raises ValueError as
@@ -77,65 +86,78 @@ def plan_placement(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan:
     pipelines = []
     if order and all(node in problem.budgets for node in order):
         budgets = [problem.budgets[node] for node in order]
-        speeds = [tflops for tflops, _ in known_speeds([offers[node] for node in order])]
-        ranges = cut_placement(problem.sizes, budgets, speeds)
+        speeds = [tflops for tflops, _ in fill_in_speeds([offers[node] for node in order])]
+        ranges = split_exactly(problem.sizes, budgets, speeds)
         if ranges is not None:
             placement = tuple((node, *span) for node, span in zip(order, ranges, strict=True))
             pipelines = [score_placement(problem, placement)]
-    return describe_plan(problem, pipelines)
+    return build_cluster_plan(problem, pipelines)
 
 
-def divide(problem: Problem, nodes: Sequence[int], wanted: int = 1) -> list[ScoredPipeline]:
+def partition_for_throughput(
+    problem: Problem, nodes: Sequence[int], wanted: int = 1
+) -> list[ScoredPipeline]:
     """Divide `nodes` into pipelines with the `auto` strategy, and return them best first.
 
     Reaching the `wanted` number of pipelines matters more than their throughput.
     """
-    candidates = _candidates(problem, nodes)
+    candidates = _find_candidate_plans(problem, nodes)
     count = min(wanted, max(map(len, candidates)))
-    best = preferred([pipelines for pipelines in candidates if len(pipelines) >= count])
-    return _best_first(best or _tight_fit(problem, nodes))
+    best = choose_best_plan([pipelines for pipelines in candidates if len(pipelines) >= count])
+    return _best_first(best or _find_tight_fit(problem, nodes))
 
 
-def _candidates(problem: Problem, nodes: Sequence[int]) -> list[list[ScoredPipeline]]:
-    classic = [allocate(problem, nodes, "greedy"), allocate(problem, nodes, "dp")]
-    if effort_of(problem, nodes) <= EXACT_EFFORT:
-        return [*best_partitions(problem, nodes), *classic]
+def _find_candidate_plans(problem: Problem, nodes: Sequence[int]) -> list[list[ScoredPipeline]]:
+    classic = [
+        run_classic_allocator(problem, nodes, "greedy"),
+        run_classic_allocator(problem, nodes, "dp"),
+    ]
+    if estimate_search_cost(problem, nodes) <= EXACT_EFFORT:
+        return [*find_best_partitions(problem, nodes), *classic]
     improver = LocalSearch(problem, nodes)
-    seeds = [*classic, *(_by_region(problem, groups) for groups in regions(problem, nodes))]
+    seeds = [
+        *classic,
+        *(
+            _allocate_by_region(problem, groups)
+            for groups in group_nodes_by_latency(problem, nodes)
+        ),
+    ]
     best_seeds = sorted(
-        seeds, key=lambda pipelines: (is_redundant(pipelines), value_of(pipelines)), reverse=True
+        seeds, key=lambda pipelines: (is_redundant(pipelines), total_score(pipelines)), reverse=True
     )
-    best_seeds = best_seeds[:SEARCHES]
+    best_seeds = best_seeds[:NUM_SEARCH_SEEDS]
     effort = (SEARCH_EFFORT + EFFORT_PER_NODE * len(nodes)) // len(best_seeds)
     candidates = [*(improver.improve(seed, effort) for seed in best_seeds), *seeds]
-    if effort_of(problem, nodes, thrifty=True) <= EXACT_EFFORT:
-        candidates += best_partitions(problem, nodes, thrifty=True)
+    if estimate_search_cost(problem, nodes, thrifty=True) <= EXACT_EFFORT:
+        candidates += find_best_partitions(problem, nodes, thrifty=True)
     return candidates
 
 
 def _best_first(pipelines: Sequence[ScoredPipeline]) -> list[ScoredPipeline]:
-    return sorted(pipelines, key=lambda pipeline: (-pipeline.value, pipeline.order))
+    return sorted(pipelines, key=lambda pipeline: (-pipeline.score, pipeline.order))
 
 
-def allocate(problem: Problem, nodes: Sequence[int], strategy: Strategy) -> list[ScoredPipeline]:
+def run_classic_allocator(
+    problem: Problem, nodes: Sequence[int], strategy: Strategy
+) -> list[ScoredPipeline]:
     """The pipelines of a classic allocator over some nodes of the problem."""
-    names = {problem.nodes[node] for node in nodes}
+    names = {problem.node_ids[node] for node in nodes}
     offers = [offer for offer in problem.inputs.offers if offer.id in names]
-    allocator = greedy if strategy == "greedy" else dynamic
+    allocator = allocate_greedy if strategy == "greedy" else allocate_dp
     placements = allocator(problem.model, offers, problem.inputs.settings)
     return [score_placement(problem, placement) for placement in placements]
 
 
-def describe_plan(
+def build_cluster_plan(
     problem: Problem,
     pipelines: Sequence[ScoredPipeline],
-    held: LoadedRanges | None = None,
+    loaded_ranges: LoadedRanges | None = None,
     kept: Sequence[Placement] = (),
 ) -> ClusterPlan:
     """Turn `pipelines` into a plan with memory sizes, estimates and spares.
 
-    `held` has the layers that nodes have already loaded. A `ScoredPipeline` has only the layers
-    that its stages run, but those that are in `kept` also keep the layers that they skip.
+    `loaded_ranges` has the layers that nodes have already loaded. A `ScoredPipeline` has only the
+    layers that its stages run, but those that are in `kept` also keep the layers that they skip.
     """
     offers = problem.inputs.offers
     sizes = problem.sizes
@@ -149,15 +171,15 @@ def describe_plan(
         )
         for pipeline in pipelines
     ]
-    used = {problem.nodes[node] for pipeline in pipelines for node in pipeline.order}
+    used = {problem.node_ids[node] for pipeline in pipelines for node in pipeline.order}
     used |= {offer for group in problem.inputs.groups for offer, _ in group.ranks}
     unused = [offer.id for offer in offers if offer.id not in used]
     timer = SessionTimer(problem)
     return ClusterPlan(
         pipelines=tuple(allocations),
-        estimates=tuple(estimate(problem, timer, pipeline) for pipeline in pipelines),
-        spares=stand_by(problem, pipelines, unused, held or {}),
-        objective=value_of(pipelines),
+        estimates=tuple(estimate_pipeline(problem, timer, pipeline) for pipeline in pipelines),
+        spares=assign_spares(problem, pipelines, unused, loaded_ranges or {}),
+        objective=total_score(pipelines),
         context=sizes.min_kv_tokens if pipelines else 0,
         shortage=None if pipelines else find_shortage(replace(problem.inputs, model=problem.model)),
     )
@@ -170,34 +192,43 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
     if group := problem.groups.get(node):
         ranks = []
         for offer, shard in group.shards:
-            rank_sizes = sizes.of_rank(shard, budget.executor)
-            weights = rank_sizes.resident(start, end, expansion=1)
-            kv = rank_sizes.min_kv(start, end)
+            rank_sizes = sizes.for_shard(shard, budget.executor)
+            weights = rank_sizes.resident_bytes(start, end, expansion=1)
+            kv = rank_sizes.min_kv_bytes(start, end)
             ranks.append(StageAllocation(offer, start, end, weights, kv))
         weights = sum(rank.weight_bytes for rank in ranks)
         kv = sum(rank.kv_bytes for rank in ranks)
         return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks))
-    on_host = sizes.host_layers(budget, start, end)
-    kv = budget.kv if problem.inputs.settings.has_ratios else sizes.min_kv(start, end)
+    on_host = sizes.min_host_layers(budget, start, end)
+    kv = budget.kv_bytes if problem.inputs.settings.has_ratios else sizes.min_kv_bytes(start, end)
     return StageAllocation(
-        node, start, end, sizes.resident(start, end, expansion=1, host_layers=on_host), kv, on_host
+        node,
+        start,
+        end,
+        sizes.resident_bytes(start, end, expansion=1, host_layers=on_host),
+        kv,
+        on_host,
     )
 
 
-def _by_region(problem: Problem, groups: list[list[int]]) -> list[ScoredPipeline]:
+def _allocate_by_region(problem: Problem, groups: list[list[int]]) -> list[ScoredPipeline]:
     """Form pipelines within each group of nearby nodes, then from the leftover nodes."""
-    pipelines = [pipeline for group in groups for pipeline in allocate(problem, group, "dp")]
+    pipelines = [
+        pipeline for group in groups for pipeline in run_classic_allocator(problem, group, "dp")
+    ]
     used = {node for pipeline in pipelines for node in pipeline.order}
     left = [node for group in groups for node in group if node not in used]
-    return pipelines + allocate(problem, sorted(left), "dp")
+    return pipelines + run_classic_allocator(problem, sorted(left), "dp")
 
 
-def _tight_fit(problem: Problem, nodes: Sequence[int]) -> list[ScoredPipeline]:
+def _find_tight_fit(problem: Problem, nodes: Sequence[int]) -> list[ScoredPipeline]:
     """Find a tight fit, which the allocators miss because they assume layers of mean size."""
-    budgets = {problem.nodes[node]: problem.budgets[problem.nodes[node]] for node in nodes}
-    reached, names = farthest_placement(problem.sizes, budgets)
+    budgets = {problem.node_ids[node]: problem.budgets[problem.node_ids[node]] for node in nodes}
+    reached, names = find_farthest_chain(problem.sizes, budgets)
     if reached < problem.model.layers:
         return []
-    order = tuple(problem.index_of[name] for name in names)
-    [pipeline] = best_pipelines(problem, [[order, *orders(problem, order)]], thorough=True)
+    order = tuple(problem.node_index[name] for name in names)
+    [pipeline] = find_best_pipelines(
+        problem, [[order, *candidate_orders(problem, order)]], thorough=True
+    )
     return [] if pipeline is None else [pipeline]

@@ -1,9 +1,9 @@
 """Decides on a model's pipelines, keeping healthy ones and moving few weights.
 
-The entry point is `decide`. Its `Basis` has the devices, the previous pipelines, and what may
-change. It keeps the pipelines that still fit, repairs those that lost a node, and adds replicas up
-to the wanted number. Moving layers means loading them again, so each kind of move must win by one
-of the `*_GAIN` margins below.
+The entry point is `replan`. Its `ReplanInputs` has the devices, the previous pipelines, and what
+may change. It keeps the pipelines that still fit, repairs those that lost a node, and adds replicas
+up to the wanted number. Moving layers means loading them again, so each kind of move must win by
+one of the `*_GAIN` margins below.
 
 The first pipeline is chosen for the shortest session: the estimated time of a coding agent's
 conversation (`fastest.py`). Further ones are made of the nodes that are left, for throughput
@@ -11,7 +11,7 @@ conversation (`fastest.py`). Further ones are made of the nodes that are left, f
 
 Terms:
 - A node is a device or a tensor-parallel (TP) group; a machine may have several. `node` is always
-  its index in `Problem.nodes`, and `node_id` its string id.
+  its index in `Problem.node_ids`, and `node_id` its string id.
 - A fallback is the CPU of a machine that also has a GPU.
 - A cut is a layer boundary at which the model may be split. `Problem.cuts` lists them.
 - A `Placement` is a pipeline as (node id, start layer, end layer) per stage. It outlives a plan.
@@ -32,17 +32,22 @@ from pxd.planning.auto.cutting import (
     claim_equivalent_nodes,
     score_placement,
 )
-from pxd.planning.auto.estimate import ScoredPipeline, score
+from pxd.planning.auto.estimate import ScoredPipeline, score_pipeline
 from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import is_near
-from pxd.planning.capacity import max_copies
-from pxd.planning.context import context_of_placement, for_tokens, target_context, with_context
-from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, machines_of
-from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.loaded_stages import join_loaded
-from pxd.planning.model import Placement, covers
-from pxd.planning.planner import describe_plan, divide, plan_fixed
-from pxd.planning.result import Basis, ClusterPlan
+from pxd.planning.auto.redundancy import is_nearly_as_good
+from pxd.planning.capacity import max_replicas
+from pxd.planning.context import (
+    choose_context,
+    max_context_of_placement,
+    target_context,
+    with_exact_context,
+)
+from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, group_by_machine
+from pxd.planning.fixed_layers import has_fixed_layers
+from pxd.planning.loaded_stages import join_loaded_stages
+from pxd.planning.model import Placement, covers_all_layers
+from pxd.planning.planner import build_cluster_plan, partition_for_throughput, plan_fixed_layers
+from pxd.planning.result import ClusterPlan, ReplanInputs
 from pxd.planning.tensor_parallel.groups import devices_of
 
 MOVE_GAIN = 1.1
@@ -58,29 +63,35 @@ HEAVY_LOAD = 8
 """With so many requests on each, pipelines are taken apart if that makes more of them."""
 
 
-def with_kept_context(basis: Basis) -> Basis:
-    """Return `basis` with its context fixed to one number of tokens. Call this before `decide`.
+def choose_replan_context(basis: ReplanInputs) -> ReplanInputs:
+    """Return `basis` with its context fixed to one number of tokens. Call this before `replan`.
 
     That is the longest context that a new plan would get, shortened to what all previous pipelines
     that can still serve hold. Only with `rebalance` do they give way to a longer context.
     """
-    inputs = with_context(basis.inputs)
+    inputs = choose_context(basis.inputs)
     settings = basis.inputs.settings
     best_tokens = inputs.settings.min_kv_tokens
-    shortest = for_tokens(inputs, settings.min_kv_tokens)
+    shortest = with_exact_context(inputs, settings.min_kv_tokens)
     problem = Problem(shortest)
     servable = (
-        placement for placement in _with_joined(problem, basis) if can_serve(problem, placement)
+        placement
+        for placement in _previous_and_joined_pipelines(problem, basis)
+        if can_serve(problem, placement)
     )
-    kept_tokens = [context_of_placement(shortest, placement, best_tokens) for placement in servable]
+    kept_tokens = [
+        max_context_of_placement(shortest, placement, best_tokens) for placement in servable
+    ]
     if not kept_tokens:
         kept_tokens = [best_tokens]
     min_gain = 0.0 if best_tokens == target_context(settings) else CONTEXT_GAIN
     grows = basis.rebalance and best_tokens > max(kept_tokens) * (1 + min_gain)
-    return replace(basis, inputs=for_tokens(inputs, best_tokens if grows else min(kept_tokens)))
+    return replace(
+        basis, inputs=with_exact_context(inputs, best_tokens if grows else min(kept_tokens))
+    )
 
 
-def decide(basis: Basis) -> ClusterPlan:
+def replan(basis: ReplanInputs) -> ClusterPlan:
     """Return the plan for `basis`, whose context must already be decided.
 
     Every node computes the same result. Pipelines that their nodes can still serve are kept
@@ -88,31 +99,33 @@ def decide(basis: Basis) -> ClusterPlan:
     Raises ValueError as `planner.plan_cluster` does.
     """
     problem = Problem(basis.inputs)
-    previous = _with_joined(problem, basis)
-    servable = disjoint(placement for placement in previous if can_serve(problem, placement))
-    if has_fixed(basis.inputs):
+    previous = _previous_and_joined_pipelines(problem, basis)
+    servable = select_disjoint(placement for placement in previous if can_serve(problem, placement))
+    if has_fixed_layers(basis.inputs):
         # `--layers` dictates each node's range, so there is nothing to search for.
-        return plan_fixed(problem, servable)
+        return plan_fixed_layers(problem, servable)
     replanner = _Replanner(problem, basis)
     broken = [placement for placement in previous if placement not in servable]
     pipelines = replanner.choose_pipelines(
         [score_placement(problem, placement) for placement in servable], broken
     )
-    plan = describe_plan(problem, pipelines, replanner.loaded_ranges, servable)
+    plan = build_cluster_plan(problem, pipelines, replanner.loaded_ranges, servable)
     # Unused nodes become spares only if the model is to have as many pipelines as fit.
     return plan if basis.max_pipelines is None else replace(plan, spares=())
 
 
 class _Replanner:
-    """Keeps, repairs and adds pipelines for one call of `decide`."""
+    """Keeps, repairs and adds pipelines for one call of `replan`."""
 
-    def __init__(self, problem: Problem, basis: Basis) -> None:
+    def __init__(self, problem: Problem, basis: ReplanInputs) -> None:
         self._problem = problem
         self._basis = basis
         self._search = SessionSearch(problem)
-        self._session_seconds = self._search.seconds
+        self._session_seconds = self._search.session_seconds
         # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
-        self._num_wanted = 1 if problem.model.encoder else basis.max_pipelines or len(problem.nodes)
+        self._num_wanted = (
+            1 if problem.model.encoder else basis.max_pipelines or len(problem.node_ids)
+        )
         self.loaded_ranges: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
         """The layer ranges of each node in the previous plan, as a stage or as a spare."""
         for node_id, start, end in (stage for placement in basis.previous for stage in placement):
@@ -130,11 +143,11 @@ class _Replanner:
         has_unused_groups = self._problem.groups and not any(map(self._has_group, kept))
         # There is nothing to keep, and repairs are either impossible or not preferred.
         if not kept and (basis.rebalance or not broken):
-            return self._from_scratch()
+            return self._plan_from_scratch()
         pipelines = self._add_replicas(self._add_repaired(kept, broken))
         # A plan from scratch competes if it is allowed to, or if it may use the groups of `--tp`.
         if basis.rebalance or has_unused_groups:
-            fresh = self._from_scratch()
+            fresh = self._plan_from_scratch()
             if self._is_better(fresh, pipelines):
                 return fresh
         if basis.load >= HEAVY_LOAD and len(pipelines) < self._num_wanted:
@@ -145,11 +158,11 @@ class _Replanner:
         """Split the same nodes into more pipelines, or return `pipelines` if that fails or costs
         too much throughput."""
         inputs = self._problem.inputs
-        if max_copies(inputs.offers, inputs.model, inputs.settings) <= len(pipelines):
+        if max_replicas(inputs.offers, inputs.model, inputs.settings) <= len(pipelines):
             return pipelines
         nodes = sorted(node for pipeline in pipelines for node in pipeline.order)
         replicas = self._divide_into_replicas(nodes, self._num_wanted)
-        if len(replicas) > len(pipelines) and is_near(replicas, pipelines):
+        if len(replicas) > len(pipelines) and is_nearly_as_good(replicas, pipelines):
             return replicas
         return pipelines
 
@@ -169,12 +182,12 @@ class _Replanner:
         return fresh_s * MOVE_GAIN < current_s
 
     def _has_group(self, pipeline: ScoredPipeline) -> bool:
-        return any(self._problem.nodes[node] in self._problem.groups for node in pipeline.order)
+        return any(self._problem.node_ids[node] in self._problem.groups for node in pipeline.order)
 
-    def _from_scratch(self) -> list[ScoredPipeline]:
+    def _plan_from_scratch(self) -> list[ScoredPipeline]:
         """Return the fastest pipeline and its replicas, or no pipelines if the model does not
         fit."""
-        first = self._fastest_pipeline(MACHINE_GAIN)
+        first = self._find_fastest_pipeline(MACHINE_GAIN)
         if first is None:
             return []
         pipelines = self._add_replicas([first])
@@ -183,13 +196,15 @@ class _Replanner:
             further = pipelines[1:]
             num_missing = self._num_wanted - len(further)
             nodes = [
-                node for node in self._free_nodes(further) if node not in self._problem.fallbacks
+                node
+                for node in self._free_nodes(further)
+                if node not in self._problem.fallback_cpus
             ]
             replicas = self._divide_into_replicas(nodes, num_missing)[:num_missing]
             return max(pipelines, replicas + further, key=len)
         return pipelines
 
-    def _fastest_pipeline(
+    def _find_fastest_pipeline(
         self, fetch_gain: float, *, frugal: bool = False
     ) -> ScoredPipeline | None:
         """Return the pipeline with the shortest session, or None if the model does not fit.
@@ -202,14 +217,14 @@ class _Replanner:
         problem = self._problem
         nodes = self._free_nodes([])
         # `--tp` asks for groups, whether or not they pay.
-        groups = [node for node in nodes if problem.nodes[node] in problem.groups]
-        if grouped := self._search.fastest(groups, frugal=frugal):
+        groups = [node for node in nodes if problem.node_ids[node] in problem.groups]
+        if grouped := self._search.find_fastest(groups, frugal=frugal):
             return grouped
-        best = self._search.fastest(nodes, frugal=frugal)
+        best = self._search.find_fastest(nodes, frugal=frugal)
         if best is None:
             return None
         nodes_with_files = [node for node in nodes if self._has_files(node)]
-        no_fetch = self._search.fastest(nodes_with_files, frugal=frugal)
+        no_fetch = self._search.find_fastest(nodes_with_files, frugal=frugal)
         if no_fetch and self._session_seconds(no_fetch) <= self._session_seconds(best) * fetch_gain:
             [pipeline] = self._reuse_loaded_layers([no_fetch], nodes_with_files)
         else:
@@ -220,7 +235,7 @@ class _Replanner:
         """Whether a node has layers of the model loaded, or its machine has the model on disk."""
         problem = self._problem
         return (
-            problem.nodes[node] in self.loaded_ranges
+            problem.node_ids[node] in self.loaded_ranges
             or problem.machine_of(node) in self._basis.on_disk
         )
 
@@ -239,7 +254,7 @@ class _Replanner:
         # Look for an alternative only if there is at most one repair, and it has yet to load.
         if kept or len(pipelines) > 1 or any(map(self._is_loaded, pipelines)):
             return pipelines
-        new = self._fastest_pipeline(FETCH_GAIN, frugal=True)
+        new = self._find_fastest_pipeline(FETCH_GAIN, frugal=True)
         if new is None:
             return pipelines
         if (
@@ -270,19 +285,19 @@ class _Replanner:
         """
         problem = self._problem
         free_ids = [
-            problem.nodes[node]
+            problem.node_ids[node]
             for node in self._free_nodes(others)
-            if node not in problem.fallbacks
+            if node not in problem.fallback_cpus
         ]
         # Without a surviving stage, this would be a new pipeline rather than a repair.
         if not any(node_id in free_ids for node_id, _, _ in broken):
             return None
-        token_s = problem.decode(1).whole_model_s
+        token_s = problem.decode_times(1).whole_model_s
 
         def penalized_token_s(node_id: str) -> float:
-            node = problem.index_of[node_id]
+            node = problem.node_index[node_id]
             penalty = 1 if self._has_files(node) else FETCH_GAIN
-            return float(token_s[problem.kinds[node]]) * penalty
+            return float(token_s[problem.class_index[node]]) * penalty
 
         stand_ins = sorted(
             (node_id for node_id in free_ids if node_id not in reserved_ids), key=penalized_token_s
@@ -327,36 +342,40 @@ class _Replanner:
         problem = self._problem
         pipelines = []
         leftover = []
-        for machine in machines_of(problem, nodes):
-            alone = [node for node in machine if self._holds_alone(node)]
-            pipelines += [score(problem, (node,), (problem.last,)) for node in alone]
-            gpus = [node for node in machine if node not in alone and node not in problem.fallbacks]
-            if gpus and not alone and (pipeline := self._search.fastest(machine)):
+        for machine in group_by_machine(problem, nodes):
+            alone = [node for node in machine if self._can_hold_whole_model(node)]
+            pipelines += [
+                score_pipeline(problem, (node,), (problem.last_cut_index,)) for node in alone
+            ]
+            gpus = [
+                node for node in machine if node not in alone and node not in problem.fallback_cpus
+            ]
+            if gpus and not alone and (pipeline := self._search.find_fastest(machine)):
                 # The machine holds the model. Use only its GPUs if they suffice.
-                pipelines += divide(problem, gpus) or [pipeline]
+                pipelines += partition_for_throughput(problem, gpus) or [pipeline]
             else:
                 leftover += gpus
         if leftover:
-            divided = divide(problem, sorted(leftover), wanted - len(pipelines))
+            divided = partition_for_throughput(problem, sorted(leftover), wanted - len(pipelines))
             pipelines += self._reuse_loaded_layers(divided, leftover)
 
         def value(pipeline: ScoredPipeline) -> float:
-            return pipeline.value * (
+            return pipeline.score * (
                 MOVE_GAIN if all(map(self._has_files, pipeline.order)) else 1.0
             )
 
         return sorted(pipelines, key=value, reverse=True)
 
-    def _holds_alone(self, node: int) -> bool:
+    def _can_hold_whole_model(self, node: int) -> bool:
         """Whether a node other than a fallback holds the model without keeping experts in RAM."""
         problem = self._problem
-        budget = replace(problem.budgets[problem.nodes[node]], host=0)
+        budget = replace(problem.budgets[problem.node_ids[node]], host_expert_bytes=0)
         return not budget.is_fallback and problem.sizes.fits(budget, 0, problem.model.layers)
 
     def _free_nodes(self, pipelines: Sequence[ScoredPipeline]) -> list[int]:
         """Return the nodes that none of `pipelines` uses."""
         used = {node for pipeline in pipelines for node in pipeline.order}
-        return [node for node in range(len(self._problem.nodes)) if node not in used]
+        return [node for node in range(len(self._problem.node_ids)) if node not in used]
 
     def _reuse_loaded_layers(
         self, pipelines: list[ScoredPipeline], nodes: Sequence[int]
@@ -381,7 +400,7 @@ class _Replanner:
         return adapted
 
 
-def disjoint(placements: Iterable[Placement]) -> list[Placement]:
+def select_disjoint(placements: Iterable[Placement]) -> list[Placement]:
     """Take pipelines in order, skipping those that share a device with an earlier one."""
     used: set[str] = set()
     kept = []
@@ -393,7 +412,7 @@ def disjoint(placements: Iterable[Placement]) -> list[Placement]:
     return kept
 
 
-def _with_joined(problem: Problem, basis: Basis) -> list[Placement]:
+def _previous_and_joined_pipelines(problem: Problem, basis: ReplanInputs) -> list[Placement]:
     """Return the previous pipelines, plus new ones joined from stages that are already loaded.
 
     A joined pipeline replaces any previous one that shares a node with it. Those are broken or
@@ -402,7 +421,7 @@ def _with_joined(problem: Problem, basis: Basis) -> list[Placement]:
     loaded = {(stage.node, stage.start, stage.end) for stage in basis.loaded}
     intact = (old for old in basis.previous if loaded.issuperset(old) and can_serve(problem, old))
     busy = {node_id for placement in intact for node_id, _, _ in placement}
-    joined = join_loaded(problem, [stage for stage in loaded if stage[0] not in busy])
+    joined = join_loaded_stages(problem, [stage for stage in loaded if stage[0] not in busy])
     used = {node_id for placement in joined for node_id, _, _ in placement}
     return [
         old for old in basis.previous if used.isdisjoint(node_id for node_id, _, _ in old)
@@ -418,10 +437,10 @@ def can_serve(problem: Problem, placement: Placement) -> bool:
     node_ids = {node_id for node_id, _, _ in placement}
     return (
         len(node_ids) == len(placement)
-        and covers(placement, problem.model.layers)
+        and covers_all_layers(placement, problem.model.layers)
         and all(problem.can_hold(*stage) for stage in placement)
         and all(
-            start == reached or node_id in problem.skipping
+            start == reached or node_id in problem.layer_skipping_ids
             for (_, _, reached), (node_id, start, _) in pairwise(placement)
         )
     )
@@ -444,12 +463,12 @@ def _align_with_loaded_ranges(
     This is a dynamic program over the stages, whose nodes and order stay. A stage may end where it
     does now, where a range that its node holds ends, or where one of the next node starts.
     """
-    cut_at = problem.cut_at
+    cut_at = problem.cut_index
     # For each stage, the ranges that its node has loaded, as pairs of cut indices.
     ranges = [
         {
             (cut_at[a], cut_at[b])
-            for a, b in loaded_ranges.get(problem.nodes[node], ())
+            for a, b in loaded_ranges.get(problem.node_ids[node], ())
             if a in cut_at and b in cut_at
         }
         for node in pipeline.order
@@ -457,7 +476,7 @@ def _align_with_loaded_ranges(
     if not any(ranges):
         return pipeline
     layer_at = problem.cuts
-    weights = problem.sizes.weights
+    weights = problem.sizes.weight_bytes
     best_by_end = {0: _PartialSplit(bytes_to_load=0, distance=0, ends=())}
     following = [*ranges[1:], set()]
     stages = zip(pipeline.order, pipeline.ends, ranges, following, strict=True)
@@ -469,7 +488,7 @@ def _align_with_loaded_ranges(
         for end in {original_end, *loaded_ends, *next_starts}:
             candidates = []
             for start, split in best_by_start.items():
-                if not problem.fits(problem.kinds[node])[start, end]:
+                if not problem.fit_table(problem.class_index[node])[start, end]:
                     continue
                 new_bytes = 0 if (start, end) in loaded else weights(layer_at[start], layer_at[end])
                 extended = _PartialSplit(
@@ -481,4 +500,4 @@ def _align_with_loaded_ranges(
             if candidates:
                 best_by_end[end] = min(candidates)
     best = best_by_end.get(pipeline.ends[-1])
-    return score(problem, pipeline.order, pipeline.ends if best is None else best.ends)
+    return score_pipeline(problem, pipeline.order, pipeline.ends if best is None else best.ends)

@@ -7,10 +7,10 @@ import msgspec
 from pxd.planning.links import Link
 from pxd.planning.model import (
     Allocation,
+    DeviceOffer,
     Layer,
     ModelCost,
     NodeId,
-    NodeOffer,
     Placement,
     PlanSettings,
     Shortage,
@@ -70,7 +70,8 @@ class Spare(msgspec.Struct, frozen=True):
     Where it has a range it can stand in for a stage at once; start = end = 0 means that the node
     can hold nothing of this model that would be of use.
 
-    `Basis` also uses this struct for any range of layers [start, end) that a node has loaded.
+    `ReplanInputs` also uses this struct for any range of layers [start, end) that a node has
+    loaded.
     """
 
     node: NodeId
@@ -82,7 +83,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Node-disjoint pipelines, one estimate for each, and the nodes left over.
 
     `objective` is the sum of the pipelines' peak tokens/s, with those that break the latency bound
-    counted for less: what `planner.divide` maximizes.
+    counted for less: what `planner.partition_for_throughput` maximizes.
     Each pipeline holds `context` tokens. Without pipelines `shortage` says why.
     """
 
@@ -103,7 +104,7 @@ class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
     """Everything a plan depends on, so that anybody can make it again."""
 
     model: ModelCost
-    offers: Annotated[tuple[NodeOffer, ...], msgspec.Meta(max_length=1024)]
+    offers: Annotated[tuple[DeviceOffer, ...], msgspec.Meta(max_length=1024)]
     settings: PlanSettings
     links: Annotated[tuple[Link, ...], msgspec.Meta(max_length=65536)] = ()
     workload: Workload = Workload()
@@ -111,7 +112,7 @@ class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The TP groups. Each replaces the offers of its ranks, and no offer is in two groups."""
 
 
-class Basis(msgspec.Struct, frozen=True, kw_only=True):
+class ReplanInputs(msgspec.Struct, frozen=True, kw_only=True):
     """All that a plan follows from: its inputs, what was there before, and what may change."""
 
     inputs: PlanInputs

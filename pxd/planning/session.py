@@ -1,8 +1,8 @@
 """The planner's objective: the time that a coding agent's session takes on a pipeline.
 
 A session is one long prompt, followed by `TURNS` turns of new input and output. A pipeline is given
-as `order`, indices into `Problem.nodes`, and `ends`, the indices in `Problem.cuts` at which their
-stages end. A hop is the transfer from one stage to the next.
+as `order`, indices into `Problem.node_ids`, and `ends`, the indices in `Problem.cuts` at which
+their stages end. A hop is the transfer from one stage to the next.
 """
 
 import math
@@ -27,7 +27,7 @@ class Session(NamedTuple):
     turn_output: int
 
     @classmethod
-    def within(cls, context: int) -> "Session":
+    def scaled_to(cls, context: int) -> "Session":
         """The session for a context, scaled down if that is shorter than an agent's."""
         scale = min(1.0, context / AGENT_CONTEXT)
         sizes = (PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS)
@@ -38,7 +38,7 @@ class Session(NamedTuple):
         return TURNS * self.turn_output
 
     @property
-    def mean_depth(self) -> float:
+    def mean_context(self) -> float:
         """The length of the conversation half-way through its turns."""
         return self.prompt + TURNS * (self.turn_input + self.turn_output) / 2
 
@@ -52,38 +52,42 @@ class SessionTimer:
 
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
-        self.session = session = Session.within(problem.sizes.min_kv_tokens)
+        self.session = session = Session.scaled_to(problem.sizes.min_kv_tokens)
         self.num_chunks = math.ceil(session.prompt / PREFILL_CHUNK)
         self.chunk_tokens = math.ceil(session.prompt / self.num_chunks)
-        self.chunk = problem.prefill(self.chunk_tokens, session.prompt / 2)
-        self.token = problem.decode(1, session.mean_depth)
-        turn = problem.prefill(session.turn_input, session.mean_depth)
-        self.serial = self.chunk.plus(TURNS, turn).plus(session.output, self.token)
+        self.chunk_times = problem.prefill_times(self.chunk_tokens, session.prompt / 2)
+        self.decode_times = problem.decode_times(1, session.mean_context)
+        turn = problem.prefill_times(session.turn_input, session.mean_context)
+        self.serial_times = self.chunk_times.plus(TURNS, turn).plus(
+            session.output, self.decode_times
+        )
         """The time tables of all steps that do not overlap: the first chunk, every turn's input,
         and every output token."""
 
-    def seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
+    def session_seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
         """Return the session's time on the nodes of `order`, whose stages end at the cuts
         `ends`."""
-        stages = float(self._problem.stage_seconds(self.serial, order, ends).sum())
-        chunks = self._problem.stage_seconds(self.chunk, order, ends)
-        return stages + sum(self.hops(order)) + self._later_chunks(order, chunks)
+        stages = float(self._problem.stage_seconds(self.serial_times, order, ends).sum())
+        chunks = self._problem.stage_seconds(self.chunk_times, order, ends)
+        return (
+            stages + sum(self.serial_hop_seconds(order)) + self._later_chunks_seconds(order, chunks)
+        )
 
     def prompt_seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
         """Return the time to prefill the session's first prompt."""
-        chunks = self._problem.stage_seconds(self.chunk, order, ends)
-        hops = sum(self._problem.hops(order, self.chunk_tokens))
-        return float(chunks.sum()) + hops + self._later_chunks(order, chunks)
+        chunks = self._problem.stage_seconds(self.chunk_times, order, ends)
+        hops = sum(self._problem.hop_seconds(order, self.chunk_tokens))
+        return float(chunks.sum()) + hops + self._later_chunks_seconds(order, chunks)
 
-    def hops(self, order: Sequence[int]) -> list[float]:
-        """The seconds that the `serial` steps spend in the hop after each stage."""
+    def serial_hop_seconds(self, order: Sequence[int]) -> list[float]:
+        """The seconds that the `serial_times` steps spend in the hop after each stage."""
         session = self.session
         steps = 1 + TURNS + session.output
         positions = self.chunk_tokens + TURNS * session.turn_input + session.output
-        return [steps * hop for hop in self._problem.hops(order, positions / steps)]
+        return [steps * hop for hop in self._problem.hop_seconds(order, positions / steps)]
 
-    def _later_chunks(self, order: Sequence[int], chunks: Floats) -> float:
+    def _later_chunks_seconds(self, order: Sequence[int], chunks: Floats) -> float:
         """Return the seconds of all chunks but the first. `chunks` has each stage's time for
         one."""
-        slowest = max(float(chunks.max()), *self._problem.hops(order, self.chunk_tokens))
+        slowest = max(float(chunks.max()), *self._problem.hop_seconds(order, self.chunk_tokens))
         return (self.num_chunks - 1) * slowest

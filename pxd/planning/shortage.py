@@ -6,12 +6,16 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from pxd.planning.capacity import StageSizes, budgets_of, fixed_bytes
-from pxd.planning.context import MIN_CONTEXT, holds_model, max_context
-from pxd.planning.fixed_layers import fixed_holders, has_fixed, stages_on
-from pxd.planning.model import MAX_RANGES, ModelCost, NodeOffer, PlanSettings, Shortage
+from pxd.planning.capacity import StageSizes, compute_budgets, overhead_bytes
+from pxd.planning.context import MIN_CONTEXT, can_hold_model, find_max_context
+from pxd.planning.fixed_layers import (
+    devices_by_fixed_range,
+    has_fixed_layers,
+    place_range_on_devices,
+)
+from pxd.planning.model import MAX_RANGES, DeviceOffer, ModelCost, PlanSettings, Shortage
 from pxd.planning.result import PlanInputs
-from pxd.planning.strategies.farthest import farthest_placement
+from pxd.planning.strategies.farthest import find_farthest_chain
 from pxd.scheduler.blocks import BLOCK_TOKENS
 
 
@@ -20,13 +24,13 @@ def find_shortage(inputs: PlanInputs) -> Shortage:
     model = inputs.model
     tokens = inputs.settings.min_kv_tokens
     sizes = StageSizes(model, tokens)
-    if has_fixed(inputs):
+    if has_fixed_layers(inputs):
         shortage = _fixed_layers_shortage(inputs, sizes)
     else:
         shortage = _memory_shortage(inputs, sizes)
     if tokens <= MIN_CONTEXT:
         return shortage
-    fitting = max_context(inputs, BLOCK_TOKENS, tokens)
+    fitting = find_max_context(inputs, BLOCK_TOKENS, tokens)
     return replace(shortage, context=tokens, fitting_context=min(fitting, model.context or fitting))
 
 
@@ -37,7 +41,7 @@ def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) 
     """
     if inputs.model.vision is None:
         return shortage
-    fits = holds_model(replace(inputs, model=text))
+    fits = can_hold_model(replace(inputs, model=text))
     helps = fits or shortage.code in ("memory", "division")
     is_limited = _allowed_layers(inputs) < text.layers
     saved = inputs.model.vision_bytes if helps and not is_limited else 0
@@ -51,16 +55,18 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     layers = sizes.model.layers
     if (sizes.model.encoder or sizes.model.is_unsplittable_gguf) and len(offers) > 1:
         # The model cannot be split, so only the largest device counts.
-        largest = max(offers, key=lambda o: (o.memory - o.taken - fixed_bytes(o, settings), o.id))
+        largest = max(
+            offers, key=lambda o: (o.memory - o.taken - overhead_bytes(o, settings), o.id)
+        )
         return replace(_memory_shortage(replace(inputs, offers=(largest,)), sizes), one_node=True)
-    reached, _ = farthest_placement(sizes, budgets_of(inputs))
+    reached, _ = find_farthest_chain(sizes, compute_budgets(inputs))
     free = [_free_bytes(offer) for offer in offers]
     # Some nodes hold weights in a wider dtype than the files have.
     stored = sum(size / offer.expansion for size, offer in zip(free, offers, strict=True))
     expansion = sum(free) / stored if stored else 1.0
-    needed = _memory_from(sizes, settings, 0, expansion)
-    missing = _memory_from(sizes, settings, reached, expansion)
-    fixed = [fixed_bytes(offer, settings) for offer in offers]
+    needed = _bytes_needed_from_layer(sizes, settings, 0, expansion)
+    missing = _bytes_needed_from_layer(sizes, settings, reached, expansion)
+    fixed = [overhead_bytes(offer, settings) for offer in offers]
     # Each node loses its fixed overhead, or all its free memory if that is less.
     needed += sum(map(min, free, fixed))
     # If no node can even cover its overhead, the one that comes closest must make up the rest.
@@ -96,8 +102,8 @@ def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     range that does not fit its node. If it is none of these, the ranges must overlap.
     """
     layers = sizes.model.layers
-    holders = fixed_holders(inputs)
-    budgets = budgets_of(inputs)
+    holders = devices_by_fixed_range(inputs)
+    budgets = compute_budgets(inputs)
     for node, start, end in holders:
         if not {start, end} <= {*sizes.cuts}:
             wrong = Shortage(code="layers-cut", layers=layers, node=node, ranges=((start, end),))
@@ -107,12 +113,14 @@ def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
         ranges = tuple(gaps[:MAX_RANGES])
         return Shortage(code="layers-missing", layers=layers, missing_layers=count, ranges=ranges)
     for (node, start, end), devices in holders.items():
-        if stages_on(devices, start, end, sizes, budgets):
+        if place_range_on_devices(devices, start, end, sizes, budgets):
             continue
         offers = [offer for offer in inputs.offers if offer.node == node]
-        allowed = sum(budgets[device].layers for device in devices)
-        needed = sizes.resident(start, end, offers[0].expansion) + sizes.min_kv(start, end)
-        needed += sum(fixed_bytes(offer, inputs.settings) for offer in offers)
+        allowed = sum(budgets[device].max_layers for device in devices)
+        needed = sizes.resident_bytes(start, end, offers[0].expansion) + sizes.min_kv_bytes(
+            start, end
+        )
+        needed += sum(overhead_bytes(offer, inputs.settings) for offer in offers)
         return Shortage(
             code="layers-limit" if allowed < end - start else "layers-memory",
             layers=layers,
@@ -120,7 +128,7 @@ def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
             allowed_layers=allowed,
             # If only its division among the devices fails, room for one more layer is missing.
             missing_bytes=max(0, needed - sum(map(_free_bytes, offers)))
-            or sizes.weights(end - 1, end),
+            or sizes.weight_bytes(end - 1, end),
             needed_bytes=needed,
             offered_bytes=sum(offer.memory for offer in offers),
             free_bytes=sum(map(_free_bytes, offers)),
@@ -140,7 +148,7 @@ def _uncovered_ranges(ranges: Sequence[tuple[int, int]], layers: int) -> list[tu
     return gaps
 
 
-def _free_bytes(offer: NodeOffer) -> int:
+def _free_bytes(offer: DeviceOffer) -> int:
     return max(0, offer.memory - offer.taken)
 
 
@@ -151,9 +159,11 @@ def _allowed_layers(inputs: PlanInputs) -> int:
     return sum(layers if limit is None else min(layers, limit) for limit in limits)
 
 
-def _memory_from(sizes: StageSizes, settings: PlanSettings, start: int, expansion: float) -> int:
+def _bytes_needed_from_layer(
+    sizes: StageSizes, settings: PlanSettings, start: int, expansion: float
+) -> int:
     """Offered memory that would hold the weights and KV of the layers from `start` on."""
     end = sizes.model.layers
-    weights = sizes.resident(start, end, expansion) / settings.weight_share
-    kv = sizes.min_kv(start, end) / settings.kv_share
+    weights = sizes.resident_bytes(start, end, expansion) / settings.weight_share
+    kv = sizes.min_kv_bytes(start, end) / settings.kv_share
     return math.ceil(max(weights, kv) if settings.has_ratios else weights + kv)

@@ -16,8 +16,11 @@ class _Stage(NamedTuple):
     layers: tuple[int, int]
 
 
-def stand_by(
-    problem: Problem, pipelines: Sequence[ScoredPipeline], nodes: Sequence[str], held: LoadedRanges
+def assign_spares(
+    problem: Problem,
+    pipelines: Sequence[ScoredPipeline],
+    nodes: Sequence[str],
+    loaded_ranges: LoadedRanges,
 ) -> tuple[Spare, ...]:
     """Return a spare for each of `nodes`, with an empty range if the node can back up no stage.
 
@@ -26,17 +29,19 @@ def stand_by(
     tokens/s, and then the largest stage, which takes longest to load.
     """
     stages = [
-        _Stage((-pipeline.value, -problem.sizes.weights(start, end), start), (start, end))
+        _Stage((-pipeline.score, -problem.sizes.weight_bytes(start, end), start), (start, end))
         for pipeline in pipelines
         for _, start, end in as_placement(problem, pipeline)
     ]
     num_spares: Counter[int] = Counter()
     spares = []
-    indices = problem.index_of
-    # Nodes that have layers loaded (`held`) choose first, so that they can keep them.
-    for node in sorted(nodes, key=lambda node: (node not in held, indices.get(node, -1), node)):
+    indices = problem.node_index
+    # Nodes that have layers loaded (`loaded_ranges`) choose first, so that they can keep them.
+    for node in sorted(
+        nodes, key=lambda node: (node not in loaded_ranges, indices.get(node, -1), node)
+    ):
         budget = problem.budgets.get(node)
-        loaded = held.get(node, ())
+        loaded = loaded_ranges.get(node, ())
         fitting = [
             index
             for index, stage in enumerate(stages)

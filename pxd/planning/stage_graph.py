@@ -5,8 +5,8 @@ chunk. So the sum is minimized again and again, each time under a lower limit fo
 
 A session is a coding agent's conversation (`session.py`). Its *serial* costs are those of the steps
 that pass through the stages one at a time; its *chunk* costs are for one chunk of the first prompt,
-whose chunks overlap. Nodes are indices into `Problem.nodes`. A cut is a layer boundary at which the
-model may be split.
+whose chunks overlap. Nodes are indices into `Problem.node_ids`. A cut is a layer boundary at which
+the model may be split.
 """
 
 import math
@@ -21,7 +21,7 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.session import SessionTimer
 from pxd.planning.speed import Floats
 
-TIE = 1 - 1e-9
+ALMOST_ONE = 1 - 1e-9
 """A time must be below this multiple of another to count as shorter."""
 
 Order = tuple[int, ...]
@@ -40,11 +40,11 @@ NO_PIPELINE = TimedPipeline(math.inf)
 
 @dataclass(eq=False)
 class _Vertex:
-    """A stage on `node`, in the pipelines that begin on the machine of the node `first`."""
+    """A stage on `node`, in the pipelines that begin on the machine of the node `head_node`."""
 
     node: int
-    first: int
-    previous: list["_Vertex"] = field(default_factory=list)
+    head_node: int
+    predecessors: list["_Vertex"] = field(default_factory=list)
 
 
 class _Costs(NamedTuple):
@@ -62,16 +62,16 @@ class StageGraph:
         self._timer = timer
         # `hops` of a pair of nodes gives [the hop onward, the token's way back].
         self._serial = _Costs(
-            cache(lambda node: problem.stage_table(timer.serial, problem.kinds[node])),
-            cache(lambda a, b: timer.hops((a, b))[0]),
+            cache(lambda node: problem.stage_table(timer.serial_times, problem.class_index[node])),
+            cache(lambda a, b: timer.serial_hop_seconds((a, b))[0]),
         )
         self._chunk = _Costs(
-            cache(lambda node: problem.stage_table(timer.chunk, problem.kinds[node])),
-            cache(lambda a, b: problem.hops((a, b), timer.chunk_tokens)[0]),
+            cache(lambda node: problem.stage_table(timer.chunk_times, problem.class_index[node])),
+            cache(lambda a, b: problem.hop_seconds((a, b), timer.chunk_tokens)[0]),
         )
-        self._return_hop = cache(lambda first, last: timer.hops((first, last))[1])
+        self._return_hop = cache(lambda first, last: timer.serial_hop_seconds((first, last))[1])
 
-    def in_any_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
+    def search_any_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
         """The best pipeline on some of `nodes`, if it takes less than `limit` seconds. The effort
         doubles with each node."""
         machine_of = self._problem.machine_of
@@ -85,43 +85,46 @@ class StageGraph:
                 for node in nodes:
                     if node not in used:
                         key = machine, used | {node}, node
-                        successor = following.setdefault(key, _Vertex(node, vertex.first))
-                        successor.previous.append(vertex)
+                        successor = following.setdefault(key, _Vertex(node, vertex.head_node))
+                        successor.predecessors.append(vertex)
             level = following
-        return self._best(vertices, limit)
+        return self._find_shortest_session(vertices, limit)
 
-    def in_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
-        """Like `in_any_order`, but keep the order of `nodes`. Any but the first may be left out."""
+    def search_fixed_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
+        """Like `search_any_order`, but keep the order of `nodes`. Any but the first may be left
+        out."""
         vertices: list[_Vertex] = []
         for node in nodes:
             vertices.append(_Vertex(node, nodes[0], list(vertices)))
-        return self._best(vertices, limit)
+        return self._find_shortest_session(vertices, limit)
 
-    def _best(self, vertices: Sequence[_Vertex], limit: float) -> TimedPipeline:
+    def _find_shortest_session(self, vertices: Sequence[_Vertex], limit: float) -> TimedPipeline:
         """Return the path with the shortest session below `limit` seconds, or `NO_PIPELINE`."""
         timer = self._timer
         num_later_chunks = timer.num_chunks - 1
-        reached = self._reached(vertices, self._chunk, np.maximum)
+        reached = self._compute_min_costs(vertices, self._chunk, np.maximum)
         min_chunk_s = min(float(seconds[-1]) for seconds in reached.values())
         best = NO_PIPELINE
         # A stack of limits on a chunk's seconds. The tightest, which balances the stages, is tried
         # first. It is often the best, and then rules out most others.
         bounds = [math.inf, min_chunk_s]
         while bounds and min_chunk_s < math.inf:
-            serial_s, order, ends = self._shortest(vertices, self._serial_within(bounds.pop()))
+            serial_s, order, ends = self._find_shortest_path(
+                vertices, self._serial_costs_with_chunk_limit(bounds.pop())
+            )
             if serial_s + num_later_chunks * min_chunk_s >= limit:
                 continue
-            seconds = timer.seconds(order, ends)
+            seconds = timer.session_seconds(order, ends)
             if seconds < limit:
                 best = TimedPipeline(seconds, order, ends)
-                limit = seconds * TIE
+                limit = seconds * ALMOST_ONE
             slowest_s = max(self._chunk_seconds(order, ends))
             if num_later_chunks and slowest_s > min_chunk_s:
                 # No path under this bound has a smaller sum, so a better one needs a faster chunk.
-                bounds.append(min(slowest_s * TIE, (limit - serial_s) / num_later_chunks))
+                bounds.append(min(slowest_s * ALMOST_ONE, (limit - serial_s) / num_later_chunks))
         return best
 
-    def _serial_within(self, bound: float) -> _Costs:
+    def _serial_costs_with_chunk_limit(self, bound: float) -> _Costs:
         """The serial costs of the stages and hops that take at most `bound` for a chunk."""
         serial = self._serial
         chunk = self._chunk
@@ -135,7 +138,7 @@ class StageGraph:
             yield float(self._chunk.stages(node)[start, end])
         yield from map(self._chunk.hop, order, order[1:])
 
-    def _reached(
+    def _compute_min_costs(
         self, vertices: Sequence[_Vertex], costs: _Costs, join: np.ufunc
     ) -> dict[_Vertex, Floats]:
         """Return, for each vertex, the minimum cost of ending its stage at each cut.
@@ -145,42 +148,46 @@ class StageGraph:
         reached: dict[_Vertex, Floats] = {}
         for vertex in vertices:
             stages = costs.stages(vertex.node)
-            if vertex.previous:
-                arrived = _arrivals(vertex, reached, costs, join).min(axis=0)
+            if vertex.predecessors:
+                arrived = _arrival_costs(vertex, reached, costs, join).min(axis=0)
                 reached[vertex] = join(arrived[:, None], stages).min(axis=0)
             else:
                 reached[vertex] = stages[0]
         return reached
 
-    def _shortest(self, vertices: Sequence[_Vertex], costs: _Costs) -> TimedPipeline:
+    def _find_shortest_path(self, vertices: Sequence[_Vertex], costs: _Costs) -> TimedPipeline:
         """The pipeline with the least sum of `costs`."""
-        reached = self._reached(vertices, costs, np.add)
+        reached = self._compute_min_costs(vertices, costs, np.add)
         totals = {
-            vertex: float(reached[vertex][-1]) + self._return_hop(vertex.first, vertex.node)
+            vertex: float(reached[vertex][-1]) + self._return_hop(vertex.head_node, vertex.node)
             for vertex in vertices
         }
         total = min(totals.values())
         if total == math.inf:
             return NO_PIPELINE
-        vertex = next(vertex for vertex in vertices if totals[vertex] * TIE <= total)
+        vertex = next(vertex for vertex in vertices if totals[vertex] * ALMOST_ONE <= total)
         order = [vertex.node]
-        ends = [self._problem.last]
+        ends = [self._problem.last_cut_index]
         # Walk back from the last stage to recover the path.
-        while vertex.previous:
+        while vertex.predecessors:
             seconds = (
-                _arrivals(vertex, reached, costs, np.add) + costs.stages(vertex.node)[:, ends[0]]
+                _arrival_costs(vertex, reached, costs, np.add)
+                + costs.stages(vertex.node)[:, ends[0]]
             )
             index, start = np.unravel_index(seconds.argmin(), seconds.shape)
-            vertex = vertex.previous[index]
+            vertex = vertex.predecessors[index]
             order.insert(0, vertex.node)
             ends.insert(0, int(start))
         return TimedPipeline(total, tuple(order), tuple(ends))
 
 
-def _arrivals(
+def _arrival_costs(
     vertex: _Vertex, reached: dict[_Vertex, Floats], costs: _Costs, join: np.ufunc
 ) -> Floats:
     """The seconds with which a vertex's stage can begin: (previous vertex, cut)."""
     return np.array(
-        [join(reached[before], costs.hop(before.node, vertex.node)) for before in vertex.previous]
+        [
+            join(reached[before], costs.hop(before.node, vertex.node))
+            for before in vertex.predecessors
+        ]
     )

@@ -169,7 +169,7 @@ class Cluster:
 
     def live_records(self) -> list[NodeRecord]:
         """Return the records of the members that are online, this node included."""
-        return [member.record for member in self.members.values() if member.live]
+        return [member.record for member in self.members.values() if member.is_live]
 
     def model_uses(self) -> Mapping[str, ModelUse]:
         """Return the requests at all nodes for each model that was used lately, by trio's clock."""
@@ -185,7 +185,7 @@ class Cluster:
 
     def options_of(self, name: str) -> ModelOptions:
         """Return the planning options that are set for a model, whether or not it is loaded."""
-        return self.model_settings.of(name).options
+        return self.model_settings.for_model(name).options
 
     def now(self) -> float:
         """Seconds since the epoch, by this machine's clock."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
-from pxd.cluster.plan_memory import planned_tokens
+from pxd.cluster.plan_memory import iter_kv_capacities
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.allocated_context import context_limit
 from pxd.planning.model import AGENT_CONTEXT
@@ -49,14 +49,17 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
         if not statuses[pipeline].has_failed
     }
     # Prefer pipelines that have all their nodes, and among them those that are not retiring.
-    present = [pipeline for pipeline in capacities if not statuses[pipeline].lost] or [*capacities]
+    present = [pipeline for pipeline in capacities if not statuses[pipeline].is_lost] or [
+        *capacities
+    ]
     staying = [pipeline for pipeline in present if pipeline in model.pipelines] or present
     planned = max((capacities[pipeline].planned for pipeline in staying), default=0)
     if planned and not _clipped_nodes(model, members, planned):
         # A long request can wait for a plan that gives the model its `full_context`.
         planned = max(planned, min(model.full_context, model.max_context))
     available = max(
-        (capacities[pipeline].now for pipeline in capacities if statuses[pipeline].ready), default=0
+        (capacities[pipeline].now for pipeline in capacities if statuses[pipeline].is_ready),
+        default=0,
     )
     return ContextLimits(planned, available)
 
@@ -64,7 +67,7 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
 def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Capacity:
     """Return a pipeline's KV capacity, which is that of its smallest stage."""
     now = eventual = model.max_context
-    for stage, planned in planned_tokens(model, pipeline):
+    for stage, planned in iter_kv_capacities(model, pipeline):
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
         # In tokens, rounded down to whole blocks; 0 until the stage has a cache.
@@ -152,7 +155,7 @@ def _explain_memory_limit(
         away = [
             member.record.name
             for member in members.values()
-            if not member.live or member.record.drained or member.record.leaving
+            if not member.is_live or member.record.drained or member.record.leaving
         ]
     causes = ""
     if others:
@@ -181,7 +184,7 @@ def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
     """
     names = set()
     for pipeline in model.pipelines:
-        for stage, planned in planned_tokens(model, pipeline):
+        for stage, planned in iter_kv_capacities(model, pipeline):
             member = members.get(stage.node)
             if model.basis is None or member is None:
                 continue

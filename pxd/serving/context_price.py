@@ -10,12 +10,17 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plan_memory import Reservations, reservations_of
+from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.control.inputs import able_members, beside, inputs_of, with_fixed_layers
+from pxd.control.inputs import (
+    inputs_from_members,
+    members_supporting,
+    with_fixed_layers,
+    with_memory_taken,
+)
 from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.problem import Problem, with_rated_speeds
-from pxd.planning.context import MIN_CONTEXT, for_tokens, holds_model
+from pxd.planning.context import MIN_CONTEXT, can_hold_model, with_exact_context
 from pxd.planning.forecast import forecast
 from pxd.planning.model import ModelCost
 from pxd.planning.result import PlanInputs
@@ -42,32 +47,34 @@ def could_hold(model: ModelPlan, plan: Plan | None, members: Members, tokens: in
     """Whether the machines have memory for a context of `tokens`, at whatever speed."""
     if model.basis is None or model.encoder:
         return False
-    return holds_model(for_tokens(_inputs(model, model.basis.inputs.model, plan, members), tokens))
+    return can_hold_model(
+        with_exact_context(_inputs(model, model.basis.inputs.model, plan, members), tokens)
+    )
 
 
 def _inputs(model: ModelPlan, cost: ModelCost, plan: Plan | None, members: Members) -> PlanInputs:
     """Return the planner's inputs for a model, less the memory that other pinned models need."""
-    inputs = inputs_of(model.name, cost, able_members(model.support, members))
+    inputs = inputs_from_members(model.name, cost, members_supporting(model.support, members))
     if not model.on_demand:
         inputs = with_fixed_layers(inputs, members)
     models = plan.models if plan else ()
     pinned = (other for other in models if not other.on_demand and other.name != model.name)
-    return beside(inputs, sum(map(_min_reservations, pinned), Reservations()))
+    return with_memory_taken(inputs, sum(map(_min_reservations, pinned), BytesByDevice()))
 
 
-def _min_reservations(model: ModelPlan) -> Reservations:
+def _min_reservations(model: ModelPlan) -> BytesByDevice:
     """Return what one pipeline of the model reserves at the shortest context that it may have."""
     if model.basis is not None and not model.encoder:
-        inputs = for_tokens(model.basis.inputs, model.options.context or MIN_CONTEXT)
+        inputs = with_exact_context(model.basis.inputs, model.options.context or MIN_CONTEXT)
         model = replace(model, basis=replace(model.basis, inputs=inputs))
-    return reservations_of(model, model.pipelines[:1])
+    return bytes_reserved_by_pipelines(model, model.pipelines[:1])
 
 
 @lru_cache(maxsize=32)
 def _price(inputs: PlanInputs, tokens: int, before: int) -> ContextPrice | None:
     """Plan both contexts and compare them. Cached, because clients poll the status."""
-    longer = for_tokens(inputs, tokens)
-    if not holds_model(longer):
+    longer = with_exact_context(inputs, tokens)
+    if not can_hold_model(longer):
         return ContextPrice(missing_bytes=max(1, find_shortage(longer).missing_bytes))
     # Time both plans on the same conversation, which fills half of the old context.
     new_times = _step_seconds(inputs, tokens, depth=before / 2)
@@ -85,18 +92,18 @@ def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> tuple[float
 
     Both attend to `depth` tokens. Returns None if the model does not fit.
     """
-    plan, grouping = forecast(for_tokens(inputs, context))
+    plan, grouping = forecast(with_exact_context(inputs, context))
     if not plan.pipelines:
         return None
     problem = Problem(grouping.basis.inputs)
     # The planner's form of a pipeline: its nodes in `order`, and where each stage `ends`.
     pipeline = score_placement(problem, plan.pipelines[0].placement)
     decode_s_by_stage = problem.stage_seconds(
-        problem.decode(1, depth), pipeline.order, pipeline.ends
+        problem.decode_times(1, depth), pipeline.order, pipeline.ends
     )
     prefill_s_by_stage = problem.stage_seconds(
-        problem.prefill(PREFILL_CHUNK, depth), pipeline.order, pipeline.ends
+        problem.prefill_times(PREFILL_CHUNK, depth), pipeline.order, pipeline.ends
     )
-    return float(decode_s_by_stage.sum()) + sum(problem.hops(pipeline.order)), float(
+    return float(decode_s_by_stage.sum()) + sum(problem.hop_seconds(pipeline.order)), float(
         prefill_s_by_stage.sum()
     )

@@ -7,7 +7,7 @@ nodes, and exchange messages called frames.
 
 import trio
 
-from pxd.cluster.plan_memory import overcommitted
+from pxd.cluster.plan_memory import is_overcommitted
 from pxd.cluster.plans import Plan
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
@@ -87,17 +87,17 @@ class DataPlane:
         self.stages.apply(plan)
         self.heads.apply(plan)
         self.ingress.apply(plan)
-        is_overcommitted = overcommitted(plan, self._cluster.record)
+        lacks_memory = is_overcommitted(plan, self._cluster.record)
         problem = "the leader's plan needs more memory than this node offers"
         # Report the problem, or clear an earlier report.
-        if is_overcommitted or self._cluster.problem_of("plan"):
-            self._cluster.report_problem("plan", problem if is_overcommitted else "")
+        if lacks_memory or self._cluster.problem_of("plan"):
+            self._cluster.report_problem("plan", problem if lacks_memory else "")
 
     def on_change(self) -> None:
         """React to changes of members. Call it whenever a record or a state has changed."""
         members = self._cluster.members
         start_times = {
-            peer: member.record.started for peer, member in members.items() if member.live
+            peer: member.record.started for peer, member in members.items() if member.is_live
         }
         for peer, started_at in self._peer_start_times.items():
             if start_times.get(peer) != started_at:

@@ -153,12 +153,12 @@ class Describer:
 
     async def _wait_gone(self, node: str, scope: trio.CancelScope) -> None:
         """Cancel `scope` once a node is gone, so that a frozen node need not time out first."""
-        while (member := self._cluster.members.get(node)) and member.live:
+        while (member := self._cluster.members.get(node)) and member.is_live:
             await self._cluster.changed.event.wait()
         scope.cancel()
 
     def _is_offered(self, name: str) -> bool:
-        return any(member.record.offers(name) for member in self._cluster.members.values())
+        return any(member.record.can_send_model(name) for member in self._cluster.members.values())
 
     async def _serve(self, _peer: str, request: _Describe) -> ModelSpec:
         """Answer the leader's query, but only for a model that is pinned or that requests want."""

@@ -12,9 +12,9 @@ import math
 import trio
 
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.control.inputs import taking_part
+from pxd.control.inputs import participants_key
 from pxd.control.reconcile import reconcile
-from pxd.control.snapshot import Memory, Snapshot
+from pxd.control.snapshot import ReconcilerState, Snapshot
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.describer import Describer
@@ -43,7 +43,7 @@ class Leader:
         self._cluster = cluster
         self._sync = sync
         self._describer = Describer(network, cluster, models)
-        self._memory = Memory()
+        self._memory = ReconcilerState()
         """The state that `reconcile` carries from one call to the next."""
         self._planned_for: tuple[object, object] = None, None
         """The `_topology` and the `_demand` of the last decision."""
@@ -57,7 +57,7 @@ class Leader:
                 if self._cluster.leads:
                     wake_at = await self._reconcile()
                 else:
-                    self._memory = Memory()
+                    self._memory = ReconcilerState()
                     self._describer.keep_asking(())
                 with trio.move_on_at(wake_at):
                     await changed.wait()
@@ -87,7 +87,7 @@ class Leader:
         # thread ran, the decision is stale.
         if (cluster.leads, cluster.plan) != (snapshot.term, snapshot.plan):
             return now
-        self._memory = decision.memory
+        self._memory = decision.state
         self._describer.keep_asking(decision.queries)
         if decision.plan is not None:
             self._log(snapshot.plan, decision.plan)
@@ -126,7 +126,7 @@ class Leader:
 
     def _topology(self) -> object:
         """Return the inputs whose change may move layers, except for measurements."""
-        return self._cluster.choice, taking_part(self._cluster.members)
+        return self._cluster.choice, participants_key(self._cluster.members)
 
     def _demand(self) -> object:
         """Return the inputs that requests may be waiting for."""
@@ -161,7 +161,8 @@ class Leader:
 def _format_placement(model: ModelPlan) -> str:
     return " | ".join(
         " -> ".join(
-            f"{stage.holder} {layer_range(stage.start, stage.end)}" for stage in pipeline.stages
+            f"{stage.device_or_group_id} {layer_range(stage.start, stage.end)}"
+            for stage in pipeline.stages
         )
         for pipeline in model.pipelines
     )

@@ -55,7 +55,10 @@ async def _works(gpu: Device) -> bool:
     """Whether the GPU computes for both model formats, as far as it has executors for them."""
     try:
         # Test llama.cpp, and the last of the executors for safetensors.
-        for kind in (*gpu.executors_of(gguf=True), *gpu.executors_of(gguf=False)[-1:]):
+        for kind in (
+            *gpu.executors_for_format(gguf=True),
+            *gpu.executors_for_format(gguf=False)[-1:],
+        ):
             await measure_device(kind=kind, environment=environment_of(gpu))
     except (ExecutorError, ExecutorDied) as error:
         log.debug("the GPU %s is still unusable: %s", gpu.name, error)

@@ -12,8 +12,8 @@ import trio
 from msgspec.structs import replace
 
 from pxd import hardware
-from pxd.cluster.plan_memory import all_reservations
-from pxd.planning.model import offer_id
+from pxd.cluster.plan_memory import bytes_reserved_by_models
+from pxd.planning.model import make_device_id
 from pxd.serving.cluster import Cluster
 from pxd.units import cdiv
 
@@ -57,12 +57,12 @@ async def follow_memory(cluster: Cluster) -> None:
             continue  # What they hold changes too quickly.
         # A stage that has failed holds nothing, perhaps because the offer was too high.
         failed_models = {stage.model for stage in record.stages if stage.state == "failed"}
-        reservations = all_reservations(
+        reservations = bytes_reserved_by_models(
             [model for model in models if model.name not in failed_models]
         )
         devices = record.devices
         max_reservation = max(
-            reservations[offer_id(record.id, index)] for index in range(len(devices))
+            reservations[make_device_id(record.id, index)] for index in range(len(devices))
         )
         # The offer is split evenly, so each device's part must cover the largest reservation.
         reserved = max_reservation * len(devices) + record.reserved

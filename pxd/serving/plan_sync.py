@@ -11,7 +11,13 @@ from collections.abc import Callable
 import trio
 
 from pxd.cluster.diverged_plans import MERGE_TIMEOUT_S, can_merge, diverged_members
-from pxd.cluster.plan_acceptance import applies_to, flaw, is_credible, later_source, may_push
+from pxd.cluster.plan_acceptance import (
+    can_adopt_plan,
+    find_peer_with_newer_plan,
+    find_plan_error,
+    is_epoch_credible,
+    may_push,
+)
 from pxd.cluster.plans import Epoch, Plan, PlanStore
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
@@ -55,7 +61,7 @@ class PlanSync:
 
     def offer(self, plan: Plan) -> bool:
         """Put `plan` in force if it is later than the held one, and return whether it was."""
-        if not self._store.offer(plan):
+        if not self._store.update_if_newer(plan):
             return False
         self._cluster.plan = plan
         log.debug("plan %s is in force", plan.epoch)
@@ -74,10 +80,10 @@ class PlanSync:
         """Accept a plan sent by another node, if it makes sense."""
         if not self._is_credible(plan.epoch):
             log.info("refused plan %s from %s: its epoch is impossible", plan.epoch, peer)
-        elif problem := flaw(plan):
+        elif problem := find_plan_error(plan):
             log.warning("refused plan %s from %s: %s", plan.epoch, peer, problem)
             self._refused_epoch = plan.epoch
-        elif not applies_to(self._cluster.me, plan, self._store.epoch):
+        elif not can_adopt_plan(self._cluster.me, plan, self._store.epoch):
             log.debug("plan %s was made without this node; the leader will merge it", plan.epoch)
             self._refused_epoch = plan.epoch
         else:
@@ -114,11 +120,13 @@ class PlanSync:
         held = self._store.epoch
         members = self._cluster.members
         refused = self._refused_epoch
-        return later_source(held, members, self._last_unreachable_peer, refused, self._is_credible)
+        return find_peer_with_newer_plan(
+            held, members, self._last_unreachable_peer, refused, self._is_credible
+        )
 
     def _is_credible(self, epoch: Epoch) -> bool:
         cluster = self._cluster
-        return is_credible(epoch, cluster.me, cluster.leads, cluster.max_stamp)
+        return is_epoch_credible(epoch, cluster.me, cluster.leads, cluster.max_stamp)
 
     async def fetch_diverged(self) -> tuple[Plan, ...]:
         """Fetch the plans that the leader has to merge with its own, and wait for the records of
@@ -134,7 +142,11 @@ class PlanSync:
                 missing = sorted(holders.keys() - fetched.keys())
                 for epoch in missing:
                     plan = await self._pull(holders[epoch])
-                    if plan is not None and self._may_exist(plan.epoch) and not flaw(plan):
+                    if (
+                        plan is not None
+                        and self._may_exist(plan.epoch)
+                        and not find_plan_error(plan)
+                    ):
                         fetched[epoch] = plan
                     else:
                         await trio.sleep(PULL_RETRY_S)

@@ -187,9 +187,9 @@ class SelfTest:
         """Return whether requests need this untested pipeline because no other one is ready."""
         members = self._cluster.members
         report = head_report(pipeline, members)
-        if not (self._use_of(model).busy and report and report.untested and not report.warning):
+        if not (self._use_of(model).is_busy and report and report.untested and not report.warning):
             return False
-        return not any(pipeline_status(other, members).ready for other in model.all_pipelines)
+        return not any(pipeline_status(other, members).is_ready for other in model.all_pipelines)
 
     def _use_of(self, model: ModelPlan) -> ModelUse:
         return self._cluster.model_uses().get(model.name, ModelUse())
@@ -208,7 +208,7 @@ class SelfTest:
                     return
                 event = self._cluster.changed.event
                 use = self._use_of(model)
-                with trio.move_on_at(math.inf if use.busy else use.used_at + IDLE_S) as idle:
+                with trio.move_on_at(math.inf if use.is_busy else use.used_at + IDLE_S) as idle:
                     await event.wait()
                 if idle.cancelled_caught:
                     return

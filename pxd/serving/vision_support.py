@@ -22,7 +22,7 @@ def stages_without_images(model: ModelPlan, members: Members) -> str:
     """Say which loaded stages keep a model from supporting images; empty while a pipeline may take
     images."""
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
-    if not states or any(state.capabilities.takes_images or not state.ready for state in states):
+    if not states or any(state.capabilities.takes_images or not state.is_ready for state in states):
         return ""
     # All pipelines are ready, and none takes images. Find the ranks that are to blame.
     reasons = set()

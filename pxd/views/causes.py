@@ -6,7 +6,7 @@ from typing import assert_never
 from pxd.cluster.causes import Cause, StageStatus, Support
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.records import FormerMember
-from pxd.control.inputs import nodes_by_software, present_nodes
+from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.units import layer_range
 from pxd.views.formats import listed
 from pxd.views.shortage import explain_shortage
@@ -93,7 +93,7 @@ def unsupported(support: Iterable[Support], members: Members) -> list[str]:
     present = nodes_by_software(members)
     clauses = []
     for entry in support:
-        if not entry.runs and entry.software in present:
+        if not entry.can_run and entry.software in present:
             names = ", ".join(node.name for node in present[entry.software])
             clauses.append(f"{names} cannot run it: {_unsupported_reason(entry)}")
     return clauses
@@ -150,7 +150,7 @@ def _explain_excluded_nodes(model: str, members: Members) -> list[str]:
     """Say which online nodes take no part in a model's plan, and why."""
     quarantined = []
     lost_gpus = []
-    for record in present_nodes(members):
+    for record in schedulable_nodes(members):
         for quarantine in record.quarantined:
             if quarantine.model == model:
                 retry = f"`pxd resume {record.name}` retries now"
@@ -161,6 +161,6 @@ def _explain_excluded_nodes(model: str, members: Members) -> list[str]:
     drained = [
         f"{member.record.name} is drained (undo with `pxd resume {member.record.name}`)"
         for _, member in sorted(members.items())
-        if member.record.drained and member.live
+        if member.record.drained and member.is_live
     ]
     return quarantined + lost_gpus + drained

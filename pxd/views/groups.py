@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import assert_never
 
 from pxd.cluster.records import StageReport
-from pxd.planning.tensor_parallel.goal import NoGroup
+from pxd.planning.tensor_parallel.goal import NoGroupReason
 from pxd.views.formats import clean, listed, short_time
 from pxd.views.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.wire import COLLECTIVE_NAMES
@@ -62,7 +62,7 @@ def format_all_reduce(seconds: float) -> str:
     return f"{seconds * 1e6:.0f} µs" if seconds < 0.001 else short_time(seconds)
 
 
-def explain_no_group(why: NoGroup | None, names: Mapping[str, str]) -> str:
+def explain_no_group(why: NoGroupReason | None, names: Mapping[str, str]) -> str:
     """Explain why no group forms. "It" is the model or its group; `names` is by peer id."""
     if why is None:
         return ""

@@ -5,12 +5,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from pxd.control.imagined_nodes import imagined_node
-from pxd.control.inputs import inputs_for
+from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.inputs import inputs_from_records
 from pxd.planning.fastest import MACHINE_GAIN
 from pxd.planning.links import Link
 from pxd.planning.machines import MachineSpec
-from pxd.planning.model import AGENT_CONTEXT, NodeOffer, offer_id
+from pxd.planning.model import AGENT_CONTEXT, DeviceOffer, make_device_id
 from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.views.formats import GIB
 
@@ -110,16 +110,20 @@ def _larger_clusters(
         if inputs.settings.has_ratios:
             offers = [machine.offer(new_id)]
         else:
-            offers = [*inputs_for("", inputs.model, [imagined_node(new_id, machine)]).offers]
+            offers = [
+                *inputs_from_records(
+                    "", inputs.model, [make_hypothetical_node(new_id, machine)]
+                ).offers
+            ]
         yield machine.name, None, _extend_inputs(inputs, offers)
 
 
-def _distinct_nodes(offers: Sequence[NodeOffer]) -> list[list[NodeOffer]]:
+def _distinct_nodes(offers: Sequence[DeviceOffer]) -> list[list[DeviceOffer]]:
     """Return the offers of one node of each kind, those with the most memory first."""
-    nodes: dict[str, list[NodeOffer]] = {}
+    nodes: dict[str, list[DeviceOffer]] = {}
     for offer in sorted(offers, key=lambda offer: (-offer.memory, offer.id)):
         nodes.setdefault(offer.node, []).append(offer)
-    kinds: dict[frozenset[NodeOffer], list[NodeOffer]] = {}
+    kinds: dict[frozenset[DeviceOffer], list[DeviceOffer]] = {}
     for node_offers in nodes.values():
         anonymous = (
             msgspec.structs.replace(offer, measured=None)
@@ -129,9 +133,9 @@ def _distinct_nodes(offers: Sequence[NodeOffer]) -> list[list[NodeOffer]]:
     return list(kinds.values())[:MAX_KINDS]
 
 
-def _copy_offers(offers: Sequence[NodeOffer], node: str) -> list[NodeOffer]:
+def _copy_offers(offers: Sequence[DeviceOffer], node: str) -> list[DeviceOffer]:
     """Copy `offers` as if `node` had made them."""
-    ids = {offer.id: offer_id(node, offer.device) for offer in offers}
+    ids = {offer.id: make_device_id(node, offer.device) for offer in offers}
     return [
         msgspec.structs.replace(offer, id=ids[offer.id], host=ids.get(offer.host or ""))
         for offer in offers
@@ -139,7 +143,7 @@ def _copy_offers(offers: Sequence[NodeOffer], node: str) -> list[NodeOffer]:
 
 
 def _extend_inputs(
-    inputs: PlanInputs, offers: Sequence[NodeOffer], links: Sequence[Link] = ()
+    inputs: PlanInputs, offers: Sequence[DeviceOffer], links: Sequence[Link] = ()
 ) -> PlanInputs:
     return msgspec.structs.replace(
         inputs, offers=(*inputs.offers, *offers), links=(*inputs.links, *links)

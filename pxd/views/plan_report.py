@@ -6,15 +6,15 @@ from typing import Any
 
 import msgspec
 
-from pxd.planning.capacity import budget_of, layer_capacity
+from pxd.planning.capacity import compute_budget, layer_capacity
 from pxd.planning.forecast import forecast
 from pxd.planning.machines import MachineSpec
-from pxd.planning.model import Allocation, ModelCost, NodeOffer, Placement, node_and_device
-from pxd.planning.planner import plan_cluster, plan_placement
+from pxd.planning.model import Allocation, DeviceOffer, ModelCost, Placement, parse_device_id
+from pxd.planning.planner import plan_cluster, plan_in_given_order
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import GroupingChoice
-from pxd.planning.tensor_parallel.groups import Group, ranks_of
+from pxd.planning.tensor_parallel.groups import Group, parse_group_id
 from pxd.scheduler.blocks import blocks_for
 from pxd.views.causes import NO_ENCODER
 from pxd.views.formats import GIB
@@ -59,10 +59,10 @@ class PlanQuery(msgspec.Struct, frozen=True):
 
         For a tensor-parallel group, these are the node and device of rank 0.
         """
-        offer = ranks_of(offer)[0][0]
+        offer = parse_group_id(offer)[0][0]
         if offer not in self.labels:
             return {"node": offer}
-        return {"node": node_and_device(offer)[0], "device": self.labels[offer]}
+        return {"node": parse_device_id(offer)[0], "device": self.labels[offer]}
 
 
 class PlanReport(msgspec.Struct, frozen=True):
@@ -99,21 +99,21 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
 
 def _plan_in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
     """Plan one pipeline in `order`. If it does not fit, the shortage counts only those nodes."""
-    plan = plan_placement(inputs, order)
+    plan = plan_in_given_order(inputs, order)
     if plan.pipelines:
         return plan
     offers = tuple(offer for offer in inputs.offers if offer.id in order)
-    shortage = plan_placement(msgspec.structs.replace(inputs, offers=offers), order).shortage
+    shortage = plan_in_given_order(msgspec.structs.replace(inputs, offers=offers), order).shortage
     if shortage is not None and not shortage.missing_layers:
         shortage = msgspec.structs.replace(shortage, code="order", missing_bytes=0)
     return msgspec.structs.replace(plan, shortage=shortage)
 
 
 def capacity(
-    offer: NodeOffer, inputs: PlanInputs, *, embedding: bool = False, lm_head: bool = False
+    offer: DeviceOffer, inputs: PlanInputs, *, embedding: bool = False, lm_head: bool = False
 ) -> int:
     """Return how many layers an offer can hold, optionally beside the embedding and `lm_head`."""
-    weights = budget_of(offer, inputs.model, inputs.settings).weights
+    weights = compute_budget(offer, inputs.model, inputs.settings).weight_bytes
     fitting = layer_capacity(weights, inputs.model, embedding=embedding, lm_head=lm_head)
     return fitting if offer.max_layers is None else min(fitting, offer.max_layers)
 
@@ -250,17 +250,17 @@ def _metrics_json(
     }
 
 
-def _node_json(offer: NodeOffer, query: PlanQuery, used_bytes: int) -> dict[str, Any]:
+def _node_json(offer: DeviceOffer, query: PlanQuery, used_bytes: int) -> dict[str, Any]:
     """Convert an offer to JSON. `capacity` is in layers, by what else the node holds."""
     inputs = query.inputs
     place = query.place(offer.id)
-    budget = budget_of(offer, inputs.model, inputs.settings)
+    budget = compute_budget(offer, inputs.model, inputs.settings)
     return {
         "id": place.pop("node"),
         **place,
         "memory_gib": offer.memory / GIB,
-        "weight_gib": budget.weights / GIB,
-        "kv_gib": budget.kv / GIB,
+        "weight_gib": budget.weight_bytes / GIB,
+        "kv_gib": budget.kv_bytes / GIB,
         "used_gib": used_bytes / GIB,
         "capacity": {
             "plain": capacity(offer, inputs),

@@ -7,7 +7,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from pxd.cluster.model_names import split_adapter, with_adapter
+from pxd.cluster.model_names import join_adapter, split_adapter
 from pxd.cluster.records import StageReport
 from pxd.units import layer_range
 from pxd.views.drain import until
@@ -98,7 +98,7 @@ class Overview:
             heading.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
         base, adapter = split_adapter(model.source)
         if adapter:
-            heading.append(f"  {clean(with_adapter(base, adapter))}", GREY)
+            heading.append(f"  {clean(join_adapter(base, adapter))}", GREY)
         below: list[RenderableType] = []
         for row in self._rows.pipelines(model):
             below.append(

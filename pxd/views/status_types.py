@@ -4,10 +4,10 @@ from typing import Literal
 
 import msgspec
 
-from pxd.cluster.causes import NO_MEMORY, CauseCode
+from pxd.cluster.causes import NO_MEMORY_CODES, CauseCode
 from pxd.cluster.model_status import ModelState
 from pxd.cluster.records import LostAnswers, ModelDetails, StageReport, Timestamp
-from pxd.planning.model import EncoderTask, encoder_of
+from pxd.planning.model import EncoderTask, encoder_task_from_capabilities
 from pxd.views.progress import Progress
 from pxd.wire import CollectiveKind, ModelOptions
 
@@ -283,7 +283,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def encoder(self) -> EncoderTask:
-        return encoder_of(self.capabilities)
+        return encoder_task_from_capabilities(self.capabilities)
 
     @property
     def has_group(self) -> bool:
@@ -292,7 +292,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_blocked(self) -> bool:
         """Whether the model has failed or lacks memory, so that waiting will not help."""
-        return self.state == "failed" or self.cause in NO_MEMORY
+        return self.state == "failed" or self.cause in NO_MEMORY_CODES
 
 
 class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ import httpx
 import psutil
 import typer
 
-from pxd.cluster.model_names import name_for
+from pxd.cluster.model_names import shortest_unique_name
 from pxd.models.describe import describe_files
 from pxd.weights.gguf import read_header
 from scripts.benchmarks import report
@@ -101,7 +101,7 @@ def _compare(
     nodes: Sequence[Node], model: Path, baseline: Callable[[int], float], rounds: int
 ) -> None:
     """`baseline` takes the tokens of pxd's KV pool, and returns its own seconds."""
-    name = name_for(str(model))
+    name = shortest_unique_name(str(model))
     kv_tokens = 0
 
     def ours(_: int) -> float:

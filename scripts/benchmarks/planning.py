@@ -12,7 +12,7 @@ import typer
 
 from pxd.planning.links import Link
 from pxd.planning.machines import MACHINES
-from pxd.planning.model import CLASSIC_RATIOS, ModelCost, NodeOffer
+from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, ModelCost
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PlanInputs, Strategy
 
@@ -63,7 +63,7 @@ def _clusters(nodes: int, rng: random.Random) -> list[tuple[str, PlanInputs]]:
     model = _model(2.0 if nodes >= 100 else 0.7)
     catalog = [rng.choice(MACHINES).offer(f"node-{index}") for index in range(nodes)]
     different = [
-        NodeOffer(
+        DeviceOffer(
             id=f"node-{index}",
             memory=int(rng.uniform(4, 140) * GIB),
             tflops=rng.uniform(5, 400),
@@ -93,12 +93,12 @@ def _model(layer_gib: float) -> ModelCost:
 
 
 def _inputs(
-    model: ModelCost, offers: Sequence[NodeOffer], links: Sequence[Link] = ()
+    model: ModelCost, offers: Sequence[DeviceOffer], links: Sequence[Link] = ()
 ) -> PlanInputs:
     return PlanInputs(model=model, offers=tuple(offers), settings=SETTINGS, links=tuple(links))
 
 
-def _sites(offers: Sequence[NodeOffer], rng: random.Random) -> list[Link]:
+def _sites(offers: Sequence[DeviceOffer], rng: random.Random) -> list[Link]:
     site = {offer.id: rng.randrange(SITES) for offer in offers}
 
     def rtt(a: str, b: str) -> float:

@@ -13,7 +13,7 @@ from pxd.models.describe import describe_files
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import settings_for
+from pxd.planning.context import make_plan_settings
 from pxd.startup import DAEMON_BYTES
 from scripts.benchmarks.float32 import copy_in_float32
 
@@ -33,8 +33,8 @@ class ServedModel(msgspec.Struct, frozen=True):
     def min_memory_gib(self, device: Device) -> float:
         """Just enough for one node to serve it with its whole context, as any pipeline must."""
         cost = read_cost(DEMO_DIRECTORY if self.name == BUNDLED else Path(self.name))
-        settings = settings_for(cost)
-        kv = StageSizes(cost, settings.max_kv_tokens).min_kv(0, cost.layers)
+        settings = make_plan_settings(cost)
+        kv = StageSizes(cost, settings.max_kv_tokens).min_kv_bytes(0, cost.layers)
         fixed = DAEMON_BYTES + stage_overhead(device, cost) + settings.working_bytes
         return (fixed + 1.1 * (cost.total_bytes + kv)) / (1 << 30)
 

@@ -15,7 +15,7 @@ from pxd.api.app import create_app
 from pxd.api.http.server import serve
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
-from pxd.cluster.model_choice import ChoiceError, stop, use
+from pxd.cluster.model_choice import ChoiceError, pin_model, unpin_model
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import ModelChoice, StageReport
 from pxd.doctor.findings import DoctorReport, Finding, note, ok
@@ -385,12 +385,12 @@ class FakeChoices:
         self.asked.append((name, hub_only))
         if name.endswith("nonsense"):
             raise ChoiceError("bad_model", "nonsense cannot be served: no such model")
-        choice = use(self.choice, "a", name, only=only)
+        choice = pin_model(self.choice, "a", name, only=only)
         return self._chosen(name, choice)
 
     async def stop(self, name: str) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()
-        return self._chosen(name, stop(self.choice, "a", name))
+        return self._chosen(name, unpin_model(self.choice, "a", name))
 
     def is_pinned(self, name: str) -> bool:
         return name in self.choice.names
@@ -398,7 +398,7 @@ class FakeChoices:
     def _chosen(self, name: str, choice: ModelChoice) -> ModelChoiceResult:
         changed, self.choice = choice != self.choice, choice
         names, outgoing = list(choice.names), list(choice.outgoing)
-        options = self._settings.table.of(name).options
+        options = self._settings.table.for_model(name).options
         return ModelChoiceResult(name, names, outgoing, changed, options=options)
 
 

@@ -11,7 +11,7 @@ import pytest
 from pxd.cli import progress
 from pxd.cli.commands.cluster.drain import _drain_progress
 from pxd.cli.http_client import Client
-from pxd.cluster.model_names import with_adapter
+from pxd.cluster.model_names import join_adapter
 from pxd.serving.operations.drain import Drain
 from pxd.views.status_types import (
     AddedView,
@@ -145,7 +145,7 @@ def test_set_takes_a_context(server: LiveServer, given: str, tokens: int | None)
     done = pxd("set", "--no-wait", "demo", "--context", given)
     assert done.exit_code == (2 if tokens is None else 0)
     expected = ModelOptions(context=500 if tokens is None else tokens, kv_bits=8)
-    assert server.daemon.model_settings.table.of("demo").options == expected
+    assert server.daemon.model_settings.table.for_model("demo").options == expected
 
 
 def test_pin_and_status_show_the_context_and_why_it_is_short(server: LiveServer) -> None:
@@ -247,7 +247,7 @@ def test_a_model_is_pulled_with_an_adapter(server: LiveServer, tmp_path: Path) -
     given = ("acme/other", "--adapter", str(tmp_path))
     assert pxd("pull", "--no-wait", *given).exit_code == 0
     assert "Pulling sql" in pxd("pull", "--no-wait", *given, "--name", "sql").stdout
-    assert server.daemon.downloads.names[0] == with_adapter("acme/other", str(tmp_path))
+    assert server.daemon.downloads.names[0] == join_adapter("acme/other", str(tmp_path))
     assert pxd("pull", "acme/other", "--name", "sql").exit_code == 2
     for missing in ("./nowhere", "nowhere"):
         assert pxd("pull", "acme/other", "--adapter", missing).exit_code == 2

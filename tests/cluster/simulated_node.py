@@ -106,12 +106,12 @@ class Process:
         return sum(isinstance(event, TookOffice) for _, event in self.events)
 
     def live(self) -> set[str]:
-        return {node for node, member in self.members.items() if member.live}
+        return {node for node, member in self.members.items() if member.is_live}
 
     def knows(self, other: str) -> bool:
         """Whether it would ever try to reach that node, if only as one of the lost."""
         table = self.membership._table
-        return other in table.live_others or other in table.lost()
+        return other in table.live_peers or other in table.dead_including_dropped()
 
     def states(self) -> dict[str, str]:
         return {node: member.state for node, member in self.members.items()}
@@ -130,8 +130,8 @@ class Process:
         self.leadership.seniority = membership.record.seniority
         for other in others:
             record = other.membership.record
-            signed = other.membership._table.signed[other.name]
-            membership._table.learn(self._now(), record, signed)
+            signed = other.membership._table.signed_records[other.name]
+            membership._table.merge_record(self._now(), record, signed)
         membership.take_events()
         self.leadership.observe(self._now(), self.members, synced=True)
 
@@ -142,13 +142,13 @@ class Process:
             self.membership.receive(self._now(), peer, message)
 
     def connected(self, peer: str) -> None:
-        self.membership.connected(peer)
+        self.membership.on_connected(peer)
 
     def disconnected(self, peer: str) -> None:
-        self.membership.disconnected(self._now(), peer)
+        self.membership.on_disconnected(self._now(), peer)
 
     def vanished(self, peer: str) -> None:
-        self.membership.vanished(self._now(), peer)
+        self.membership.on_connection_refused(self._now(), peer)
 
     def expel(self, banned: frozenset[str]) -> None:
         self.disk.banned = banned
@@ -258,7 +258,7 @@ class Process:
 
     def _is_handed_over(self, led: int) -> bool:
         return self.leadership.leader is None or any(
-            member.live and member.record.leads > led for member in self.members.values()
+            member.is_live and member.record.leads > led for member in self.members.values()
         )
 
     def _say_goodbye(self) -> None:

@@ -15,7 +15,13 @@ from pxd.cluster.diverged_plans import (
     reachable_members,
 )
 from pxd.cluster.membership.member_list import Member, MemberEvent
-from pxd.cluster.plan_acceptance import Members, applies_to, flaw, later_source, may_push
+from pxd.cluster.plan_acceptance import (
+    Members,
+    can_adopt_plan,
+    find_peer_with_newer_plan,
+    find_plan_error,
+    may_push,
+)
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, PlanStore, StagePlan
 from pxd.cluster.plans import pipeline_id as id_of
 from pxd.serving.leader import QUIET_S
@@ -164,16 +170,16 @@ class SimulatedPlans:
     def _source(self) -> str | None:
         members = self._host.members
         ahead = {peer: members[peer] for peer in sorted(self._ahead) if peer in members}
-        return later_source(self.epoch, ahead, self._unreachable, self._refused)
+        return find_peer_with_newer_plan(self.epoch, ahead, self._unreachable, self._refused)
 
     def _consider(self, plan: Plan) -> None:
-        if flaw(plan) or not applies_to(self._host.name, plan, self.epoch):
+        if find_plan_error(plan) or not can_adopt_plan(self._host.name, plan, self.epoch):
             self._refused = plan.epoch
         else:
             self._offer(plan)
 
     def _offer(self, plan: Plan) -> bool:
-        if not self._store.offer(plan):
+        if not self._store.update_if_newer(plan):
             return False
         members = self._host.members
         self._ahead = {
@@ -234,4 +240,4 @@ def toy_model(plans: Iterable[Plan], members: Members) -> ModelPlan | None:
 
 
 def _takes_part(member: "Member") -> bool:
-    return member.live and not member.record.leaving and member.record.seniority > 0
+    return member.is_live and not member.record.leaving and member.record.seniority > 0

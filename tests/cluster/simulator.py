@@ -218,7 +218,7 @@ class Simulator:
 
     def sees_exactly(self, process: Process, running: Iterable[str]) -> bool:
         members = process.members
-        if len(process.membership._table.live_others) != len(set(running)) - 1:
+        if len(process.membership._table.live_peers) != len(set(running)) - 1:
             return False
         return all(name in members and members[name].state == "alive" for name in running)
 

@@ -14,7 +14,7 @@ from pxd.cluster.membership.messages import (
     PingRequest,
     Updates,
 )
-from pxd.cluster.membership.signing import goodbye
+from pxd.cluster.membership.signing import sign_goodbye
 from pxd.cluster.records import NodeRecord
 from tests.signers import FakeSigner, signed
 
@@ -54,7 +54,7 @@ def updates(*records: NodeRecord) -> GossipDelta:
 
 def left(node: str, incarnation: int = 1, by: str | None = None) -> Claim:
     """A goodbye as the node itself signed it, passed on by `by`."""
-    proof = goodbye(node, incarnation, FakeSigner(node))
+    proof = sign_goodbye(node, incarnation, FakeSigner(node))
     return Claim(node, "left", incarnation, by or node, proof)
 
 

@@ -4,12 +4,12 @@ from itertools import permutations
 
 import msgspec
 
-from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, ApiKeyTable, hash_of
+from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, ApiKeyTable, hash_secret
 from pxd.cluster.replicated import next_stamp
 
 
 def key(number: int, **more: object) -> ApiKey:
-    fields = {"revoked": False, "created": number, "hash": hash_of(str(number))}
+    fields = {"revoked": False, "created": number, "hash": hash_secret(str(number))}
     return ApiKey(**fields | {"name": f"key {number}", "by": "a"} | more)  # type: ignore[arg-type]
 
 
@@ -22,7 +22,7 @@ def test_a_revocation_counts_whatever_the_order() -> None:
         table = ApiKeyTable()
         for each in updates:
             table = table.merge([each])
-        assert [each.name for each in table.valid(49.9)] == ["key 2", "key 3"]
+        assert [each.name for each in table.valid_keys(49.9)] == ["key 2", "key 3"]
         assert table.find("1", 0) is None
         assert table.find("2", 50) == key(2)
         assert table.find("3", 50) is None
@@ -31,12 +31,12 @@ def test_a_revocation_counts_whatever_the_order() -> None:
 
 def test_a_revoked_key_that_was_pushed_out_stays_out() -> None:
     full = ApiKeyTable([revoked(key(1)), *(key(n) for n in range(2, MAX_API_KEYS + 1))])
-    assert full.ends_with_next(0) is None
+    assert full.key_evicted_next(0) is None
     newer = full.merge([key(MAX_API_KEYS + 1)])
     assert len(newer.entries) == MAX_API_KEYS
     was_away = ApiKeyTable([key(1)])
     assert newer.merge(was_away.entries) == was_away.merge(newer.entries) == newer
-    assert newer.ends_with_next(0) == key(2)
+    assert newer.key_evicted_next(0) == key(2)
 
 
 def test_stamps_cannot_be_used_up() -> None:

@@ -35,7 +35,7 @@ def test_tables_that_have_heard_the_same_are_equal(
 def test_a_new_entry_replaces_whatever_is_held(bans: list[Ban]) -> None:
     table = BanTable().merge(bans)
     for banned in (True, False):
-        after = table.merge([table.next("a", banned=banned, by="z", name="ben")])
+        after = table.merge([table.make_entry("a", banned=banned, by="z", name="ben")])
         assert ("a" in after.banned) is banned
         assert after.banned - {"a"} == table.banned - {"a"}
         table = after
@@ -58,10 +58,10 @@ def test_equal_digests_mean_equal_tables() -> None:
 def test_the_table_is_bounded_and_pardons_go_first() -> None:
     table = BanTable()
     for number in range(10):
-        table = table.merge([table.next(f"pardoned{number}", banned=False, by="x")])
+        table = table.merge([table.make_entry(f"pardoned{number}", banned=False, by="x")])
     for number in range(MAX_BANS + 100):
         assert table.is_full is (number >= MAX_BANS)
-        table = table.merge([table.next(f"banned{number:05}", banned=True, by="x")])
+        table = table.merge([table.make_entry(f"banned{number:05}", banned=True, by="x")])
     assert len(table.entries) == MAX_BANS
     assert len(table.banned) == MAX_BANS
     assert "banned00099" not in table.banned
@@ -75,13 +75,15 @@ def test_stamps_cannot_be_used_up() -> None:
     assert table.merge([jam], max_count(now)) == table
     # As far as it can be driven, each millisecond still has a stamp.
     driven = table.merge([Ban("b", max_count(now), False, "mallory")], max_count(now))
-    kick = driven.next("b", banned=True, by="x")
+    kick = driven.make_entry("b", banned=True, by="x")
     assert "b" in driven.merge([kick], max_count(now + 0.001)).banned
     # Whoever comes later, or was away, takes it all the same.
     assert BanTable().merge([kick], max_count(now + 0.001)).banned == {"b"}
-    assert table.next("a", banned=True, by="x").stamp <= max_count(0.0), "a clock that is not set"
+    assert table.make_entry("a", banned=True, by="x").stamp <= max_count(0.0), (
+        "a clock that is not set"
+    )
 
 
 def test_at_the_end_of_all_numbers_a_ban_still_counts() -> None:
     table = BanTable([Ban("a", MAX_COUNT, False, "mallory")])
-    assert "a" in table.merge([table.next("a", banned=True, by="x")]).banned
+    assert "a" in table.merge([table.make_entry("a", banned=True, by="x")]).banned

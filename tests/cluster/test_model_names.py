@@ -2,7 +2,12 @@
 
 import pytest
 
-from pxd.cluster.model_names import name_for, nearest, resolve_model_name, suggest_names
+from pxd.cluster.model_names import (
+    find_similar_names,
+    resolve_model_name,
+    shortest_unique_name,
+    suggest_names,
+)
 
 HUB = "/home/ann/.cache/huggingface/hub/models--Qwen--Qwen3-8B/snapshots/0123abcd"
 
@@ -27,8 +32,8 @@ HUB = "/home/ann/.cache/huggingface/hub/models--Qwen--Qwen3-8B/snapshots/0123abc
     ],
 )
 def test_a_name_is_as_short_as_it_can_be(source: str, name: str, longer: str) -> None:
-    assert name_for(source) == name
-    assert name_for(source, {name.upper()}) == longer
+    assert shortest_unique_name(source) == name
+    assert shortest_unique_name(source, {name.upper()}) == longer
 
 
 SERVED = {
@@ -88,4 +93,4 @@ def test_a_part_that_may_have_meant_another_model_is_refused() -> None:
 )
 def test_the_nearest_names(asked: str, near: list[str]) -> None:
     names = ["demo", "Llama-3.2-1B-Instruct", "Qwen3-8B-4bit", "Qwen3-0.6B", "gemma-3-1b-it"]
-    assert nearest(asked, names) == near
+    assert find_similar_names(asked, names) == near

@@ -14,47 +14,50 @@ EMPTY = SettingsTable()
 
 
 def test_changes_made_at_once_survive_in_any_order() -> None:
-    base = EMPTY.changed(10, "a", {"system": "Old.", "top_k": 5}, {"coder": "a", "gone": "a"})
+    base = EMPTY.with_changes(10, "a", {"system": "Old.", "top_k": 5}, {"coder": "a", "gone": "a"})
     tables = (
         base,
-        base.changed(11, "a", {"system": "New."}, {"gone": ""}),
+        base.with_changes(11, "a", {"system": "New."}, {"gone": ""}),
         # This node's clock is behind.
-        base.changed(3, "a", {"top_k": None, "temperature": 0.0}, {}),
-        base.changed(11, "b", {"context": 4096}, {"Coder:latest": "b"}),
+        base.with_changes(3, "a", {"top_k": None, "temperature": 0.0}, {}),
+        base.with_changes(11, "b", {"context": 4096}, {"Coder:latest": "b"}),
     )
     merged = [reduce(SettingsTable.merge, order, EMPTY) for order in permutations(tables)]
     assert len({table.digest for table in merged}) == 1
     table = msgspec.json.decode(msgspec.json.encode(merged[0]), type=SettingsTable)
     assert table.digest == merged[0].digest
-    assert table.of("a") == ModelSettings(system="New.", temperature=0.0)
-    assert table.of("b").options == ModelOptions(context=4096)
-    assert table.targets == {"Coder:latest": "b"}
-    assert table.alias_called("coder") == "Coder:latest"
+    assert table.for_model("a") == ModelSettings(system="New.", temperature=0.0)
+    assert table.for_model("b").options == ModelOptions(context=4096)
+    assert table.alias_targets == {"Coder:latest": "b"}
+    assert table.find_alias("coder") == "Coder:latest"
 
 
 def test_a_tie_has_one_winner_and_a_stamp_from_the_future_none() -> None:
-    one, other = (EMPTY.changed(10, "a", {"top_k": k}, {"x": "a"}) for k in (1, 2))
+    one, other = (EMPTY.with_changes(10, "a", {"top_k": k}, {"x": "a"}) for k in (1, 2))
     assert one.merge(other) == other.merge(one)
     assert EMPTY.merge(one, max_stamp=9_999) == EMPTY
 
 
 def test_a_newcomer_changes_no_model_of_its_cluster() -> None:
-    cluster = EMPTY.changed(10, "served", {}, {"coder": "served"})
-    alone = EMPTY.changed(20, "served", {"context": 512}, {})
-    alone = alone.changed(20, "own", {"top_k": 3}, {"coder": "own", "mine": "own"})
-    table = cluster.merge(alone.as_newcomer()).changed(30, "own", {"min_p": 0.1}, {})
+    cluster = EMPTY.with_changes(10, "served", {}, {"coder": "served"})
+    alone = EMPTY.with_changes(20, "served", {"context": 512}, {})
+    alone = alone.with_changes(20, "own", {"top_k": 3}, {"coder": "own", "mine": "own"})
+    table = cluster.merge(alone.with_pre_join_stamps()).with_changes(30, "own", {"min_p": 0.1}, {})
     assert table.models == {"served": ModelSettings(), "own": ModelSettings(top_k=3, min_p=0.1)}
-    assert table.targets == {"coder": "served", "mine": "own"}
+    assert table.alias_targets == {"coder": "served", "mine": "own"}
 
 
 def test_a_full_table_refuses_rather_than_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model_settings, "MAX_SETTINGS_BYTES", 1000)
     monkeypatch.setattr(model_settings, "MAX_ALIASES", 2)
-    table = EMPTY.changed(10, "a", {"system": "x" * 600}, {"one": "a", "two": "a"})
+    table = EMPTY.with_changes(10, "a", {"system": "x" * 600}, {"one": "a", "two": "a"})
     with pytest.raises(ValueError, match="settings of all models"):
-        table.changed(11, "b", {"system": "x" * 600}, {})
+        table.with_changes(11, "b", {"system": "x" * 600}, {})
     with pytest.raises(ValueError, match="aliases are allowed"):
-        table.changed(11, "a", {}, {"three": "a"})
-    table = table.changed(11, "a", {"system": None}, {"one": "", "three": "a"})
-    table = table.changed(12, "b", {"system": "x" * 600}, {})
-    assert (set(table.targets), len(table.of("b").system or "")) == ({"two", "three"}, 600)
+        table.with_changes(11, "a", {}, {"three": "a"})
+    table = table.with_changes(11, "a", {"system": None}, {"one": "", "three": "a"})
+    table = table.with_changes(12, "b", {"system": "x" * 600}, {})
+    assert (set(table.alias_targets), len(table.for_model("b").system or "")) == (
+        {"two", "three"},
+        600,
+    )

@@ -4,10 +4,15 @@ import pytest
 from pxd.cluster.causes import Cause
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.membership.messages import MemberState
-from pxd.cluster.plan_acceptance import flaw, is_credible, later_source, may_push
+from pxd.cluster.plan_acceptance import (
+    find_peer_with_newer_plan,
+    find_plan_error,
+    is_epoch_credible,
+    may_push,
+)
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
-from pxd.planning.result import Basis
+from pxd.planning.result import ReplanInputs
 from pxd.wire import MAX_COUNT
 from tests.planning.clusters import inputs_of, model_of
 from tests.specs import spec
@@ -32,21 +37,21 @@ def test_only_a_member_may_push_and_only_its_own_plan() -> None:
 def test_the_latest_plan_is_pulled_and_nothing_that_is_no_later() -> None:
     old, new = Epoch(1, "a", 1), Epoch(2, "b", 1)
     members = cluster(a=old, b=new, c=None)
-    assert later_source(None, members, "") == "b"
-    assert later_source(old, members, "") == "b"
-    assert later_source(new, members, "") is None
-    assert later_source(None, members, "", refused=new) == "a"
+    assert find_peer_with_newer_plan(None, members, "") == "b"
+    assert find_peer_with_newer_plan(old, members, "") == "b"
+    assert find_peer_with_newer_plan(new, members, "") is None
+    assert find_peer_with_newer_plan(None, members, "", refused=new) == "a"
 
 
 def test_the_unreachable_and_the_gone_are_not_asked_first() -> None:
     epoch = Epoch(1, "a", 1)
     members = cluster(a=epoch, b=epoch)
-    assert later_source(None, members, "b") == "a"
-    assert later_source(None, members, "a") == "b"
+    assert find_peer_with_newer_plan(None, members, "b") == "a"
+    assert find_peer_with_newer_plan(None, members, "a") == "b"
     members["a"] = msgspec.structs.replace(members["a"], state="dead")
-    assert later_source(None, members, "b") == "b"
+    assert find_peer_with_newer_plan(None, members, "b") == "b"
     members["b"] = msgspec.structs.replace(members["b"], state="left")
-    assert later_source(None, members, "") is None
+    assert find_peer_with_newer_plan(None, members, "") is None
 
 
 MOST = 1 << 40
@@ -68,10 +73,10 @@ MOST = 1 << 40
 )
 def test_what_plans_there_can_be(epoch: Epoch, leads: int, credible: bool) -> None:
     def check(epoch: Epoch) -> bool:
-        return is_credible(epoch, "me", leads, MOST)
+        return is_epoch_credible(epoch, "me", leads, MOST)
 
     assert check(epoch) is credible
-    assert (later_source(None, cluster(z=epoch), "", None, check) == "z") is credible
+    assert (find_peer_with_newer_plan(None, cluster(z=epoch), "", None, check) == "z") is credible
 
 
 def line(*stages: tuple[str, int, int], model: str = "m") -> PipelinePlan:
@@ -92,9 +97,11 @@ def plan(*models: ModelPlan) -> Plan:
 
 
 def test_sound_plans() -> None:
-    assert flaw(plan(GOOD)) == ""
-    assert flaw(plan()) == ""
-    assert flaw(plan(ModelPlan(name="m", state="waiting", cause=Cause("no-memory")))) == ""
+    assert find_plan_error(plan(GOOD)) == ""
+    assert find_plan_error(plan()) == ""
+    assert (
+        find_plan_error(plan(ModelPlan(name="m", state="waiting", cause=Cause("no-memory")))) == ""
+    )
 
 
 @pytest.mark.parametrize(
@@ -116,22 +123,22 @@ def test_sound_plans() -> None:
     ],
 )
 def test_flaws_are_named(changes: dict[str, object], words: str) -> None:
-    assert words in flaw(plan(msgspec.structs.replace(GOOD, **changes)))
+    assert words in find_plan_error(plan(msgspec.structs.replace(GOOD, **changes)))
 
 
 def test_every_layer_has_its_cost() -> None:
     def costing(**changes: object) -> ModelPlan:
         cost = model_of(8, **changes)
-        return msgspec.structs.replace(GOOD, basis=Basis(inputs=inputs_of(cost, ())))
+        return msgspec.structs.replace(GOOD, basis=ReplanInputs(inputs=inputs_of(cost, ())))
 
-    assert flaw(plan(costing())) == ""
-    assert "its cost" in flaw(plan(costing(layer_flops=(1,) * 7)))
-    assert "its cost" in flaw(plan(costing(kv_bytes_per_token=())))
+    assert find_plan_error(plan(costing())) == ""
+    assert "its cost" in find_plan_error(plan(costing(layer_flops=(1,) * 7)))
+    assert "its cost" in find_plan_error(plan(costing(kv_bytes_per_token=())))
     short = msgspec.structs.replace(
         costing(), spec=spec(9, fingerprint="f"), pipelines=(line(("a", 0, 9)),)
     )
-    assert "costs 8" in flaw(plan(short))
+    assert "costs 8" in find_plan_error(plan(short))
 
 
 def test_a_model_appears_once() -> None:
-    assert "twice" in flaw(plan(GOOD, GOOD))
+    assert "twice" in find_plan_error(plan(GOOD, GOOD))

@@ -18,14 +18,14 @@ from pxd.cluster.causes import Support
 from pxd.cluster.demand import DemandTracker
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.model_spec import NO_LAYERS, ModelSpec, Revision
+from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec, Revision
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
-from pxd.cluster.plan_acceptance import flaw
-from pxd.cluster.plan_memory import overcommitted, planned_context, planned_tokens
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.cluster.plan_acceptance import find_plan_error
+from pxd.cluster.plan_memory import is_overcommitted, iter_kv_capacities, planned_context
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
 from pxd.control.reconcile import reconcile
-from pxd.control.snapshot import Memory, Snapshot, SpecQuery
+from pxd.control.snapshot import ReconcilerState, Snapshot, SpecQuery
 
 GIB = 1 << 30
 LAYERS, CONTEXT = 4, 16384
@@ -50,7 +50,7 @@ class Request:
 
 def _spec(query: SpecQuery) -> ModelSpec:
     cost = replace(
-        NO_LAYERS,
+        UNKNOWN_COST,
         layer_bytes=(int(SIZES[query.model] * GIB / LAYERS),) * LAYERS,
         kv_bytes_per_token=(int(KV_GIB * GIB / CONTEXT / LAYERS),) * LAYERS,
         splits=tuple(range(1, LAYERS)),
@@ -68,7 +68,7 @@ class History:
         self.rng, self.now, self.term = random.Random(seed), 0.0, 1
         self.members = {"leader": Member(NodeRecord(id="leader", name="leader"), "alive", 0, 0)}
         self.plan: Plan | None = None
-        self.memory, self.wake_at = Memory(), math.inf
+        self.memory, self.wake_at = ReconcilerState(), math.inf
         self.choice, self.settings = ModelChoice(0, "", ()), SettingsTable()
         self.specs: dict[SpecQuery, ModelSpec] = {}
         self.requests: list[Request] = []
@@ -150,7 +150,7 @@ class History:
     def set_options(self) -> object:
         name, context = self.disturb([*SIZES]), self.rng.choice((None, 2048, CONTEXT))
         values = {"context": context, "replicas": self.rng.choice((None, 1, 2, "all"))}
-        self.settings = self.settings.changed(self.now, name, values, {})
+        self.settings = self.settings.with_changes(self.now, name, values, {})
         return name, values
 
     def pull(self) -> object:
@@ -160,7 +160,7 @@ class History:
         return name
 
     def elect(self) -> object:
-        self.term, self.memory, self.specs = self.term + 1, Memory(), {}
+        self.term, self.memory, self.specs = self.term + 1, ReconcilerState(), {}
         self.disturbed_at = self.now
         return self.term
 
@@ -204,7 +204,7 @@ class History:
         self.term = max(self.term, away.term) + 1
         self.disturbed_at = self.now
         contexts = {
-            pipeline.id: min(tokens for _, tokens in planned_tokens(model, pipeline))
+            pipeline.id: min(tokens for _, tokens in iter_kv_capacities(model, pipeline))
             for model in (*self.models, *away.models)
             for pipeline in model.all_pipelines
         }
@@ -231,7 +231,7 @@ class History:
 
     @property
     def machines(self) -> list[str]:
-        return [name for name, each in self.members.items() if each.live and each.record.devices]
+        return [name for name, each in self.members.items() if each.is_live and each.record.devices]
 
     @property
     def models(self) -> tuple[ModelPlan, ...]:
@@ -277,7 +277,7 @@ class History:
             specs=self.specs,
         )
         decision = reconcile(snapshot, self.memory, self.now)
-        self.memory, self.wake_at = decision.memory, decision.wake_at
+        self.memory, self.wake_at = decision.state, decision.wake_at
         if decision.plan:
             self.log.append(f"{self.now:.1f}    {_summary(decision.plan)}")
             self.check(snapshot, decision.plan)
@@ -289,7 +289,7 @@ class History:
         reports: dict[str, list[StageReport]] = {name: [] for name in self.machines}
         before, self.loading = self.loading, {}
         for model in self.models:
-            for line in (*model.all_pipelines, *spare_stages(model)):
+            for line in (*model.all_pipelines, *spares_as_pipelines(model)):
                 for stage in (each for each in line.stages if each.node in reports):
                     key = model.name, model.variant_id, stage.node, stage.start, stage.end
                     self.loading[key] = before.get(key, self.now)
@@ -329,8 +329,8 @@ class History:
 
     def able(self, model: ModelPlan, status: ModelStatus, tokens: int) -> Iterator[PipelinePlan]:
         for line in model.all_pipelines:
-            holds = min(model.max_context, *(size for _, size in planned_tokens(model, line)))
-            if line.id in status.ready and tokens <= holds:
+            holds = min(model.max_context, *(size for _, size in iter_kv_capacities(model, line)))
+            if line.id in status.ready_pipeline_ids and tokens <= holds:
                 yield line
 
     def is_refused(self, request: Request, model: ModelPlan | None, status: ModelStatus) -> bool:
@@ -367,7 +367,7 @@ class History:
         total = 0.0
         for name in {*names}:
             asked = (each.tokens for each in self.requests if requests and each.model == name)
-            tokens = max([1024, self.settings.of(name).context or 0, *asked])
+            tokens = max([1024, self.settings.for_model(name).context or 0, *asked])
             total += SIZES[name] + KV_GIB * tokens / CONTEXT + SPARE_GIB
         records = (self.members[name].record for name in self.machines)
         return any(not r.drained and not r.max_layers and total * GIB <= r.memory for r in records)
@@ -379,9 +379,9 @@ class History:
             assert waited <= MAX_OWNER_WAIT_S, f"rule 3: {request.model} waits for a guest"
 
     def check(self, before: Snapshot, plan: Plan) -> None:
-        assert flaw(plan) == "", "rule 1"
+        assert find_plan_error(plan) == "", "rule 1"
         assert msgspec.msgpack.decode(msgspec.msgpack.encode(plan), type=Plan) == plan, "rule 1"
-        assert not any(overcommitted(plan, self.members[name].record) for name in self.machines)
+        assert not any(is_overcommitted(plan, self.members[name].record) for name in self.machines)
         for model in plan.models:
             assert model.state != "failed", model.cause
             if model.pipelines:
@@ -391,21 +391,25 @@ class History:
                 self.check_change(before, old, plan.model(old.name))
 
     def check_change(self, before: Snapshot, old: ModelPlan, new: ModelPlan | None) -> None:
-        name, use, status = old.name, before.use(old.name), model_status(old, before.members)
+        name, use, status = old.name, before.usage_of(old.name), model_status(old, before.members)
         if new and new.on_demand:
             assert len(new.pipelines) <= len(old.pipelines), f"rule 6: {name} has no queue"
         if new is None or new.state == "stopped":
-            is_wanted = use.busy or self.now < use.used_at + KEEP_ALIVE_S
+            is_wanted = use.is_busy or self.now < use.used_at + KEEP_ALIVE_S
             if old.on_demand and is_wanted and name != "broken":
                 loaded = (model.name for model in before.models)
                 names = (*self.choice.names, *loaded, *(each.model for each in self.requests))
                 assert not self.fit_together(names, requests=True), f"rule 5: {name} is evicted"
                 is_loading = status.state == "loading" and use.waiting
                 assert not is_loading or self.choice.names, f"rule 6: {name} was loading"
-        elif use.busy and status.state != "failed" and use.tokens <= planned_context(old):
+        elif (
+            use.is_busy and status.state != "failed" and use.context_needed <= planned_context(old)
+        ):
             stays = {line.id for line in old.pipelines} & {line.id for line in new.pipelines}
             pinned = (each for each in before.models if each.name in self.choice.names)
-            owner_needs = any(before.use(m.name).tokens > planned_context(m) for m in pinned)
+            owner_needs = any(
+                before.usage_of(m.name).context_needed > planned_context(m) for m in pinned
+            )
             is_asked = old.options != new.options or (old.on_demand and owner_needs)  # rule 3
             assert stays or is_asked, f"rule 6: {name} moves while it works"
 

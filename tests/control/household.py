@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import trio
 
-from pxd.cluster.plan_memory import all_reservations, planned_context, usable_bytes
-from pxd.cluster.plans import Plan, spare_stages
-from pxd.cluster.records import HeldModel, StageReport
+from pxd.cluster.plan_memory import bytes_reserved_by_models, planned_context, usable_bytes
+from pxd.cluster.plans import Plan, spares_as_pipelines
+from pxd.cluster.records import ModelOnDisk, StageReport
 from pxd.models.errors import ModelError
 from pxd.serving.context import context_limits
 from pxd.serving.leader import Leader as LeaderLoop
@@ -58,8 +58,8 @@ class Household(Leader):
         self.models = Models(description, **MODELS)
         super().__init__(self.models, **memory_gib or {"a": 4, "b": 4, "c": 4})
         self.choose(*pinned)
-        held = tuple(HeldModel(name, layers=6, runs=((0, 6),)) for name in MODELS)
-        self.record("a", models=(*held, HeldModel("half", layers=6, runs=((0, 3),))))
+        held = tuple(ModelOnDisk(name, layers=6, layer_ranges=((0, 6),)) for name in MODELS)
+        self.record("a", models=(*held, ModelOnDisk("half", layers=6, layer_ranges=((0, 3),))))
         members = self.cluster.members
         self.views = {
             name: view(name, gossip=Described(name, members, self.told), clock=wall_clock)
@@ -75,7 +75,7 @@ class Household(Leader):
     def told(self) -> None:
         self.changed.notify()
         for name, each in self.views.items():
-            if self.cluster.members[name].live:
+            if self.cluster.members[name].is_live:
                 self.loaders[name].on_change()
                 each.changed.notify()
 
@@ -87,8 +87,8 @@ class Household(Leader):
         loaded = {each.name for each in plan.models if each.all_pipelines}
         self.loads.update(loaded - before)
         records = [member.record for member in self.cluster.members.values()]
-        assert all_reservations(plan.models, whole_cache=True) <= usable_bytes(records)
-        if all(member.live for member in self.cluster.members.values()):
+        assert bytes_reserved_by_models(plan.models, whole_cache=True) <= usable_bytes(records)
+        if all(member.is_live for member in self.cluster.members.values()):
             assert loaded >= {*+self.answering}, "a running answer was cut"
         self._report()
 
@@ -96,7 +96,7 @@ class Household(Leader):
         now, stages = trio.current_time(), {name: [] for name in self.views}
         began, self._began = self._began, {}
         for each in self.plan.models:
-            for line in (*each.all_pipelines, *spare_stages(each)):
+            for line in (*each.all_pipelines, *spares_as_pipelines(each)):
                 for stage in line.stages:
                     key = line.id, stage.node
                     if key not in began:

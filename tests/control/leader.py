@@ -9,9 +9,9 @@ import trio
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.pipeline_status import stage_report
-from pxd.cluster.plan_acceptance import flaw
-from pxd.cluster.plan_memory import overcommitted
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spare_stages
+from pxd.cluster.plan_acceptance import find_plan_error
+from pxd.cluster.plan_memory import is_overcommitted
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spares_as_pipelines
 from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import VisionCost
@@ -106,8 +106,8 @@ class Leader:
         self.cluster.members[name] = Member(record)
 
     def taken(self, plan: Plan) -> None:
-        assert flaw(plan) == ""
-        assert not any(overcommitted(plan, each) for each in self.view.live_records())
+        assert find_plan_error(plan) == ""
+        assert not any(is_overcommitted(plan, each) for each in self.view.live_records())
         if self.plans and {model.cause for model in self.plan.models} == {Cause("describing")}:
             self.plans.pop()  # It only said that the first plan is being made.
         self.plans.append(plan)
@@ -164,7 +164,7 @@ class Leader:
         that the heads of retiring pipelines have left, by node."""
         stages: dict[str, list[StageReport]] = {name: [] for name in self.cluster.members}
         for model in self.plan.models:
-            for pipeline in (*model.all_pipelines, *spare_stages(model)):
+            for pipeline in (*model.all_pipelines, *spares_as_pipelines(model)):
                 ranks = [
                     (stage.on_rank(rank), stage.shard(rank))
                     for stage in pipeline.stages

@@ -11,12 +11,12 @@ from trio.testing import MockClock
 from pxd.cli.commands.plan_inputs import in_bytes, query_from_file
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
-from pxd.cluster.plan_acceptance import flaw
-from pxd.cluster.plan_memory import Reservations, all_reservations, usable_bytes
+from pxd.cluster.plan_acceptance import find_plan_error
+from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models, usable_bytes
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
-from pxd.control.inputs import inputs_for, inputs_of
-from pxd.control.several_models import PlanRequest, plan_beside
+from pxd.control.inputs import inputs_from_members, inputs_from_records
+from pxd.control.several_models import PlanRequest, plan_models
 from pxd.doctor.executor_check import several_devices
 from pxd.models.catalog import catalog
 from pxd.page.dashboard import build_dashboard
@@ -24,7 +24,7 @@ from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_redundant
 from pxd.planning.planner import plan_cluster
-from pxd.planning.result import Basis
+from pxd.planning.result import ReplanInputs
 from pxd.serving.status.view import model_views, node_views, planning, with_speeds
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
@@ -48,7 +48,7 @@ def test_a_format_is_planned_on_the_devices_that_run_it_with_its_executors_overh
     devices = replace(gpu, executors=on_gpu), replace(cpu, executors=("llama.cpp", "torch"))
     entry = next(each for each in catalog() if each.name == "qwen3:0.6b")
     cost = entry.cost(entry.gguf[0] if gguf else entry.repositories[0])
-    inputs = inputs_for("m", cost, [NodeRecord(id="a", name="a", devices=devices)])
+    inputs = inputs_from_records("m", cost, [NodeRecord(id="a", name="a", devices=devices)])
     assert [(each.id, each.executor, each.fallback) for each in inputs.offers] == expected
     assert all((each.overhead < GIB) == gguf for each in inputs.offers)
     assert plan_cluster(inputs).pipelines[0].stages[0].node == expected[0][0]
@@ -76,10 +76,12 @@ async def planned(**boxes: tuple[Device, ...]) -> Leader:
 
 def devices_of(leader: Leader) -> list[set[str]]:
     """The devices of each pipeline, in a plan that all nodes would accept."""
-    assert not flaw(leader.plan)
+    assert not find_plan_error(leader.plan)
     usable = usable_bytes(member.record for member in leader.cluster.members.values())
-    assert all_reservations(leader.plan.models, whole_cache=True) <= usable
-    return sorted(({s.offer for s in line.stages} for line in leader.model().pipelines), key=min)
+    assert bytes_reserved_by_models(leader.plan.models, whole_cache=True) <= usable
+    return sorted(
+        ({s.device_id for s in line.stages} for line in leader.model().pipelines), key=min
+    )
 
 
 def drawn(what: object) -> str:
@@ -209,12 +211,12 @@ def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
     [entry] = [each for each in catalog() if each.name == "qwen3.6:35b"]
     devices = tuple(replace(each, executors=("llama.cpp",)) for each in box(7, cpu=32))
     members = {"a": Member(NodeRecord(id="a", name="ann", devices=devices), "alive", 0.0, 1)}
-    inputs = inputs_of("m", entry.cost(entry.gguf[0]), members)
+    inputs = inputs_from_members("m", entry.cost(entry.gguf[0]), members)
     model = ModelPlan(name="m", spec=ModelSpec(cost=inputs.model, context=inputs.model.context))
-    [made] = plan_beside([PlanRequest(model, Basis(inputs=inputs))], Reservations())
+    [made] = plan_models([PlanRequest(model, ReplanInputs(inputs=inputs))], BytesByDevice())
     [[stage]] = [pipeline.stages for pipeline in made.pipelines]
     assert 0 < stage.host_layers < stage.end
-    claims = all_reservations([made])
+    claims = bytes_reserved_by_models([made])
     assert claims <= usable_bytes([members["a"].record])
     assert claims.total() > inputs.model.total_bytes
     report = make_report(PlanQuery("m", inputs), "auto", [])

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pxd.cluster.records import Device, HeldModel, NodeRecord
-from pxd.control.inputs import inputs_for
+from pxd.cluster.records import Device, ModelOnDisk, NodeRecord
+from pxd.control.inputs import inputs_from_records
 from pxd.planning.model import ModelCost
 
 COST = ModelCost(
@@ -20,13 +20,15 @@ COST = ModelCost(
 @pytest.mark.parametrize(
     ("free", "held", "limit"),
     [
-        pytest.param(1400, HeldModel("other"), None, id="room-for-all"),
-        pytest.param(600, HeldModel("other", own=500), 4, id="small-disk"),
-        pytest.param(100, HeldModel("m", own=500), 4, id="during-the-download"),
-        pytest.param(0, HeldModel("m", layers=10, runs=((0, 10),)), None, id="users-file"),
+        pytest.param(1400, ModelOnDisk("other"), None, id="room-for-all"),
+        pytest.param(600, ModelOnDisk("other", managed_bytes=500), 4, id="small-disk"),
+        pytest.param(100, ModelOnDisk("m", managed_bytes=500), 4, id="during-the-download"),
+        pytest.param(
+            0, ModelOnDisk("m", layers=10, layer_ranges=((0, 10),)), None, id="users-file"
+        ),
     ],
 )
-def test_the_disk_limits_the_layers(free: int, held: HeldModel, limit: int | None) -> None:
+def test_the_disk_limits_the_layers(free: int, held: ModelOnDisk, limit: int | None) -> None:
     device = Device(executors=("llama.cpp",), offer=8 << 30)
     record = NodeRecord(id="a", name="a", devices=(device,), free_disk=(free,), models=(held,))
-    assert inputs_for("m", COST, [record]).offers[0].max_layers == limit
+    assert inputs_from_records("m", COST, [record]).offers[0].max_layers == limit

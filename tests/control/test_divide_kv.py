@@ -7,7 +7,7 @@ import pytest
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
-from pxd.cluster.plan_memory import all_reservations, usable_bytes
+from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.cost.encoders import encoder_cost
 from pxd.serving.requests.find_model import find_model
@@ -43,7 +43,7 @@ async def settle(leader: Leader) -> None:
         await leader.run_for(40)
         leader.obey(**dict.fromkeys(leader.cluster.members, 0))
     records = (member.record for member in leader.cluster.members.values())
-    assert all_reservations(leader.plan.models, whole_cache=True) <= usable_bytes(records)
+    assert bytes_reserved_by_models(leader.plan.models, whole_cache=True) <= usable_bytes(records)
 
 
 async def test_the_cache_shrinks_and_grows_under_the_same_pipeline(clock: MockClock) -> None:
@@ -127,7 +127,7 @@ async def test_an_encoder_runs_once_and_leaves_the_rest_to_others(clock: MockClo
     bert = leader.model("bert")
     [line] = bert.pipelines
     assert (len(line.stages), bert.spares) == (1, ())
-    assert all_reservations([bert], whole_cache=True).total() < GIB // 4
+    assert bytes_reserved_by_models([bert], whole_cache=True).total() < GIB // 4
     assert find_model(leader.view, None) == "sums"
     leader.cluster.members[line.head].state = "dead"
     await settle(leader)

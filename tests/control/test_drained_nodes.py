@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.drained_nodes import blocking_drain
+from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.planning.model import PlanSettings
-from pxd.planning.result import Basis, PlanInputs
+from pxd.planning.result import PlanInputs, ReplanInputs
 from pxd.serving.requests.generation import Generation, GenerationFailed, NotReady, Sampling
 from tests.planning.clusters import model_of
 from tests.serving.harness import LAYERS, ServingCluster
@@ -46,7 +46,7 @@ async def test_requests_do_not_wait_for_a_model_that_a_drain_has_stopped(clock: 
         await cluster.ready(plan)
         [model], a = plan.models, cluster.nodes["a"]
         inputs = PlanInputs(model=model_of(LAYERS), offers=(), settings=PlanSettings())
-        basis = Basis(inputs=inputs, previous=(model.pipelines[0].placement,))
+        basis = ReplanInputs(inputs=inputs, previous=(model.pipelines[0].placement,))
         waiting = replace(
             model, pipelines=(), state="waiting", cause=Cause("no-memory"), basis=basis
         )
@@ -54,9 +54,9 @@ async def test_requests_do_not_wait_for_a_model_that_a_drain_has_stopped(clock: 
         cluster.update("b", drained=True)
         stays = replace(plan, models=(replace(waiting, retiring=model.pipelines),))
         moves = replace(plan, models=(replace(model, retiring=model.pipelines),))
-        assert blocking_drain("b", stays, cluster.members) == ["sums"]
-        assert blocking_drain("a", stays, cluster.members) == []
-        assert blocking_drain("b", moves, cluster.members) == []
+        assert find_models_blocking_drain("b", stays, cluster.members) == ["sums"]
+        assert find_models_blocking_drain("a", stays, cluster.members) == []
+        assert find_models_blocking_drain("b", moves, cluster.members) == []
 
         a.pace = 0.1
         generation = Generation(max_tokens=20, sampling=Sampling(temperature=0))

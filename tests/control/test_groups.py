@@ -56,7 +56,9 @@ class Groups(Leader):
 
     @property
     def holders(self) -> list[str]:
-        return [stage.holder for line in self.model().pipelines for stage in line.stages]
+        return [
+            stage.device_or_group_id for line in self.model().pipelines for stage in line.stages
+        ]
 
     @property
     def why(self) -> str:
@@ -138,7 +140,7 @@ async def test_tp_neither_groups_nor_changes_the_backend_of_what_works(clock: Mo
             leader.keep_busy()
             await leader.follow(IDLE_S + 20)
             [[stage]] = (line.stages for line in leader.model().pipelines)
-            assert (stage.holder, stage.collective) == ("a*4+b*4", collective)
+            assert (stage.device_or_group_id, stage.collective) == ("a*4+b*4", collective)
 
 
 @pytest.mark.parametrize(

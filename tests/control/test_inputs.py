@@ -3,13 +3,13 @@
 import msgspec
 
 from pxd.cluster.model_spec import ModelSpec
-from pxd.cluster.plan_memory import reservations_of
+from pxd.cluster.plan_memory import bytes_reserved_by_pipelines
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import Device, PeerLink
-from pxd.control.inputs import inputs_of
-from pxd.planning.auto.problem import known_speeds
-from pxd.planning.capacity import budget_of
-from pxd.planning.result import Basis
+from pxd.control.inputs import inputs_from_members
+from pxd.planning.auto.problem import fill_in_speeds
+from pxd.planning.capacity import compute_budget
+from pxd.planning.result import ReplanInputs
 from tests.control.member_records import member
 from tests.planning.clusters import model_of
 
@@ -23,7 +23,7 @@ def test_only_nodes_that_are_there_and_mean_to_stay_take_part() -> None:
         "e": member("e", leaving=True),
         "f": member("f", devices=()),
     }
-    inputs = inputs_of("m", model_of(4), members)
+    inputs = inputs_from_members("m", model_of(4), members)
     assert [offer.id for offer in inputs.offers] == ["a", "b"]
 
 
@@ -35,24 +35,27 @@ def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
         kind: member(kind, devices=(Device(executors=(kind,), bandwidth=60.0, offer=64 << 30),))
         for kind in ("mlx", "torch")
     }
-    inputs = inputs_of("m", cost, members)
-    mlx, torch = (budget_of(offer, cost, inputs.settings) for offer in inputs.offers)
-    assert (torch.weights, torch.kv) == (mlx.weights // 3, mlx.kv)
-    assert [speed for _, speed in known_speeds(inputs.offers)] == [60.0, 20.0]
+    inputs = inputs_from_members("m", cost, members)
+    mlx, torch = (compute_budget(offer, cost, inputs.settings) for offer in inputs.offers)
+    assert (torch.weight_bytes, torch.kv_bytes) == (mlx.weight_bytes // 3, mlx.kv_bytes)
+    assert [speed for _, speed in fill_in_speeds(inputs.offers)] == [60.0, 20.0]
     plan = ModelPlan(
         name="m",
         spec=ModelSpec(cost=cost),
-        basis=Basis(inputs=inputs),
+        basis=ReplanInputs(inputs=inputs),
     )
     line = PipelinePlan("p", (StagePlan("mlx", 1, 3, 5), StagePlan("torch", 1, 3, 5)))
     taken = [
-        size - 5 - inputs.settings.working_bytes for size in reservations_of(plan, [line]).values()
+        size - 5 - inputs.settings.working_bytes
+        for size in bytes_reserved_by_pipelines(plan, [line]).values()
     ]
     assert taken == [sum(cost.layer_bytes[1:3]), 3 * sum(cost.layer_bytes[1:3])]
 
 
 def test_links_carry_round_trip_and_bandwidth_to_those_who_take_part() -> None:
     links = (PeerLink("b", 0.0113, 1.25), PeerLink("gone", 0.5))
-    inputs = inputs_of("m", model_of(4), {"a": member("a", links=links), "b": member("b")})
+    inputs = inputs_from_members(
+        "m", model_of(4), {"a": member("a", links=links), "b": member("b")}
+    )
     [link] = inputs.links
     assert (link.a, link.b, round(link.rtt, 6), link.bandwidth) == ("a", "b", 0.01, 1.25)

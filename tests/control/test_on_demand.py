@@ -13,12 +13,12 @@ from trio.testing import MockClock
 
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plan_memory import planned_context
-from pxd.cluster.records import FormerMember, FormerModel, HeldModel
+from pxd.cluster.records import FormerMember, FormerModel, ModelOnDisk
 from pxd.control import plan_requests, residency
 from pxd.control.moves import IDLE_S as MOVE_S
-from pxd.control.moves import basis_for
-from pxd.control.rollout import OFFLOAD_S, OFFLOAD_WAITED_S, OWNER_GRACE_S
-from pxd.planning.result import Basis
+from pxd.control.moves import build_replan_inputs
+from pxd.control.rollout import OFFLOAD_S, PREEMPTED_GRACE_S, URGENT_OFFLOAD_S
+from pxd.planning.result import ReplanInputs
 from pxd.serving.describer import Describer
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.generation import (
@@ -88,13 +88,13 @@ async def test_models_that_take_turns_do_not_move_an_idle_one(
     """Each plan from scratch is a chance for noisy measurements to interrupt it."""
     replanned = set()
 
-    def watched(wanted: Any, *arguments: Any) -> Basis:
-        if (basis := basis_for(wanted, *arguments)).rebalance:
+    def watched(wanted: Any, *arguments: Any) -> ReplanInputs:
+        if (basis := build_replan_inputs(wanted, *arguments)).rebalance:
             replanned.add(wanted.name)
         return basis
 
     async with Household("tiny").running() as house:
-        monkeypatch.setattr(plan_requests, "basis_for", watched)
+        monkeypatch.setattr(plan_requests, "build_replan_inputs", watched)
         for name in ("red", "green", "red"):
             await house.request(name, MOVE_S)
         assert "tiny" not in replanned
@@ -138,7 +138,7 @@ async def test_a_model_may_offload_its_kv_and_comes_back_as_the_same_pipeline(
         assert house.loaded() == set()
         for name in ("red", "green", "red"):
             waited = await house.request(name, 60, at="c", tokens=400)
-            assert waited < LOAD_S + OFFLOAD_WAITED_S + 1
+            assert waited < LOAD_S + URGENT_OFFLOAD_S + 1
         assert [line.id for line in house.model("red").pipelines] == [before.id]
 
 
@@ -190,7 +190,7 @@ async def test_names_keys_and_parts_that_load_nothing(clock: MockClock) -> None:
         with pytest.raises(UnknownModel):
             await house.request("purple")
         for node, owner in (("b", "acme"), ("c", "evil")):
-            house.record(node, models=(HeldModel("one", owner, source=f"{owner}/one"),))
+            house.record(node, models=(ModelOnDisk("one", owner, source=f"{owner}/one"),))
         with pytest.raises(UnknownModel, match="acme/one and evil/one"):
             await house.request("one")
         with pytest.raises(LoadForbidden):
@@ -220,7 +220,7 @@ async def test_pinning_loads_nothing_again_and_takes_memory_within_seconds(
         await trio.sleep(20)
         house.answering.clear()
         house.choose("blue")
-        await trio.sleep(OWNER_GRACE_S + 3)
+        await trio.sleep(PREEMPTED_GRACE_S + 3)
         assert house.states() == {"blue": "planned"}
 
 
@@ -234,7 +234,9 @@ async def test_the_default_model_is_the_owners_or_the_last_used_or_demo(clock: M
         house.choose("two")
         await house.request("three")
         assert default_model(cluster) == "two"
-        cluster.model_settings = cluster.model_settings.changed(0, "four", {}, {"default": "four"})
+        cluster.model_settings = cluster.model_settings.with_changes(
+            0, "four", {}, {"default": "four"}
+        )
         assert default_model(cluster) == "four"
 
 
@@ -369,12 +371,14 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
     async with Household().running() as house:
         cluster = house.views["b"]
         began = trio.current_time()
-        models = (FormerModel(name, "", whole=True),)
+        models = (FormerModel(name, "", is_complete=True),)
         lost_at = cluster.now() - lost_s_ago
         desk = FormerMember("d", 0, "dead", lost_at, "desk", memory=64 * GIB, models=models)
         cluster.update(former_members=(desk,))
-        house.record("a", models=(HeldModel("huge", layers=6, runs=((0, 6),), size=60 * GIB),))
-        house.record("c", models=(HeldModel("tiny", layers=6, runs=((0, 6),)),))
+        house.record(
+            "a", models=(ModelOnDisk("huge", layers=6, layer_ranges=((0, 6),), size=60 * GIB),)
+        )
+        house.record("c", models=(ModelOnDisk("tiny", layers=6, layer_ranges=((0, 6),)),))
         await set_revision(cluster, "half", Revision("weights", "", "files"))
         with pytest.raises(CannotLoad, match=f"^{name} {reason}, which is offline.* here: tiny$"):
             await house.request(name)

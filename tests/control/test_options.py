@@ -2,7 +2,7 @@
 
 from trio.testing import MockClock
 
-from pxd.cluster.plan_acceptance import flaw
+from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.serving.pipeline.stage_context import weights_of
 from pxd.wire import ModelVariant
 from tests.control.leader import Leader, Models, description
@@ -13,7 +13,7 @@ async def asked(leader: Leader, **options: int) -> tuple[str, object]:
     leader.ask(**options)
     await leader.run_for(10)
     leader.obey()
-    assert flaw(leader.plan) == ""
+    assert find_plan_error(leader.plan) == ""
     model = leader.model()
     [pipeline] = model.all_pipelines
     assert not model.spares

@@ -86,7 +86,7 @@ class Schedule:
 
     def serves(self, model: ModelPlan) -> bool:
         members = self.leader.cluster.members
-        return any(pipeline_status(pipeline, members).ready for pipeline in model.all_pipelines)
+        return any(pipeline_status(pipeline, members).is_ready for pipeline in model.all_pipelines)
 
     def check(self, plan: Plan) -> None:
         models = {model.name: model for model in plan.models}

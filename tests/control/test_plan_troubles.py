@@ -9,8 +9,8 @@ from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
 from pxd.cluster.records import Quarantine, StageReport
-from pxd.control.inputs import inputs_of
-from pxd.control.rollout import DISUSE_S
+from pxd.control.inputs import inputs_from_members
+from pxd.control.rollout import SPARE_TTL_S
 from pxd.views.causes import explain
 from tests.control.leader import Leader, Models, description, nodes
 from tests.control.member_records import member
@@ -141,7 +141,7 @@ def test_a_slow_node_has_the_speeds_that_it_has_now() -> None:
         member("c", slow=4.0),
         member("d", stages=(report,)),
     )
-    inputs = inputs_of("m", model_of(4), {each.record.id: each for each in members})
+    inputs = inputs_from_members("m", model_of(4), {each.record.id: each for each in members})
     offers = {offer.id: offer for offer in inputs.offers}
     assert [offer.slow for offer in inputs.offers] == [True, True, True, False]
     values = [offer.measured and offer.measured.decode_s for offer in inputs.offers]
@@ -160,7 +160,7 @@ def follow(marks: Marks) -> None:
         slow: dict[str, float] = {}
         for name, factor in marks:
             leader.obey("ready", a=0, b=0, c=0, d=0)
-            await leader.run_for(DISUSE_S + 120)
+            await leader.run_for(SPARE_TTL_S + 120)
             changed = (slow.get(name, 0.0) > 0) != (factor > 0)
             slow[name] = factor
             count, before = len(leader.plans), leader.model().pipelines
@@ -170,7 +170,7 @@ def follow(marks: Marks) -> None:
             assert len(leader.plans) <= count + 1
             assert changed or not moved, "only another set of slow nodes moves anything"
         leader.obey("ready", a=0, b=0, c=0, d=0)
-        await leader.run_for(DISUSE_S + 120)
+        await leader.run_for(SPARE_TTL_S + 120)
         count = len(leader.plans)
         await leader.run_for(3600)
         assert len(leader.plans) == count

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import Standby
-from pxd.cluster.records import Device, HeldModel
+from pxd.cluster.records import Device, ModelOnDisk
 from pxd.control.moves import CROWDED_S, IDLE_S
 from pxd.serving.status.resilience import essential_nodes
 from pxd.views.status_types import EssentialNode
@@ -13,7 +13,7 @@ from tests.control.leader import Leader, Models, description, nodes
 
 FAST = Device(tflops=100.0, bandwidth=500.0)
 SLOW = Device(tflops=10.0, bandwidth=50.0)
-FILES = (HeldModel("sums", "m", layers=6, runs=((0, 6),)),)
+FILES = (ModelOnDisk("sums", "m", layers=6, layer_ranges=((0, 6),)),)
 
 
 def cluster(device: Device = FAST, context: int = 512, **memory_gib: float) -> Leader:

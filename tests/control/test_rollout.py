@@ -5,11 +5,11 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import ModelPlan, StagePlan, pipeline_id, placement_of
 from pxd.control.rollout import (
-    DISUSE_S,
     GRACE_S,
     LEAVE_GRACE_S,
     PROPAGATION_S,
     REPLACED_GRACE_S,
+    SPARE_TTL_S,
     roll_out,
 )
 from pxd.control.snapshot import Snapshot
@@ -134,7 +134,7 @@ async def test_stages_go_after_long_disuse(clock: MockClock) -> None:
     leader = Leader(Models(description), a=8, b=8)
     await serving(leader)
     await away(leader, "b")
-    await leader.run_for(DISUSE_S - 10)
+    await leader.run_for(SPARE_TTL_S - 10)
     assert leader.model().spares
     await leader.run_for(10)
     assert leader.model().spares == ()
@@ -175,7 +175,7 @@ async def test_other_models_do_not_spread_while_a_node_is_away(clock: MockClock)
 def rolled_out(leader: Leader, made: list[ModelPlan], timers: Timers) -> list[ModelPlan]:
     members = leader.cluster.members
     snapshot = Snapshot(leader="a", term=3, members=members, plan=leader.plan, choice=leader.choice)
-    return roll_out(made, snapshot, timers, owner_waits=False)
+    return roll_out(made, snapshot, timers, is_pinned_waiting=False)
 
 
 async def test_other_weights_of_the_same_name_end_what_is_loaded(clock: MockClock) -> None:
@@ -241,11 +241,11 @@ async def test_a_spare_waits_for_the_memory_of_what_is_loaded(clock: MockClock) 
     made = [msgspec.structs.replace(model, pipelines=model.pipelines[:1], spares=(spare,))]
     [during] = rolled_out(leader, made, timers := Timers({}, 0))
     assert (nodes(during.retiring), during.spares) == ([["b"]], ())
-    [after] = rolled_out(leader, made, timers := Timers(timers.since, GRACE_S))
+    [after] = rolled_out(leader, made, timers := Timers(timers.start_times, GRACE_S))
     [whole] = model.pipelines[1].stages
     assert (nodes(after.retiring), after.spares) == ([], (whole,))
-    assert timers.wake_at == GRACE_S + DISUSE_S
-    [later] = rolled_out(leader, made, Timers(timers.since, timers.wake_at))
+    assert timers.wake_at == GRACE_S + SPARE_TTL_S
+    [later] = rolled_out(leader, made, Timers(timers.start_times, timers.wake_at))
     assert (nodes(later.retiring), later.spares) == ([], (spare,))
 
 

@@ -11,11 +11,11 @@ from trio.testing import MockClock
 from pxd.cluster.model_spec import ModelSpec, Revision
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import Device, ModelDemand
-from pxd.control.inputs import inputs_of
+from pxd.control.inputs import inputs_from_members
 from pxd.control.moves import AWAY_S
-from pxd.planning.model import CLASSIC_RATIOS, NodeOffer, Placement
-from pxd.planning.replan import decide
-from pxd.planning.result import Basis, PlanInputs, Spare
+from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, Placement
+from pxd.planning.replan import replan
+from pxd.planning.result import PlanInputs, ReplanInputs, Spare
 from pxd.serving.model_manager.specs import merged_cost
 from tests.control.leader import GIB, Leader, Models, description
 
@@ -38,7 +38,7 @@ def serving(*placements: Placement, spares: Placement = (), gib: float = 7) -> L
         spec=ModelSpec(revision=Revision("f"), context=512, cost=COST),
         pipelines=tuple(PipelinePlan(pipeline_id("sums", "f", line), line) for line in lines),
         spares=tuple(StagePlan(*link) for link in spares),
-        basis=Basis(inputs=inputs_of("sums", COST, leader.cluster.members)),
+        basis=ReplanInputs(inputs=inputs_from_members("sums", COST, leader.cluster.members)),
     )
     leader.view.plan = Plan(Epoch(2, "b", 1), (model,))
     leader.plans.append(leader.view.plan)
@@ -114,10 +114,10 @@ stages = st.builds(lambda node, span: Spare(node, *span), st.sampled_from("abcd"
 @given(st.sets(stages, min_size=3, max_size=6).map(tuple))
 def test_whatever_covers_the_model_serves_without_loading(loaded: tuple[Spare, ...]) -> None:
     """The model cannot be cut everywhere, and a node may hold several stages."""
-    offers = tuple(NodeOffer(node, 9 * GIB) for node in "abcd")
+    offers = tuple(DeviceOffer(node, 9 * GIB) for node in "abcd")
     inputs = PlanInputs(
         model=replace(COST, splits=CUTS[1:-1]), offers=offers, settings=CLASSIC_RATIOS
     )
-    plan = decide(Basis(inputs=inputs, previous=((("dead", 0, 6),),), loaded=loaded))
+    plan = replan(ReplanInputs(inputs=inputs, previous=((("dead", 0, 6),),), loaded=loaded))
     placements = [{Spare(*link) for link in line.placement} for line in plan.pipelines]
     assert any(placement <= set(loaded) for placement in placements) == can_serve(loaded)

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.records import HeldModel
+from pxd.cluster.records import ModelOnDisk
 from pxd.planning.model import VisionCost
 from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.status.view import model_views
@@ -89,7 +89,7 @@ async def test_a_download_without_the_encoder_serves_text_until_that_is_fetched(
     clock: MockClock,
 ) -> None:
     leader = Leader(seeing(), a=12)
-    held = HeldModel("sums", "m", layers=6, runs=((0, 6),), lacks_vision=True)
+    held = ModelOnDisk("sums", "m", layers=6, layer_ranges=((0, 6),), lacks_vision=True)
     leader.record("a", models=(held,))
     await settle(leader)
     assert (layers(leader), leader.model().why_no_images) == ([6], Cause("vision-not-fetched"))

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from pxd import hardware
-from pxd.cluster.records import Device, HeldModel, StageReport
+from pxd.cluster.records import Device, ModelOnDisk, StageReport
 from pxd.doctor import (
     clocks,
     cluster_health,
@@ -167,12 +167,13 @@ def test_a_release_is_newer_than_the_commits_before_it(version: str) -> None:
 
 def holding(who: Peer, files_digest: str) -> Peer:
     return msgspec.structs.replace(
-        who, record=record(who.name, models=(HeldModel("demo", files_digest), HeldModel("other")))
+        who,
+        record=record(who.name, models=(ModelOnDisk("demo", files_digest), ModelOnDisk("other"))),
     )
 
 
 def test_revisions_of_a_model() -> None:
-    own = record("me", models=(HeldModel("demo", "aaa"),))
+    own = record("me", models=(ModelOnDisk("demo", "aaa"),))
     same = facts(holding(BEN, "aaa"), own_record=own)
     assert (
         only(versions_and_files.models(same)).text == "same revision of demo on this node and ben"
@@ -190,9 +191,9 @@ def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert versions_and_files.files(facts(), {"demo": "demo"}) == []
     gone = str(tmp_path / "gone")
     assert only(versions_and_files.files(facts(), {"gone": gone})).level == "problem"
-    made_here = facts(own_record=record("me", models=(HeldModel("gone"),)))
+    made_here = facts(own_record=record("me", models=(ModelOnDisk("gone"),)))
     assert versions_and_files.files(made_here, {"gone": gone}) == []
-    holder = msgspec.structs.replace(BEN, record=record("ben", models=(HeldModel("gone"),)))
+    holder = msgspec.structs.replace(BEN, record=record("ben", models=(ModelOnDisk("gone"),)))
     both = facts(holder, own_record=made_here.own_record)
     assert versions_and_files.files(both, {"gone": gone}) == []
     coming = only(versions_and_files.files(facts(holder, CARL), {"gone": gone}))

@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from pxd.cluster.membership.messages import MAX_RECORD, GossipDelta, Updates
-from pxd.cluster.membership.signing import seal
+from pxd.cluster.membership.signing import sign_record
 from pxd.cluster.records import NodeRecord
 from pxd.identity import Ticket
 from pxd.p2p import rpc_calls
@@ -55,10 +55,10 @@ async def flood(network: Libp2pNetwork, seed: bytes, victim: str) -> None:
     version = int(time.time() * 1000)
     # Strangers that do not exist, each with a key of its own, next to the own record.
     while True:
-        records = [seal(largest(network.peer_id, version), signer)]
+        records = [sign_record(largest(network.peer_id, version), signer)]
         for _ in range(3):
             fake = secrets.token_bytes(32)
-            records.append(seal(largest(peer_id_of(fake), 1), NodeSigner(fake)))
+            records.append(sign_record(largest(peer_id_of(fake), 1), NodeSigner(fake)))
         version += 1
         payload = msgspec.msgpack.encode(GossipDelta(updates=Updates(records=tuple(records))))
         request = rpc_calls.pack(rpc_calls.RpcRequest(GOSSIP.name, 60.0, payload))

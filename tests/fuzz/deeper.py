@@ -21,12 +21,18 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.cli import http_client
 from pxd.cli.find_daemon import NoDaemon, NotRunning, read_daemon_file
 from pxd.cli.http_client import Client, DaemonError, DaemonUnreachable, StreamFailed
-from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_of
+from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_secret
 from pxd.cluster.bans import BanTable
 from pxd.cluster.membership.membership import Membership
 from pxd.cluster.membership.messages import Claim, GossipDelta, GossipMessage, Updates
-from pxd.cluster.membership.signing import Signer, evidence, is_proven, seal, unseal
-from pxd.cluster.plan_acceptance import flaw
+from pxd.cluster.membership.signing import (
+    Signer,
+    decode_record,
+    make_incarnation_proof,
+    sign_record,
+    verify_claim,
+)
+from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
 from pxd.cluster.replicated import next_stamp
@@ -114,19 +120,19 @@ def _handshakes() -> Iterator[Target]:
 def _decoded() -> Iterator[Target]:
     signer: Signer = _Trusting()
     record = msgspec.structs.replace(msgspec.convert(example(NodeRecord), NodeRecord), id="a")
-    sealed = seal(record, signer)
+    sealed = sign_record(record, signer)
     yield Target(
         "records",
-        lambda data: unseal(msgspec.structs.replace(sealed, content=data)),
+        lambda data: decode_record(msgspec.structs.replace(sealed, content=data)),
         (),
         [sealed.content],
     )
-    claim = msgspec.convert(["a", "dead", 1, "b", evidence(sealed)], Claim)
+    claim = msgspec.convert(["a", "dead", 1, "b", make_incarnation_proof(sealed)], Claim)
     yield Target(
         "proofs of claims",
-        lambda data: is_proven(msgspec.structs.replace(claim, proof=data), signer),
+        lambda data: verify_claim(msgspec.structs.replace(claim, proof=data), signer),
         (),
-        [evidence(sealed)],
+        [make_incarnation_proof(sealed)],
     )
     gossip = msgspec.msgpack.encode(GossipDelta(updates=Updates((sealed,), (claim,))))
     yield Target(
@@ -193,19 +199,19 @@ class _Gossip:
 
 
 def _judge(data: bytes) -> object:
-    return flaw(msgspec.msgpack.decode(data, type=Plan))
+    return find_plan_error(msgspec.msgpack.decode(data, type=Plan))
 
 
 def _access(data: bytes) -> None:
     state = msgspec.msgpack.decode(data, type=AccessState)
     table = BanTable().merge(state.bans, max_count(_NOW))
     for banned in (True, False):
-        ban = table.next(PEER, banned=banned, by=PEER)
+        ban = table.make_entry(PEER, banned=banned, by=PEER)
         after = table.merge((ban,), max_count(_NOW + 1))
         if (PEER in after.banned) is not banned:
             raise AssertionError("a ban that does not count")
     keys = ApiKeyTable().merge(state.api_keys, max_count(_NOW))
-    new = ApiKey(False, next_stamp(_NOW, keys.entries), hash_of("new"), "new", PEER)
+    new = ApiKey(False, next_stamp(_NOW, keys.entries), hash_secret("new"), "new", PEER)
     if keys.merge((new,), max_count(_NOW + 1)).find("new", _NOW) is None:
         raise AssertionError("an API key that does not count")
     ring = Keyring(key=state.key, generation=state.generation, previous=state.previous)

@@ -61,7 +61,7 @@ PUBLISHED = {
 
 def parameters(known: CatalogEntry) -> float:
     cost = known.cost(known.repositories[-1])
-    return known.parameters or (sum(cost.layer_bytes) * cost.expansion + cost.ends_bytes()) / 2
+    return known.parameters or (sum(cost.layer_bytes) * cost.expansion + cost.non_layer_bytes()) / 2
 
 
 def repository(id: str, quantization: dict[str, Any], executors: tuple[str, ...]) -> Repository:

@@ -47,8 +47,8 @@ def test_an_index_alone_scales_the_formulas_to_its_total(tmp_path: Path) -> None
     directory = sharded(tmp_path / "partly")
     (directory / "model-00002-of-00003.safetensors").unlink()
     cost = read_cost(directory)
-    total = sum(whole.layer_bytes) + whole.ends_bytes()
-    assert sum(cost.layer_bytes) + cost.ends_bytes() == pytest.approx(total, abs=10)
+    total = sum(whole.layer_bytes) + whole.non_layer_bytes()
+    assert sum(cost.layer_bytes) + cost.non_layer_bytes() == pytest.approx(total, abs=10)
     assert len(set(cost.layer_bytes)) == 1
     assert cost.kv_bytes_per_token == whole.kv_bytes_per_token
 

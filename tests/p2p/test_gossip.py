@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.membership.leadership import LeaderChanged, TookOffice
 from pxd.cluster.membership.messages import MAX_RECORD, GossipDelta, GossipMessage, Updates
-from pxd.cluster.membership.signing import seal
+from pxd.cluster.membership.signing import sign_record
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import GOSSIP, HAND_OVER_S, PERSIST_AGAIN_S, GossipEvent
 from pxd.p2p.network import CallFailed
@@ -342,7 +342,7 @@ async def test_what_forgers_send_is_logged_once_and_ignored(
     a, b, c = await start(nursery, hub, "a", "b", "c")
     await settle(a, b, c)
     record = msgspec.structs.replace(c.gossip.record, incarnation=9, reserved=666)
-    forged = GossipDelta(updates=Updates((seal(record, FakeSigner("b")),)))
+    forged = GossipDelta(updates=Updates((sign_record(record, FakeSigner("b")),)))
     for _ in range(3):
         b.network.cast("a", GOSSIP, forged)
     await trio.sleep(1)

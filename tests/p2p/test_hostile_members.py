@@ -9,7 +9,7 @@ import trio
 
 from pxd import wire
 from pxd.cluster.membership.messages import Claim, GossipDelta, SignedRecord, Updates
-from pxd.cluster.membership.signing import goodbye, seal
+from pxd.cluster.membership.signing import sign_goodbye, sign_record
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import ModelChoice, NodeRecord
 from pxd.p2p import rpc_calls
@@ -130,20 +130,21 @@ async def forget(incarnation: int, term: int) -> None:
 
 Forgery = Callable[[NodeRecord, str], SignedRecord]
 FORGERIES: dict[str, Forgery] = {
-    "own signature": lambda record, bad: seal(
+    "own signature": lambda record, bad: sign_record(
         msgspec.structs.replace(record, incarnation=9, reserved=666), signer(3)
     ),
     "own name outside": lambda record, bad: msgspec.structs.replace(
-        seal(msgspec.structs.replace(record, incarnation=9, reserved=666), signer(3)), node=bad
+        sign_record(msgspec.structs.replace(record, incarnation=9, reserved=666), signer(3)),
+        node=bad,
     ),
     "content replaced": lambda record, bad: msgspec.structs.replace(
-        seal(record, signer(2)),
+        sign_record(record, signer(2)),
         version=record.version + 9,
         content=msgspec.msgpack.encode(
             msgspec.structs.replace(record, version=record.version + 9, reserved=666)
         ),
     ),
-    "no peer id": lambda record, bad: seal(
+    "no peer id": lambda record, bad: sign_record(
         msgspec.structs.replace(record, id="b", reserved=666), signer(3)
     ),
 }
@@ -157,12 +158,14 @@ async def test_another_ones_record_cannot_be_claimed(three: Trio, forgery: Forge
     assert set(three.at_a.members) == before
     assert three.at_a.members[three.b].record.reserved == 0
     assert three.at_a.members[three.b].record.incarnation < 9
-    await three.say(seal(NodeRecord(id=three.bad.peer_id, name="bad", reserved=7), signer(3)))
+    await three.say(
+        sign_record(NodeRecord(id=three.bad.peer_id, name="bad", reserved=7), signer(3))
+    )
     assert three.at_a.members[three.bad.peer_id].record.reserved == 7, "its own is its own affair"
 
 
 async def test_an_old_record_of_another_one_is_no_update(three: Trio) -> None:
-    old = seal(three.at_b.record, signer(2))
+    old = sign_record(three.at_b.record, signer(2))
     three.at_b.update(reserved=5)
     await eventually(lambda: three.at_a.members[three.b].record.reserved == 5)
     await three.say(old)
@@ -171,7 +174,7 @@ async def test_an_old_record_of_another_one_is_no_update(three: Trio) -> None:
 
 async def test_another_ones_goodbye_cannot_be_said(three: Trio) -> None:
     incarnation = three.at_b.record.incarnation
-    for proof in (b"", b"x" * 64, goodbye(three.b, incarnation, signer(3))):
+    for proof in (b"", b"x" * 64, sign_goodbye(three.b, incarnation, signer(3))):
         await three.say(claims=(Claim(three.b, "left", incarnation, three.b, proof),))
     assert three.at_a.members[three.b].state == "alive"
     await three.at_b.leave(5)
@@ -191,7 +194,7 @@ async def test_a_node_does_not_count_up_to_an_absurd_term(three: Trio) -> None:
         choice=ModelChoice(MAX_COUNT, "zzz", ("bad",)),
     )
     with trio.fail_after(10):
-        await three.say(seal(record, signer(3)))
+        await three.say(sign_record(record, signer(3)))
         await eventually(lambda: three.bad.peer_id in three.at_b.members)
     assert three.at_a.term < 100
     assert three.at_b.term < 100

@@ -162,7 +162,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_role("button", name="Settings of demo").press("Enter")
         expect(dialog.get_by_label("System prompt")).to_have_value(f"\n{EVIL}</textarea>")
         page.keyboard.press("Escape")
-        assert settings.table.of(settings.resolve("coder")).stop == ("\n\n", "END")
+        assert settings.table.for_model(settings.resolve("coder")).stop == ("\n\n", "END")
         page.get_by_role("button", name="Stop demo").press("Enter")
         expect(page.locator("#toast")).to_contain_text("Unloading demo")
         assert choices.choice.names == ()

@@ -7,16 +7,16 @@ from itertools import pairwise
 
 from hypothesis import strategies as st
 
-from pxd.planning.capacity import StageSizes, budget_of
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
+from pxd.planning.capacity import StageSizes, compute_budget
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
 
 SETTINGS = PlanSettings(weight_share=0.5, kv_share=0.3, min_kv_tokens=2)
-Allocator = Callable[[ModelCost, Sequence[NodeOffer], PlanSettings], tuple[Placement, ...]]
+Allocator = Callable[[ModelCost, Sequence[DeviceOffer], PlanSettings], tuple[Placement, ...]]
 
 
-def check(model: ModelCost, offers: Sequence[NodeOffer], placements: Sequence[Placement]) -> None:
+def check(model: ModelCost, offers: Sequence[DeviceOffer], placements: Sequence[Placement]) -> None:
     """Every placement covers the model once, no node is used twice or above its memory."""
-    rooms = {offer.id: budget_of(offer, model, SETTINGS) for offer in offers}
+    rooms = {offer.id: compute_budget(offer, model, SETTINGS) for offer in offers}
     sizes = StageSizes(model, SETTINGS.min_kv_tokens)
     nodes = [node for node, _, _ in joined(*placements)]
     assert len(set(nodes)) == len(nodes)
@@ -30,7 +30,7 @@ def check(model: ModelCost, offers: Sequence[NodeOffer], placements: Sequence[Pl
 
 
 def assert_order_does_not_matter(
-    allocate: Allocator, model: ModelCost, offers: Sequence[NodeOffer], shuffler: random.Random
+    allocate: Allocator, model: ModelCost, offers: Sequence[DeviceOffer], shuffler: random.Random
 ) -> None:
     shuffled = list(offers)
     shuffler.shuffle(shuffled)
@@ -55,18 +55,18 @@ def models(draw: st.DrawFn, most: int = 12) -> ModelCost:
     )
 
 
-def offers(most: int = 12) -> st.SearchStrategy[list[NodeOffer]]:
+def offers(most: int = 12) -> st.SearchStrategy[list[DeviceOffer]]:
     rows = st.tuples(st.integers(0, 160), st.floats(0, 10), st.one_of(st.none(), st.integers(0, 6)))
     return st.lists(rows, max_size=most).map(
         lambda drawn: [
-            NodeOffer(f"n{place}", memory, tflops, 0.0, limit)
+            DeviceOffer(f"n{place}", memory, tflops, 0.0, limit)
             for place, (memory, tflops, limit) in enumerate(drawn)
         ]
     )
 
 
 @st.composite
-def with_small_ends(draw: st.DrawFn, most: int = 7) -> tuple[ModelCost, list[NodeOffer]]:
+def with_small_ends(draw: st.DrawFn, most: int = 7) -> tuple[ModelCost, list[DeviceOffer]]:
     """Equal layers, ends of no more than one each, and no other limits: as in the vectors."""
     layers, size = draw(st.integers(2, 14)), draw(st.integers(4, 12))
     model = ModelCost(
@@ -80,6 +80,6 @@ def with_small_ends(draw: st.DrawFn, most: int = 7) -> tuple[ModelCost, list[Nod
     capacities = draw(st.lists(st.integers(2, layers + 1), min_size=1, max_size=most))
     rests = draw(st.integers(0, size - 1))
     return model, [
-        NodeOffer(f"n{place}", 2 * (capacity * size + rests), 10.0)
+        DeviceOffer(f"n{place}", 2 * (capacity * size + rests), 10.0)
         for place, capacity in enumerate(capacities)
     ]

@@ -9,7 +9,7 @@ from itertools import combinations, permutations, product
 
 import numpy as np
 
-from pxd.planning.auto.problem import Problem, Tables
+from pxd.planning.auto.problem import Problem, StepTimes
 
 Kinds = tuple[int, ...]
 
@@ -19,7 +19,7 @@ def best_objectives(problem: Problem) -> tuple[float, float]:
 
     For nodes that differ by nothing but their kind.
     """
-    assert problem.links.uniform
+    assert problem.links.is_uniform
     placement_value = cache(lambda kinds: _best_placement(problem, kinds))
 
     @cache
@@ -34,7 +34,7 @@ def best_objectives(problem: Problem) -> tuple[float, float]:
                 several = max(several, value + beside)
         return found, several
 
-    return best(tuple(sorted(problem.kinds)))
+    return best(tuple(sorted(problem.class_index)))
 
 
 def _with_first(kinds: Kinds) -> Iterator[tuple[Kinds, Kinds]]:
@@ -50,8 +50,10 @@ def _with_first(kinds: Kinds) -> Iterator[tuple[Kinds, Kinds]]:
 
 
 def _best_placement(problem: Problem, kinds: Kinds) -> float:
-    inner = range(1, problem.last)
-    cuts = np.array([(0, *some, problem.last) for some in combinations(inner, len(kinds) - 1)])
+    inner = range(1, problem.last_cut_index)
+    cuts = np.array(
+        [(0, *some, problem.last_cut_index) for some in combinations(inner, len(kinds) - 1)]
+    )
     if len(cuts) == 0:
         return 0.0
     return max(_best_of(problem, order, cuts) for order in set(permutations(kinds)))
@@ -60,26 +62,26 @@ def _best_placement(problem: Problem, kinds: Kinds) -> float:
 def _best_of(problem: Problem, order: Kinds, cuts: np.ndarray) -> float:
     stages = len(order)
     hidden = problem.model.hidden_size * problem.model.activation_bytes
-    onward = problem.links.transfer("one node", "another", hidden)
-    home = problem.links.transfer("another", "one node", 0)
+    onward = problem.links.transfer_seconds("one node", "another", hidden)
+    home = problem.links.transfer_seconds("another", "one node", 0)
     hops = (stages - 1) * onward + home if stages > 1 else 0.0
     rows = range(stages)
-    fits = np.all([problem.fits(order[i])[cuts[:, i], cuts[:, i + 1]] for i in rows], axis=0)
+    fits = np.all([problem.fit_table(order[i])[cuts[:, i], cuts[:, i + 1]] for i in rows], axis=0)
     requests = problem.request_bytes[cuts[:, 1:]] - problem.request_bytes[cuts[:, :-1]]
-    kv = np.array([problem.kind_list[kind].budget.kv for kind in order])
+    kv = np.array([problem.node_classes[kind].budget.kv_bytes for kind in order])
     room = np.floor(kv / np.maximum(requests, 1e-9)).min(axis=1)
     room = np.clip(room, 1, problem.workload.max_requests)
 
-    def seconds(tables: Tables) -> np.ndarray:
+    def seconds(tables: StepTimes) -> np.ndarray:
         (sums, beside, _), nodes = tables, np.array(order)[:, None]
         return sums[nodes, cuts[:, 1:].T] - sums[nodes, cuts[:, :-1].T] + beside[nodes]
 
-    token = seconds(problem.decode(1)).sum(axis=0) + hops
+    token = seconds(problem.decode_times(1)).sum(axis=0) + hops
     best = np.zeros(len(cuts))
     for waves, batch in product(range(1, stages + 1), (1, 2, 4, 8, 16, 32)):
         if waves < stages and batch > 1:
             continue
-        step = seconds(problem.balanced(batch))
+        step = seconds(problem.balancing_times(batch))
         speed = waves * batch / np.maximum(waves * step.max(axis=0), step.sum(axis=0) + hops)
         best = np.maximum(best, np.where(waves * batch <= room, speed, 0.0))
     value = best * np.minimum(1.0, problem.workload.token_limit_s / token) ** 2

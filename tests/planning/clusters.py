@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from pxd.planning.auto.cutting import score_placement
 from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import value_of
+from pxd.planning.auto.redundancy import total_score
 from pxd.planning.links import Link
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
-from pxd.planning.replan import can_serve, decide
-from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Workload
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
+from pxd.planning.replan import can_serve, replan
+from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs, Spare, Workload
 
 GIB = 1 << 30
 SETTINGS = PlanSettings(weight_share=0.75, kv_share=0.2)
@@ -27,12 +27,12 @@ MACHINES = {
 """Name: GiB of memory, TFLOP/s, GB/s."""
 
 
-def offer(node: str, machine: str) -> NodeOffer:
+def offer(node: str, machine: str) -> DeviceOffer:
     memory, tflops, bandwidth = MACHINES[machine]
-    return NodeOffer(id=node, memory=memory * GIB, tflops=tflops, bandwidth=bandwidth)
+    return DeviceOffer(id=node, memory=memory * GIB, tflops=tflops, bandwidth=bandwidth)
 
 
-def offers_of(machines: Sequence[str]) -> tuple[NodeOffer, ...]:
+def offers_of(machines: Sequence[str]) -> tuple[DeviceOffer, ...]:
     return tuple(offer(f"{name}-{place}", name) for place, name in enumerate(machines))
 
 
@@ -53,7 +53,7 @@ def model_of(layers: int, layer_gib: float = 2.99, **changes: object) -> ModelCo
 
 def inputs_of(
     model: ModelCost,
-    offers: Sequence[NodeOffer],
+    offers: Sequence[DeviceOffer],
     links: Sequence[Link] = (),
     workload: Workload | None = None,
 ) -> PlanInputs:
@@ -67,11 +67,11 @@ def inputs_of(
 
 
 @st.composite
-def random_offers(draw: st.DrawFn, least: int = 1, most: int = 7) -> tuple[NodeOffer, ...]:
+def random_offers(draw: st.DrawFn, least: int = 1, most: int = 7) -> tuple[DeviceOffer, ...]:
     """Machines of any size and speed, not only such as exist."""
     count = draw(st.integers(least, most))
     return tuple(
-        NodeOffer(
+        DeviceOffer(
             id=f"node-{place}",
             memory=draw(st.integers(2, 120)) * GIB,
             tflops=draw(st.sampled_from((5.0, 30.0, 82.6, 312.0))),
@@ -93,7 +93,7 @@ def random_models(draw: st.DrawFn, most_layers: int = 16) -> ModelCost:
 
 
 @st.composite
-def random_links(draw: st.DrawFn, offers: Sequence[NodeOffer]) -> tuple[Link, ...]:
+def random_links(draw: st.DrawFn, offers: Sequence[DeviceOffer]) -> tuple[Link, ...]:
     """None at all, or one between every two nodes."""
     if draw(st.booleans()):
         return ()
@@ -126,12 +126,14 @@ def replanned(
     spares: Sequence[Spare] = (),
     rebalance: bool = False,
 ) -> ClusterPlan:
-    return decide(
-        Basis(inputs=inputs, previous=tuple(previous), spares=tuple(spares), rebalance=rebalance)
+    return replan(
+        ReplanInputs(
+            inputs=inputs, previous=tuple(previous), spares=tuple(spares), rebalance=rebalance
+        )
     )
 
 
-def node_of(machines: Sequence[NodeOffer], node: str) -> NodeOffer:
+def node_of(machines: Sequence[DeviceOffer], node: str) -> DeviceOffer:
     return next(offer for offer in machines if offer.id == node)
 
 
@@ -171,4 +173,4 @@ def objective_of(inputs: PlanInputs, placements: Sequence[Placement]) -> float:
         if not can_serve(problem, placement):
             nodes = ", ".join(node for node, _, _ in placement)
             raise ValueError(f"the nodes {nodes} cannot serve the layers they are given")
-    return value_of([score_placement(problem, placement) for placement in placements])
+    return total_score([score_placement(problem, placement) for placement in placements])

@@ -13,11 +13,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pxd.control.imagined_nodes import imagined_node
-from pxd.control.inputs import inputs_for
+from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import Repository, entry_called
 from pxd.models.read_cost import scaled_cost
-from pxd.planning.auto.problem import Problem, Tables
+from pxd.planning.auto.problem import Problem, StepTimes
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
 from pxd.planning.speed import PREFILL_CHUNK
@@ -40,7 +40,7 @@ def _problem(row: Row) -> Problem:
     else:
         cost = entry.cost(Repository("", size=size))
     nodes = [
-        imagined_node(str(index), replace(find_machine(name), memory_gib=4096), ram_gib=64)
+        make_hypothetical_node(str(index), replace(find_machine(name), memory_gib=4096), ram_gib=64)
         for index, name in enumerate(row["machines"])
     ]
     links = (
@@ -48,27 +48,27 @@ def _problem(row: Row) -> Problem:
         for a, b in combinations(nodes, 2)
     )
     cost = replace(cost, splits=tuple(range(1, cost.layers)))
-    return Problem(replace(inputs_for("", cost, nodes), links=tuple(links)))
+    return Problem(replace(inputs_from_records("", cost, nodes), links=tuple(links)))
 
 
 def ratios(row: Row) -> dict[str, float]:
     """Predicted over measured speed, for `prompt_tps` and `decode_tps` if they are published."""
     problem = _problem(row)
     count = len(row["machines"])
-    order = [problem.index_of[str(index)] for index in range(count)]
-    ends = [problem.last * (index + 1) // count for index in range(count)]
-    offloaded = problem.sizes.experts(0, row.get("host_layers", 0))
+    order = [problem.node_index[str(index)] for index in range(count)]
+    ends = [problem.last_cut_index * (index + 1) // count for index in range(count)]
+    offloaded = problem.sizes.expert_bytes(0, row.get("host_layers", 0))
 
-    def seconds(tables: Tables, positions: int) -> float:
+    def seconds(tables: StepTimes, positions: int) -> float:
         stages = problem.stage_seconds(tables, order, ends).sum()
-        in_ram = offloaded * tables.offloaded_byte[problem.kinds[order[0]]]
-        return stages + in_ram + sum(problem.hops(order, positions))
+        in_ram = offloaded * tables.offloaded_byte_s[problem.class_index[order[0]]]
+        return stages + in_ram + sum(problem.hop_seconds(order, positions))
 
     chunk = math.ceil(row["prompt"] / math.ceil(row["prompt"] / PREFILL_CHUNK))
     depth = row["depth"] + row["prompt"] / 2
     predicted = {
-        "prompt_tps": chunk / seconds(problem.prefill(chunk, depth), chunk),
-        "decode_tps": 1 / seconds(problem.decode(1, depth), 1),
+        "prompt_tps": chunk / seconds(problem.prefill_times(chunk, depth), chunk),
+        "decode_tps": 1 / seconds(problem.decode_times(1, depth), 1),
     }
     return {metric: speed / row[metric] for metric, speed in predicted.items() if row[metric]}
 

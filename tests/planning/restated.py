@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from functools import cache
 
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
 
 Choice = tuple[float, int | None, tuple[int, ...], int]
 """Stages in all, the open pipeline that a node is given to (None: to nobody, -1: to a new one),
@@ -17,19 +17,21 @@ and the residuals and finished pipelines after that."""
 
 class Restated:
     def __init__(
-        self, model: ModelCost, offers: Sequence[NodeOffer], settings: PlanSettings
+        self, model: ModelCost, offers: Sequence[DeviceOffer], settings: PlanSettings
     ) -> None:
         self.model, self.settings = model, settings
         self.layers = model.layers
         self.nodes = sorted(offers, key=lambda offer: (-self.capacity(offer), offer.id))
 
-    def capacity(self, offer: NodeOffer, *, embedding: bool = False, lm_head: bool = False) -> int:
+    def capacity(
+        self, offer: DeviceOffer, *, embedding: bool = False, lm_head: bool = False
+    ) -> int:
         room = math.floor(offer.memory * self.settings.weight_share)
         room -= self.model.embedding_bytes * embedding
         room -= self.model.lm_head_bytes * (lm_head and not (embedding and self.model.tied))
         return max(0, math.floor(room / self.model.layer_bytes[0]))
 
-    def filled(self, nodes: Sequence[NodeOffer]) -> Placement:
+    def filled(self, nodes: Sequence[DeviceOffer]) -> Placement:
         ends = [(node is nodes[0], node is nodes[-1]) for node in nodes]
         rooms = [
             self.capacity(n, embedding=a, lm_head=b) for n, (a, b) in zip(nodes, ends, strict=True)
@@ -61,7 +63,7 @@ class Restated:
             placements.append(self.filled(members))
         return placements
 
-    def _first(self, left: Sequence[NodeOffer]) -> int:
+    def _first(self, left: Sequence[DeviceOffer]) -> int:
         total = sum(self.capacity(node) for node in left)
         alone = [self.capacity(node, embedding=True, lm_head=True) for node in left]
         if total - self.layers < self.layers + 1:
@@ -69,7 +71,7 @@ class Restated:
         fitting = [i for i, c in enumerate(alone) if c >= self.layers and total - c >= self.layers]
         return max(fitting, default=0)
 
-    def _taken(self, node: NodeOffer, missing: int, *, first: bool) -> int:
+    def _taken(self, node: DeviceOffer, missing: int, *, first: bool) -> int:
         taken = self.capacity(node, embedding=first)
         return taken if taken < missing else self.capacity(node, embedding=first, lm_head=True)
 

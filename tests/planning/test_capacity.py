@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.planning.capacity import Budget, StageSizes, budget_of, max_copies
-from pxd.planning.model import NodeOffer, PlanSettings
+from pxd.planning.capacity import Budget, StageSizes, compute_budget, max_replicas
+from pxd.planning.model import DeviceOffer, PlanSettings
 
 from .clusters import GIB, SETTINGS, model_of
 
@@ -16,30 +16,35 @@ MODEL = model_of(4)
 def test_a_stage_gets_what_the_daemon_its_executor_and_other_models_leave(
     memory: int, taken: int
 ) -> None:
-    offer = NodeOffer("n", memory, taken=taken, reserved=100, overhead=20)
-    budget = budget_of(offer, MODEL, PlanSettings(working_bytes=3))
-    assert budget.weights == budget.kv == budget.total == max(0, memory - taken - 123)
+    offer = DeviceOffer("n", memory, taken=taken, reserved=100, overhead=20)
+    budget = compute_budget(offer, MODEL, PlanSettings(working_bytes=3))
+    assert (
+        budget.weight_bytes == budget.kv_bytes == budget.total_bytes == max(0, memory - taken - 123)
+    )
 
 
 def test_how_often_the_layers_fit_at_most() -> None:
-    whole = NodeOffer("n", 19 * GIB)
-    assert budget_of(whole, MODEL, SETTINGS).weights > 4 * 2.99 * GIB + 2 * GIB
-    assert max_copies((), MODEL, SETTINGS) == 0
-    assert max_copies((whole,), MODEL, SETTINGS) == 1
-    assert max_copies((whole, replace(whole, max_layers=3)), MODEL, SETTINGS) == 1
-    assert max_copies((replace(whole, memory=18 * GIB),), MODEL, SETTINGS) == 0
-    assert max_copies((whole,) * 3, MODEL, SETTINGS) == 3
+    whole = DeviceOffer("n", 19 * GIB)
+    assert compute_budget(whole, MODEL, SETTINGS).weight_bytes > 4 * 2.99 * GIB + 2 * GIB
+    assert max_replicas((), MODEL, SETTINGS) == 0
+    assert max_replicas((whole,), MODEL, SETTINGS) == 1
+    assert max_replicas((whole, replace(whole, max_layers=3)), MODEL, SETTINGS) == 1
+    assert max_replicas((replace(whole, memory=18 * GIB),), MODEL, SETTINGS) == 0
+    assert max_replicas((whole,) * 3, MODEL, SETTINGS) == 3
 
 
 def test_a_stage_must_have_room_for_the_state_of_one_request() -> None:
     model = replace(
         MODEL, kv_bytes_per_token=(0, 0, 0, 2), state_bytes=(500, 500, 500, 0), hidden_size=1
     )
-    sizes, budget = StageSizes(model, 128), Budget(weights=1 << 50, kv=1256, layers=4)
+    sizes, budget = (
+        StageSizes(model, 128),
+        Budget(weight_bytes=1 << 50, kv_bytes=1256, max_layers=4),
+    )
     assert [sizes.fits(budget, start, 4) for start in range(3)] == [False, True, True]
     assert not sizes.fits(budget, 0, 3)
 
 
 def test_a_gguf_models_wide_hidden_state_costs_no_kv() -> None:
     model = replace(MODEL, kv_bytes_per_token=(0, 0, 3, 2), hidden_size=16_384, gguf=True)
-    assert StageSizes(model, 640).min_kv(0, 4) == 640 * 5
+    assert StageSizes(model, 640).min_kv_bytes(0, 4) == 640 * 5

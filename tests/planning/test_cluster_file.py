@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, parse_cluster
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
-from pxd.planning.model import NodeOffer
+from pxd.planning.model import DeviceOffer
 
 CARD = {"tflops_fp16": 165.0, "memory_gib": 24, "memory_bandwidth_gbps": 1008}
 A = {"id": "a", **CARD}
@@ -32,7 +32,9 @@ def refusal(raw: bytes) -> str:
 
 def test_specifications_are_those_of_one_gpu() -> None:
     found = parse_cluster(cluster({**A, "device": "cuda", "num_gpus": 2}))
-    assert found.offers == (NodeOffer("a", 48 << 30, 330.0, 2016.0, kind="cuda", executor="torch"),)
+    assert found.offers == (
+        DeviceOffer("a", 48 << 30, 330.0, 2016.0, kind="cuda", executor="torch"),
+    )
     assert found.machines == {"a": "2x cuda 24 GiB"}
 
 
@@ -51,7 +53,7 @@ def test_own_specifications_go_before_those_of_the_catalog() -> None:
     found = parse_cluster(cluster({**B, "memory_gib": 48}))
     expected = find_machine("rtx-4090")
     assert found.offers == (
-        NodeOffer(
+        DeviceOffer(
             "b", 48 << 30, expected.tflops, expected.bandwidth, kind="cuda", executor="torch"
         ),
     )

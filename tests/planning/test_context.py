@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.planning.context import settings_for
+from pxd.planning.context import make_plan_settings
 from pxd.planning.forecast import forecast
-from pxd.planning.model import AGENT_CONTEXT, Experts, ModelCost, NodeOffer
+from pxd.planning.model import AGENT_CONTEXT, DeviceOffer, Experts, ModelCost
 from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.views.shortage import explain_shortage
 
@@ -28,17 +28,17 @@ MIXTURE = replace(DENSE, experts=(Experts(total=96, active=4, bytes_each=10 * MI
 FINE = replace(
     DENSE, layer_bytes=(GIB // 8,) * 64, kv_bytes_per_token=(1024,) * 64, splits=tuple(range(1, 64))
 )
-HOST = NodeOffer("host", 32 * GIB, 1.0, 50.0, fallback=True)
+HOST = DeviceOffer("host", 32 * GIB, 1.0, 50.0, fallback=True)
 
 
-def node(name: str, gib: float, bandwidth: float = 1000.0) -> NodeOffer:
-    return NodeOffer(name, int(gib * GIB), bandwidth / 10, bandwidth)
+def node(name: str, gib: float, bandwidth: float = 1000.0) -> DeviceOffer:
+    return DeviceOffer(name, int(gib * GIB), bandwidth / 10, bandwidth)
 
 
 def plan(
-    *offers: NodeOffer, model: ModelCost = DENSE, context: int = 0, pipelines: int = 1
+    *offers: DeviceOffer, model: ModelCost = DENSE, context: int = 0, pipelines: int = 1
 ) -> ClusterPlan:
-    settings = replace(settings_for(model, context), working_bytes=0)
+    settings = replace(make_plan_settings(model, context), working_bytes=0)
     return forecast(PlanInputs(model=model, offers=offers, settings=settings), pipelines).plan
 
 

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.control.imagined_nodes import imagined_node
-from pxd.control.inputs import inputs_for, without_machine
+from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.inputs import inputs_from_records, without_machine
 from pxd.models.catalog import entry_called
 from pxd.planning.auto.problem import Problem
 from pxd.planning.forecast import forecast
@@ -39,9 +39,10 @@ def gguf_cost(name: str) -> ModelCost:
 
 def household(model: str, *machines: str) -> PlanInputs:
     nodes = [
-        imagined_node(str(n), find_machine(name), ram_gib=64) for n, name in enumerate(machines)
+        make_hypothetical_node(str(n), find_machine(name), ram_gib=64)
+        for n, name in enumerate(machines)
     ]
-    return inputs_for(model, gguf_cost(model), nodes)
+    return inputs_from_records(model, gguf_cost(model), nodes)
 
 
 @st.composite
@@ -51,12 +52,14 @@ def households(draw: st.DrawFn, max_machines: int) -> PlanInputs:
         machine = find_machine(draw(st.sampled_from(MACHINES)))
         num_gpus = draw(st.sampled_from((1, 1, 2))) if machine.device == "cuda" else 1
         nodes.append(
-            imagined_node(str(index), machine, num_gpus, draw(st.sampled_from((0, 16, 64))))
+            make_hypothetical_node(
+                str(index), machine, num_gpus, draw(st.sampled_from((0, 16, 64)))
+            )
         )
     links = (Link(a.id, b.id, *draw(st.sampled_from(LINKS))) for a, b in combinations(nodes, 2))
     cost = gguf_cost(draw(st.sampled_from(MODELS)))
     context = draw(st.sampled_from((8192, 65_536)))
-    return replace(inputs_for("", cost, nodes, context), links=tuple(links))
+    return replace(inputs_from_records("", cost, nodes, context), links=tuple(links))
 
 
 def session_s(inputs: PlanInputs) -> float:
@@ -69,13 +72,13 @@ def brute_force(inputs: PlanInputs) -> float:
     problem = Problem(inputs)
     timer = SessionTimer(problem)
     best = math.inf
-    for count in range(1, len(problem.nodes) + 1):
-        for inner in combinations(range(1, problem.last), count - 1):
-            ends = (*inner, problem.last)
-            for order in permutations(range(len(problem.nodes)), count):
+    for count in range(1, len(problem.node_ids) + 1):
+        for inner in combinations(range(1, problem.last_cut_index), count - 1):
+            ends = (*inner, problem.last_cut_index)
+            for order in permutations(range(len(problem.node_ids)), count):
                 stages = zip(order, (0, *inner), ends, strict=True)
-                if all(problem.fits(problem.kinds[node])[a, b] for node, a, b in stages):
-                    best = min(best, timer.seconds(order, ends))
+                if all(problem.fit_table(problem.class_index[node])[a, b] for node, a, b in stages):
+                    best = min(best, timer.session_seconds(order, ends))
     return best
 
 
@@ -100,9 +103,12 @@ def test_the_plan_is_within_five_percent_of_brute_force(
 
 
 def test_a_stage_on_a_cpu_may_relieve_a_slow_gpu_elsewhere() -> None:
-    nodes = [imagined_node(name, find_machine(name), ram_gib=16) for name in ("rtx-3090", "m1-8")]
+    nodes = [
+        make_hypothetical_node(name, find_machine(name), ram_gib=16)
+        for name in ("rtx-3090", "m1-8")
+    ]
     cost = replace(gguf_cost("gemma4:31b"), splits=(1, 2, 7, 45, 49, 51, 54))
-    inputs = inputs_for("", cost, nodes, 65_536)
+    inputs = inputs_from_records("", cost, nodes, 65_536)
     assert session_s(inputs) <= brute_force(inputs) * 1.05
 
 

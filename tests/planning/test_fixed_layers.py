@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.planning.context import settings_for
-from pxd.planning.model import ModelCost, NodeOffer, Placement, offer_id
-from pxd.planning.replan import decide, with_kept_context
-from pxd.planning.result import Basis, PlanInputs
+from pxd.planning.context import make_plan_settings
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, make_device_id
+from pxd.planning.replan import choose_replan_context, replan
+from pxd.planning.result import PlanInputs, ReplanInputs
 from pxd.views.shortage import explain_shortage
 from tests.planning.clusters import GIB, model_of, objective_of, placements_of
 
@@ -23,20 +23,20 @@ def machine(
     fixed: tuple[int, int] | None = None,
     speed: float = 100,
     device: int = 0,
-) -> NodeOffer:
+) -> DeviceOffer:
     """It has memory for so many `layers` of `MODEL`."""
-    memory = layers * GIB + settings_for(MODEL).working_bytes + GIB // 2
-    return NodeOffer(
-        offer_id(name, device), memory, speed, speed, device=device, fixed_layers=fixed
+    memory = layers * GIB + make_plan_settings(MODEL).working_bytes + GIB // 2
+    return DeviceOffer(
+        make_device_id(name, device), memory, speed, speed, device=device, fixed_layers=fixed
     )
 
 
 def planned(
-    *offers: NodeOffer, previous: Sequence[Placement] = (), model: ModelCost = MODEL
+    *offers: DeviceOffer, previous: Sequence[Placement] = (), model: ModelCost = MODEL
 ) -> tuple[tuple[Placement, ...], str]:
-    inputs = PlanInputs(model=model, offers=offers, settings=settings_for(model))
-    basis = with_kept_context(Basis(inputs=inputs, previous=tuple(previous)))
-    plan = decide(basis)
+    inputs = PlanInputs(model=model, offers=offers, settings=make_plan_settings(model))
+    basis = choose_replan_context(ReplanInputs(inputs=inputs, previous=tuple(previous)))
+    plan = replan(basis)
     objective_of(basis.inputs, placements_of(plan))  # Raises unless they fit.
     assert not plan.spares
     return placements_of(plan), explain_shortage(plan.shortage, {}) if plan.shortage else ""
@@ -82,7 +82,7 @@ def test_the_context_gives_way_to_fixed_layers() -> None:
         (machine("anna", 8, (0, 6)), "overlap"),
     ],
 )
-def test_what_is_missing_is_said(anna: NodeOffer, why: str) -> None:
+def test_what_is_missing_is_said(anna: DeviceOffer, why: str) -> None:
     ben = replace(machine("ben", 8, (5, 8)), skips_layers=False)
     placements, said = planned(
         anna, ben, machine("carl", 8), model=replace(MODEL, splits=(2, 4, 5, 6))

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.planning.links import Link
-from pxd.planning.model import Experts, MeasuredSpeed, ModelCost, NodeOffer
-from pxd.planning.replan import decide
-from pxd.planning.result import Basis, PlanInputs
+from pxd.planning.model import DeviceOffer, Experts, MeasuredSpeed, ModelCost
+from pxd.planning.replan import replan
+from pxd.planning.result import PlanInputs, ReplanInputs
 
 from .clusters import SETTINGS
 
@@ -49,7 +49,7 @@ def all_inputs(draw: st.DrawFn) -> PlanInputs:
     layers = st.integers(0, 6)
     measured = st.one_of(st.none(), st.builds(MeasuredSpeed, layers, layers, SECONDS, SECONDS))
     offers = [
-        NodeOffer(
+        DeviceOffer(
             name,
             memory=draw(SIZES),
             tflops=draw(SPEEDS),
@@ -71,7 +71,7 @@ def all_inputs(draw: st.DrawFn) -> PlanInputs:
 def test_no_values_keep_a_plan_from_being_made(inputs: PlanInputs) -> None:
     assert inputs.model.is_consistent
     with np.errstate(all="ignore"):
-        plan = decide(Basis(inputs=inputs, rebalance=True))
+        plan = replan(ReplanInputs(inputs=inputs, rebalance=True))
     nodes = [stage.node for line in plan.pipelines for stage in line.stages]
     assert len(set(nodes)) == len(nodes)
     assert bool(plan.pipelines) != (plan.shortage is not None)

@@ -1,5 +1,5 @@
-from pxd.planning.context import settings_for
-from pxd.planning.model import ModelCost, NodeOffer, PlanSettings, Shortage
+from pxd.planning.context import make_plan_settings
+from pxd.planning.model import DeviceOffer, ModelCost, PlanSettings, Shortage
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PlanInputs
 from pxd.views.shortage import explain_shortage, in_gib
@@ -8,7 +8,7 @@ GIB = 2**30
 SETTINGS = PlanSettings(weight_share=0.5, kv_share=0.5, min_kv_tokens=0)
 
 
-def shortage(layers: int, layer_bytes: int, *nodes: NodeOffer) -> Shortage:
+def shortage(layers: int, layer_bytes: int, *nodes: DeviceOffer) -> Shortage:
     model = ModelCost(
         layer_bytes=(layer_bytes,) * layers,
         embedding_bytes=0,
@@ -24,7 +24,7 @@ def shortage(layers: int, layer_bytes: int, *nodes: NodeOffer) -> Shortage:
 
 
 def test_too_little_memory() -> None:
-    found = shortage(8, GIB, NodeOffer("a", 5 * GIB), NodeOffer("b", 6 * GIB))
+    found = shortage(8, GIB, DeviceOffer("a", 5 * GIB), DeviceOffer("b", 6 * GIB))
     assert explain_shortage(found, {}) == (
         "the model needs 16.0 GiB of memory, the 2 nodes offer 11.0 GiB: 5.0 GiB short"
     )
@@ -33,7 +33,7 @@ def test_too_little_memory() -> None:
 
 
 def test_the_offer_is_that_of_the_table_whatever_other_models_take() -> None:
-    found = shortage(2, GIB, NodeOffer("a", 5 * GIB, taken=4 * GIB), NodeOffer("b", GIB))
+    found = shortage(2, GIB, DeviceOffer("a", 5 * GIB, taken=4 * GIB), DeviceOffer("b", GIB))
     assert "the 2 nodes offer 6.0 GiB, of which other models leave 2.0 GiB:" in explain_shortage(
         found, {}
     )
@@ -50,7 +50,7 @@ def test_no_context_is_suggested_beyond_the_models_own() -> None:
         context=8192,
     )
     inputs = PlanInputs(
-        model=model, offers=(NodeOffer("a", 4 * GIB),), settings=settings_for(model, 2**20)
+        model=model, offers=(DeviceOffer("a", 4 * GIB),), settings=make_plan_settings(model, 2**20)
     )
     assert explain_shortage(plan_cluster(inputs).shortage, {}).endswith(
         "`--context 8192` would fit"
@@ -58,7 +58,7 @@ def test_no_context_is_suggested_beyond_the_models_own() -> None:
 
 
 def test_nodes_that_spread_weights_out_need_more_memory() -> None:
-    found = shortage(8, GIB, NodeOffer("a", 16 * GIB, expansion=2.0))
+    found = shortage(8, GIB, DeviceOffer("a", 16 * GIB, expansion=2.0))
     assert explain_shortage(found, {}) == (
         "the model needs 32.0 GiB of memory, the node offers 16.0 GiB: 16.0 GiB short"
     )
@@ -66,14 +66,14 @@ def test_nodes_that_spread_weights_out_need_more_memory() -> None:
 
 
 def test_tiny_sizes_stay_readable() -> None:
-    found = shortage(5, 333_000, NodeOffer("a", 1_070_000))
+    found = shortage(5, 333_000, DeviceOffer("a", 1_070_000))
     assert explain_shortage(found, {}) == (
         "the model needs 0.0032 GiB of memory, the node offers 0.0010 GiB: 0.0022 GiB short"
     )
 
 
 def test_a_small_gap_between_large_sizes_shows_in_all_of_them() -> None:
-    found = shortage(8, GIB, NodeOffer("a", 16 * GIB - 5_000_000))
+    found = shortage(8, GIB, DeviceOffer("a", 16 * GIB - 5_000_000))
     assert explain_shortage(found, {}) == (
         "the model needs 16.0000 GiB of memory, the node offers 15.9953 GiB: 0.0047 GiB short"
     )
@@ -87,7 +87,7 @@ def test_no_nodes() -> None:
 
 def test_layer_limits() -> None:
     found = shortage(
-        6, GIB, NodeOffer("a", 99 * GIB, max_layers=3), NodeOffer("b", 99 * GIB, max_layers=2)
+        6, GIB, DeviceOffer("a", 99 * GIB, max_layers=3), DeviceOffer("b", 99 * GIB, max_layers=2)
     )
     assert explain_shortage(found, {}) == (
         "1 of 6 layers do not fit: the 2 nodes are limited to 5 by `--max-layers`"
@@ -96,7 +96,7 @@ def test_layer_limits() -> None:
 
 
 def test_layers_that_fit_in_sum_only() -> None:
-    found = shortage(3, 2 * GIB, NodeOffer("a", 6 * GIB), NodeOffer("b", 6 * GIB))
+    found = shortage(3, 2 * GIB, DeviceOffer("a", 6 * GIB), DeviceOffer("b", 6 * GIB))
     assert explain_shortage(found, {}) == (
         "the model needs 12.0 GiB of memory and the 2 nodes offer 12.0 GiB, but 1 of 3 layers "
         "(4.0 GiB) do not fit, however it is split"

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.context import for_tokens
+from pxd.planning.context import with_exact_context
 from pxd.planning.links import Link
-from pxd.planning.model import AGENT_CONTEXT, NodeOffer, Placement
+from pxd.planning.model import AGENT_CONTEXT, DeviceOffer, Placement
 from pxd.planning.planner import plan_cluster
-from pxd.planning.replan import MOVE_GAIN, decide
-from pxd.planning.result import Basis, ClusterPlan, PlanInputs, Spare, Strategy, Workload
+from pxd.planning.replan import MOVE_GAIN, replan
+from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs, Spare, Strategy, Workload
 from tests.planning.clusters import (
     GIB,
     check_plan,
@@ -109,9 +109,9 @@ def test_the_objective_of_pipelines_is_that_of_their_plan(inputs: PlanInputs) ->
 @given(random_inputs(), st.sampled_from(("greedy", "dp")))
 def test_a_rebalance_leaves_nothing_large_to_gain(inputs: PlanInputs, strategy: Strategy) -> None:
     before = plan_cluster(inputs, strategy)
-    basis = Basis(inputs=inputs, max_pipelines=1, rebalance=True)
-    after = decide(msgspec.structs.replace(basis, previous=placements_of(before)))
-    assert session_s(after) <= min(session_s(before), 1.3 * session_s(decide(basis)))
+    basis = ReplanInputs(inputs=inputs, max_pipelines=1, rebalance=True)
+    after = replan(msgspec.structs.replace(basis, previous=placements_of(before)))
+    assert session_s(after) <= min(session_s(before), 1.3 * session_s(replan(basis)))
 
 
 def test_no_objective_without_memory_or_without_the_node() -> None:
@@ -127,7 +127,7 @@ def test_no_objective_without_memory_or_without_the_node() -> None:
 
 
 def for_agents(inputs: PlanInputs) -> PlanInputs:
-    return for_tokens(inputs, AGENT_CONTEXT)
+    return with_exact_context(inputs, AGENT_CONTEXT)
 
 
 def test_a_small_gain_is_not_worth_loading_anything() -> None:
@@ -138,7 +138,7 @@ def test_a_small_gain_is_not_worth_loading_anything() -> None:
 
 
 SLOW_AND_FAST = inputs_of(
-    model_of(20), (offer("fast", "a100-80g"), NodeOffer("slow", 80 * GIB, 30.0, 400.0))
+    model_of(20), (offer("fast", "a100-80g"), DeviceOffer("slow", 80 * GIB, 30.0, 400.0))
 )
 
 
@@ -240,12 +240,12 @@ def test_pipelines_of_another_model_are_planned_anew() -> None:
     assert plan.pipelines
 
 
-def basis_of(inputs: PlanInputs, *, rebalance: bool) -> Basis:
+def basis_of(inputs: PlanInputs, *, rebalance: bool) -> ReplanInputs:
     """After the first node's death, with the second best plan before it."""
     before = plan_cluster(inputs, "greedy")
     left = without(inputs, inputs.offers[0].id)
     previous, spares = placements_of(before), before.spares
-    return Basis(inputs=left, previous=previous, spares=spares, rebalance=rebalance)
+    return ReplanInputs(inputs=left, previous=previous, spares=spares, rebalance=rebalance)
 
 
 @given(random_inputs(), st.booleans(), st.randoms(use_true_random=False))
@@ -253,20 +253,20 @@ def test_everybody_decides_the_same(
     inputs: PlanInputs, rebalance: bool, shuffler: random.Random
 ) -> None:
     basis = basis_of(inputs, rebalance=rebalance)
-    received = msgspec.msgpack.decode(msgspec.msgpack.encode(basis), type=Basis)
+    received = msgspec.msgpack.decode(msgspec.msgpack.encode(basis), type=ReplanInputs)
     assert received == basis
-    decided = decide(basis)
-    assert decide(received) == decided
+    decided = replan(basis)
+    assert replan(received) == decided
     offers, links, spares = list(inputs.offers[1:]), list(inputs.links), list(basis.spares)
     for each in (offers, links, spares):
         shuffler.shuffle(each)
-    shuffled = Basis(
+    shuffled = ReplanInputs(
         inputs=msgspec.structs.replace(basis.inputs, offers=tuple(offers), links=tuple(links)),
         previous=basis.previous,
         spares=tuple(spares),
         rebalance=rebalance,
     )
-    assert decide(shuffled) == decided
+    assert replan(shuffled) == decided
 
 
 @settings(max_examples=20, deadline=None)
@@ -281,8 +281,8 @@ def test_other_bandwidths_and_distances_alone_move_nothing(
         Link(a, b, data.draw(rtts), data.draw(bandwidths)) for a, b in combinations(names, 2)
     )
     measured = msgspec.structs.replace(inputs, links=links)
-    basis = Basis(inputs=measured, previous=placements_of(plan), spares=plan.spares)
-    after = decide(basis)
+    basis = ReplanInputs(inputs=measured, previous=placements_of(plan), spares=plan.spares)
+    after = replan(basis)
     assert placements_of(after) == placements_of(plan)
     assert after.spares == plan.spares
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pxd.planning.links import Links
-from pxd.planning.model import NodeOffer, Placement
+from pxd.planning.model import DeviceOffer, Placement
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
 from tests.planning.clusters import check_plan, placements_of, replanned
@@ -28,10 +28,10 @@ class Cluster:
 
     def __init__(self, script: dict[str, Any], strategy: Strategy) -> None:
         self.model, self.strategy = model(script["L"]), strategy
-        self.nodes: dict[str, NodeOffer] = {}
+        self.nodes: dict[str, DeviceOffer] = {}
         self.plan = ClusterPlan()
 
-    def join(self, *nodes: NodeOffer) -> None:
+    def join(self, *nodes: DeviceOffer) -> None:
         self.nodes |= {node.id: node for node in nodes}
         self._follow()
 

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from pxd.planning.auto.cutting import LoadedRanges, score_placement
 from pxd.planning.auto.problem import Problem
-from pxd.planning.model import ModelCost, NodeOffer, Placement
-from pxd.planning.spares import stand_by
+from pxd.planning.model import DeviceOffer, ModelCost, Placement
+from pxd.planning.spares import assign_spares
 from tests.planning.clusters import GIB, inputs_of, model_of, offer
 
 EIGHT = model_of(8)
@@ -15,7 +15,7 @@ HELD: LoadedRanges = {}
 
 def standing(
     placements: Sequence[Placement],
-    spares: Sequence[NodeOffer],
+    spares: Sequence[DeviceOffer],
     held: LoadedRanges = HELD,
     model: ModelCost = EIGHT,
 ) -> dict[str, tuple[int, int]]:
@@ -23,11 +23,11 @@ def standing(
     used = [offer(node, "rtx4090") for placement in placements for node, _, _ in placement]
     problem = Problem(inputs_of(model, (*used, *spares)))
     cuts = [score_placement(problem, placement) for placement in placements]
-    found = stand_by(problem, cuts, [spare.id for spare in spares], held)
+    found = assign_spares(problem, cuts, [spare.id for spare in spares], held)
     return {spare.node: (spare.start, spare.end) for spare in found}
 
 
-def card(node: str) -> NodeOffer:
+def card(node: str) -> DeviceOffer:
     return offer(node, "rtx4090")
 
 
@@ -60,8 +60,8 @@ def test_who_holds_what_is_no_longer_of_use_stands_by_as_others_do() -> None:
 
 def test_small_nodes_stand_by_for_stages_that_they_can_hold() -> None:
     short: Placement = (("a", 0, 5), ("b", 5, 7), ("c", 7, 8))
-    small = NodeOffer("small", 6 * GIB, 50.0, 500.0)
-    tiny = NodeOffer("tiny", GIB, 50.0, 500.0)
+    small = DeviceOffer("small", 6 * GIB, 50.0, 500.0)
+    tiny = DeviceOffer("tiny", GIB, 50.0, 500.0)
     assert standing([short], [small, tiny]) == {"small": (7, 8), "tiny": (0, 0)}
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from pxd.planning.cost.reference import read_cost_fields, to_model_cost
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
 
 VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parent / "data" / "allocation_vectors.json").read_text()
@@ -25,11 +25,11 @@ def model(layers: int) -> ModelCost:
     return to_model_cost(read_cost_fields({**VECTORS["model"]["fields"], "num_layers": layers}))
 
 
-def offer(node: str, tflops: float, memory_gib: float) -> NodeOffer:
-    return NodeOffer(id=node, memory=int(memory_gib * 2**30), tflops=tflops)
+def offer(node: str, tflops: float, memory_gib: float) -> DeviceOffer:
+    return DeviceOffer(id=node, memory=int(memory_gib * 2**30), tflops=tflops)
 
 
-def offers(gpus: Iterable[str]) -> list[NodeOffer]:
+def offers(gpus: Iterable[str]) -> list[DeviceOffer]:
     """One node per GPU, named after its kind and place: "rtx4090.2"."""
     return [
         offer(f"{gpu}.{place}", GPUS[gpu]["tflops_fp16"], GPUS[gpu]["memory_gb"])

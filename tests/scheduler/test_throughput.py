@@ -5,10 +5,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from pxd.planning.auto.estimate import estimate, score
+from pxd.planning.auto.estimate import estimate_pipeline, score_pipeline
 from pxd.planning.auto.problem import Problem
 from pxd.planning.links import Link
-from pxd.planning.model import ModelCost, NodeOffer
+from pxd.planning.model import DeviceOffer, ModelCost
 from pxd.planning.result import PlanInputs, Workload
 from pxd.planning.session import SessionTimer
 from pxd.scheduler.batch import PlannedStep
@@ -26,7 +26,7 @@ PROMPT, OUTPUT = 64, 200
 def problem(stages: int, rtt: float, speeds: Sequence[float]) -> Problem:
     nodes = [f"n{place}" for place in range(stages)]
     offers = [
-        NodeOffer(id=node, memory=4 * GIB, tflops=speed, bandwidth=20 * speed)
+        DeviceOffer(id=node, memory=4 * GIB, tflops=speed, bandwidth=20 * speed)
         for node, speed in zip(nodes, speeds, strict=True)
     ]
     links = [Link(a, b, rtt=rtt) for a in nodes for b in nodes if a != b]
@@ -52,7 +52,7 @@ def problem(stages: int, rtt: float, speeds: Sequence[float]) -> Problem:
 
 def tokens_per_s(problem: Problem, order: Sequence[int], ends: Sequence[int], count: int) -> float:
     """Of `count` requests, from when all decode until the first of them ends."""
-    hops = problem.hops(order)
+    hops = problem.hop_seconds(order)
     scheduler = Scheduler(
         scheduler_config(kv_tokens=100_000, max_in_flight=len(order), prefix_cache=False)
     )
@@ -93,7 +93,7 @@ def _arrival(
 ) -> float:
     """When the tokens of a step that is sent now are back at the head."""
     rows = max(1, len(step.rows))
-    for stage, seconds in enumerate(problem.stage_seconds(problem.decode(rows), order, ends)):
+    for stage, seconds in enumerate(problem.stage_seconds(problem.decode_times(rows), order, ends)):
         now = free[stage] = max(now, free[stage]) + float(seconds)
         now += hops[stage]
     return now
@@ -105,10 +105,10 @@ def test_the_planners_throughput_is_reached(speeds: tuple[float, ...], rtt: floa
     given = problem(len(speeds), rtt, speeds)
     order = range(len(speeds))
     ends = [LAYERS * (place + 1) // len(speeds) for place in order]
-    ends = [given.cut_at[end] for end in ends]
-    promised = score(given, order, ends)
-    reached = tokens_per_s(given, order, ends, promised.requests)
+    ends = [given.cut_index[end] for end in ends]
+    promised = score_pipeline(given, order, ends)
+    reached = tokens_per_s(given, order, ends, promised.num_requests)
     assert reached == pytest.approx(
-        estimate(given, SessionTimer(given), promised).tokens_per_s, rel=0.05
+        estimate_pipeline(given, SessionTimer(given), promised).tokens_per_s, rel=0.05
     )
     assert tokens_per_s(given, order, ends, 1) < 1.01 / promised.token_s

@@ -527,7 +527,9 @@ class ServingCluster:
         """One pipeline over the named nodes, or devices like "a#1", in order, with equal ranges."""
         size = LAYERS // len(names)
         stages = tuple(
-            StagePlan.on(name, i * size, LAYERS if i + 1 == len(names) else (i + 1) * size)
+            StagePlan.from_device_id(
+                name, i * size, LAYERS if i + 1 == len(names) else (i + 1) * size
+            )
             for i, name in enumerate(names)
         )
         pipeline = PipelinePlan(pipeline_id("sums", "", stages), stages)

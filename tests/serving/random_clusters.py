@@ -116,7 +116,7 @@ class RandomCluster(ServingCluster):
 
     async def publish_plan(self, plan: Plan) -> None:
         for name, node in self.nodes.items():
-            if self.members[name].live:
+            if self.members[name].is_live:
                 node.take(plan)
 
     def serve(self, name: str, context: int) -> None:
@@ -189,7 +189,7 @@ async def check_cluster(
             # Memory is near what the weights need. The second model takes KV from the first.
             cost = (await sources[0].spec(name, ModelOptions())).cost
             tokens = rng.randrange(0, 400) if found else rng.randrange(300, 900)
-            size = cost.total_bytes + StageSizes(cost, tokens).min_kv(0, cost.layers)
+            size = cost.total_bytes + StageSizes(cost, tokens).min_kv_bytes(0, cost.layers)
             for node, member in cluster.members.items():
                 devices = member.record.devices
                 more = int(size / needed * rng.uniform(0.8, 1.4) / len(devices))

@@ -12,7 +12,7 @@ from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
-from pxd.control.inputs import inputs_of
+from pxd.control.inputs import inputs_from_members
 from pxd.executors.client.executor_per_model import combine
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -23,7 +23,7 @@ from pxd.executors.protocol import (
     StageInfo,
 )
 from pxd.planning.model import ExecutorRefusal
-from pxd.planning.result import Basis
+from pxd.planning.result import ReplanInputs
 from pxd.serving import lost_gpus
 from pxd.serving.model_manager.specs import merged_cost
 from pxd.serving.pipeline.supervisor import RETRY_FAILED_S
@@ -96,12 +96,12 @@ def test_offers_follow_refusals_and_running_stages() -> None:
 
     def offers(*refusing: str) -> list[tuple[float, bool, bool]]:
         cost = replace(plain, refusals=tuple(map(ExecutorRefusal, refusing)))
-        found = inputs_of("sums", cost, leader.cluster.members).offers
+        found = inputs_from_members("sums", cost, leader.cluster.members).offers
         return [(each.expansion, each.skips_layers, bool(each.host)) for each in found]
 
     assert offers() == [(1.0, False, False), (2.0, True, False)]
     assert offers("sglang") == [(2.0, True, False)] * 2
-    [gpu, _] = inputs_of("sums", plain, leader.cluster.members).offers
+    [gpu, _] = inputs_from_members("sums", plain, leader.cluster.members).offers
     assert gpu.overhead == GIB  # for graphs and workspaces
     assert offers("torch") == [(1.0, False, False)]
     report = StageReport(
@@ -210,7 +210,7 @@ async def test_a_refusal_in_the_plan_starts_no_sglang(clock: MockClock) -> None:
         node, plan = node_with(cluster), cluster.make_plan("a")
         refusals = (ExecutorRefusal("sglang", "MLX's format"),)
         cost = merged_cost(replace(description(), refusals=refusals), None)
-        basis = Basis(inputs=inputs_of("sums", cost, {}))
+        basis = ReplanInputs(inputs=inputs_from_members("sums", cost, {}))
         node.take(plan := Plan(plan.epoch, (replace(plan.models[0], basis=basis),)))
         await cluster.ready(plan)
         assert kinds(node) == ["torch"]

@@ -20,7 +20,7 @@ class Member(msgspec.Struct):
     vanished: bool = False
 
     @property
-    def live(self) -> bool:
+    def is_live(self) -> bool:
         return self.state in ("alive", "suspect")
 
 
@@ -82,7 +82,7 @@ def view(
 
 def configure(cluster: Cluster, model: str, values: Mapping[str, Any]) -> None:
     """Change a model's settings in one node's view."""
-    cluster.model_settings = cluster.model_settings.changed(NOW, model, values, {})
+    cluster.model_settings = cluster.model_settings.with_changes(NOW, model, values, {})
 
 
 async def set_revision(

@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from pxd.cluster.membership.member_list import DROP_AFTER_S
-from pxd.cluster.plans import Plan, spare_stages
+from pxd.cluster.plans import Plan, spares_as_pipelines
 from pxd.cluster.records import Device, ModelDemand, NodeRecord, StageReport
 from pxd.executors.protocol import ModelDescription
 from pxd.models.errors import ModelError
@@ -150,7 +150,7 @@ class History:
     async def wait(self, seconds: float) -> None:
         await trio.sleep(seconds)
         for name, member in list(self._members.items()):
-            if not member.live and trio.current_time() > member.since + DROP_AFTER_S:
+            if not member.is_live and trio.current_time() > member.since + DROP_AFTER_S:
                 del self._members[name]
                 self.leader.changed.notify()
 
@@ -197,7 +197,7 @@ class History:
                     requests=0,
                 )
                 for model in (plan.models if plan and not self.drained.get(name) else ())
-                for line in (*model.all_pipelines, *spare_stages(model))
+                for line in (*model.all_pipelines, *spares_as_pipelines(model))
                 for stage in line.stages
                 if stage.node == name
             ]
@@ -206,7 +206,7 @@ class History:
         # Requests end once they are answered or refused.
         for name, demand in self._demands.items():
             if self.can_answer(name) or (
-                plan and name in plan.pending and not self._cluster.status(name).is_coming
+                plan and name in plan.pending and not self._cluster.status(name).is_starting
             ):
                 self._demands[name] = msgspec.structs.replace(demand, waiting=False)
         self.leader.record("a", demands=tuple(self._demands.values()))

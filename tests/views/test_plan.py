@@ -14,8 +14,8 @@ from rich.console import Console
 from pxd.planning.model import (
     CLASSIC_RATIOS,
     Allocation,
+    DeviceOffer,
     ModelCost,
-    NodeOffer,
     Shortage,
     StageAllocation,
 )
@@ -37,7 +37,7 @@ MODEL = ModelCost(
     kv_bytes_per_token=(4096,) * 40,
     splits=tuple(range(1, 40)),
 )
-OFFERS = tuple(NodeOffer(name, size * GIB) for name, size in (("a", 24), ("b", 48), ("c", 24)))
+OFFERS = tuple(DeviceOffer(name, size * GIB) for name, size in (("a", 24), ("b", 48), ("c", 24)))
 
 
 def stage(node: str, start: int, end: int, used: float) -> StageAllocation:

@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from pxd.planning.cost.fields import ConfigFields  # noqa: E402
-from pxd.planning.cost.formats import WeightSizes  # noqa: E402
+from pxd.planning.cost.formats import QuantizationScheme  # noqa: E402
 from pxd.planning.cost.tensors import StoredTensor, count_parameters  # noqa: E402
 from pxd.weights.errors import ModelError  # noqa: E402
 from pxd.weights.quant_config import hub_config  # noqa: E402
@@ -102,11 +102,11 @@ def test_layers_whose_data_is_not_downloaded_are_still_found() -> None:
 def test_the_planner_counts_the_bytes_that_the_reader_reads(form: Format) -> None:
     tensors, _ = quantize(form)
     stored = find(tensors, form)["m.weight"]
-    formats = WeightSizes(ConfigFields({"quantization_config": form.said}))
+    formats = QuantizationScheme(ConfigFields({"quantization_config": form.said}))
     headers = {n: StoredTensor(DTYPES[t.dtype], t.shape, t.nbytes) for n, t in tensors.items()}
     assert sum(count_parameters(*each, formats) for each in headers.items()) == math.prod(SHAPE)
     planned = formats.default
     size = sum(tensors[part].nbytes for part in stored.parts)
     assert planned.bits == stored.bits
     # It leaves out what is small: scales for whole rows, and compressed-tensors' zero points.
-    assert planned.size(math.prod(SHAPE)) == pytest.approx(size, rel=0.03)
+    assert planned.num_bytes(math.prod(SHAPE)) == pytest.approx(size, rel=0.03)

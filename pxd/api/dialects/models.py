@@ -103,7 +103,7 @@ class ModelRoutes:
 
     def _from_disk(self, model: StoredModel) -> _ListedModel:
         """List a model that is not loaded, with the context that it would get if memory allows."""
-        context = self._daemon.model_settings.table.of(model.name).options.context
+        context = self._daemon.model_settings.table.for_model(model.name).options.context
         context = context or model.max_context
         return _ListedModel(
             model.name, model.source, model.size, model.capabilities, context, "on_disk"

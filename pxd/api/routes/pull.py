@@ -23,7 +23,7 @@ from pxd.api.errors import SERVER, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.model_names import without_affixes
+from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import asked_for, repositories_of, unknown_model_advice
 from pxd.models.hub.hugging_face import DEMO, is_hub_id
 from pxd.views.status_types import ClusterStatus
@@ -48,7 +48,7 @@ class PullAndDelete:
 
     async def pull(self, request: Request) -> Response:
         body = await self._authorize_and_parse(request)
-        name = without_affixes(self._daemon.model_settings.resolve(body.model or body.name))
+        name = normalize_model_name(self._daemon.model_settings.resolve(body.model or body.name))
         resolve_permitted_model(request, self._daemon, name)
         hub_only = not caller_of(request).is_owner
         if hub_only:

@@ -12,13 +12,13 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import resolve_model_name
 from pxd.cluster.records import NodeRecord
-from pxd.control.imagined_nodes import imagined_node
-from pxd.control.inputs import inputs_for, offer_labels
+from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.inputs import inputs_from_records, offer_labels
 from pxd.models.catalog import entry_called
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import choose_files, with_kv_bits
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_json, parse_cluster
-from pxd.planning.context import holds_model, settings_for
+from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost
 from pxd.serving.status.view import Planning
 from pxd.views.causes import NO_ENCODER, explain
@@ -56,7 +56,7 @@ def _imagined_nodes(cluster: ClusterSpec) -> list[NodeRecord]:
             f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
             "dp treats each node's GPUs as one"
         )
-    nodes = [imagined_node(name, *node) for name, node in cluster.nodes.items()]
+    nodes = [make_hypothetical_node(name, *node) for name, node in cluster.nodes.items()]
     ambiguous = [node.id for node in nodes if "#" in node.id]
     if ambiguous and any(len(node.devices) > 1 for node in nodes):
         raise UsageError(f"{ambiguous[0]!r}: ids cannot contain # when a node has several devices")
@@ -68,13 +68,15 @@ def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) 
     entry = entry_called(model)
     if entry is None:
         cost, with_vision = _read_model_costs(model, all_mlx=all_mlx)
-        query = PlanQuery(model, inputs_for(model, cost, nodes), labels=offer_labels(nodes))
+        query = PlanQuery(
+            model, inputs_from_records(model, cost, nodes), labels=offer_labels(nodes)
+        )
         return _with_vision_cost(query, with_vision)
     choice = choose_files(entry, nodes)
     repository = choice.repository
     query = PlanQuery(
         model,
-        inputs_for(model, entry.cost(repository), filter(repository.runs_on, nodes)),
+        inputs_from_records(model, entry.cost(repository), filter(repository.runs_on, nodes)),
         labels=offer_labels(nodes),
         files=repository.id,
         other_cost=entry.cost_with_vision(repository),
@@ -161,8 +163,8 @@ def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
     if wanted is None and query.vision != "auto":
         wanted = query.vision == "on"
     inputs = replace(query.inputs, model=text_only)
-    fits_with_vision = holds_model(replace(inputs, model=with_vision))
-    fits_as_text = holds_model(inputs)
+    fits_with_vision = can_hold_model(replace(inputs, model=with_vision))
+    fits_as_text = can_hold_model(inputs)
     fits_only_as_text = fits_as_text and not fits_with_vision
     if wanted or (wanted is None and not fits_only_as_text):
         return replace(
@@ -182,7 +184,7 @@ def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
     cost = with_windows_as_state(query.inputs.model)
     settings = query.inputs.settings
     if context:
-        settings = settings_for(cost, context)
+        settings = make_plan_settings(cost, context)
     inputs = msgspec.structs.replace(query.inputs, model=cost, settings=settings)
     other = with_windows_as_state(query.other_cost) if query.other_cost else None
     return msgspec.structs.replace(query, inputs=inputs, other_cost=other)

@@ -1,8 +1,9 @@
 """Synchronizes two members: they compare what they know and exchange only the differences.
 
-As in Cassandra's gossip, there are three steps. One member sends `digests`: the version and state
-of each node that it knows, about 80 bytes per node. The other runs `compare`, and replies with
-`deltas`: what it has in a newer version, and which records it wants. The first then sends those.
+As in Cassandra's gossip, there are three steps. One member sends `build_digests`: the version and
+state of each node that it knows, about 80 bytes per node. The other runs `compare_digest`, and
+replies with `build_deltas`: what it has in a newer version, and which records it wants. The first
+then sends those.
 
 A *record* is a node's signed description of itself, ordered by (incarnation, version). A *claim*
 says that a node is suspect, dead or has left. Nodes are given by their peer ids.
@@ -13,8 +14,8 @@ from itertools import pairwise
 
 import msgspec
 
-from pxd.cluster.membership.dissemination import UPDATES_BUDGET, encoded_size
-from pxd.cluster.membership.member_list import MemberTable, standing
+from pxd.cluster.membership.dissemination import MAX_UPDATE_BYTES, encoded_size
+from pxd.cluster.membership.member_list import MemberTable, state_precedence
 from pxd.cluster.membership.messages import (
     Claim,
     Digest,
@@ -24,41 +25,48 @@ from pxd.cluster.membership.messages import (
     Updates,
 )
 
-ENTRIES = 100
+MAX_ENTRIES_PER_MESSAGE = 100
 """Digest entries, or claims and wanted ids, per message. One of each takes at most 600 bytes."""
 
 
 class Difference(msgspec.Struct):
     """The difference between another member's digest and this node's table."""
 
-    heard: list[Claim] = []
+    received_claims: list[Claim] = []
     """What the digest claims about nodes."""
-    records: list[SignedRecord] = []
+    records_to_send: list[SignedRecord] = []
     """Records to send back."""
-    claims: list[Claim] = []
+    claims_to_send: list[Claim] = []
     """Claims to send back."""
-    wants: list[str] = []
+    nodes_to_request: list[str] = []
     """Nodes whose records to ask for."""
 
 
-def digests(table: MemberTable) -> list[Digest]:
+def build_digests(table: MemberTable) -> list[Digest]:
     """Summarize the whole table, in digests that each fit into a message."""
     nodes = sorted(table.members)
-    parts = [nodes[start : start + ENTRIES] for start in range(0, len(nodes), ENTRIES)]
+    parts = [
+        nodes[start : start + MAX_ENTRIES_PER_MESSAGE]
+        for start in range(0, len(nodes), MAX_ENTRIES_PER_MESSAGE)
+    ]
     # Each digest covers a range of ids, which shows what the sender lacks. None is unbounded.
     bounds = [None, *(part[-1] for part in parts[:-1]), None]
     return [
-        Digest(after=after, until=until, entries=tuple(_entry(table, node) for node in part))
+        Digest(
+            after=after,
+            until=until,
+            entries=tuple(_make_digest_entry(table, node) for node in part),
+        )
         for part, (after, until) in zip(parts, pairwise(bounds), strict=True)
     ]
 
 
-def _entry(table: MemberTable, node: str) -> DigestEntry:
+def _make_digest_entry(table: MemberTable, node: str) -> DigestEntry:
     member = table.members[node]
     return DigestEntry(node, member.record.order, member.state, member.incarnation, member.proof)
 
 
-def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
+def compare_digest(table: MemberTable, sender: str, digest: Digest) -> Difference:
     """Compare a digest with the table. Neither side learns of dead nodes that it does not know."""
     difference = Difference()
     # The nodes about whose state the sender is behind.
@@ -70,29 +78,29 @@ def compare(table: MemberTable, sender: str, digest: Digest) -> Difference:
                 continue
             record_incarnation, _ = entry.record
             # If the node is known to have gone since, correct the sender instead of asking.
-            if table.is_buried(entry.node, record_incarnation):
+            if table.has_tombstone(entry.node, record_incarnation):
                 to_claim.append(entry.node)
             elif not table.is_full:
-                difference.wants.append(entry.node)
+                difference.nodes_to_request.append(entry.node)
             continue
         if entry.state != "alive":
-            difference.heard.append(
+            difference.received_claims.append(
                 Claim(entry.node, entry.state, entry.incarnation, sender, entry.proof)
             )
-        if standing(member) > standing(entry):
+        if state_precedence(member) > state_precedence(entry):
             to_claim.append(entry.node)
         if entry.record > member.record.order:
             # Even this node's own record: if a newer one is genuine, this node must refute it.
-            difference.wants.append(entry.node)
+            difference.nodes_to_request.append(entry.node)
         elif entry.record < member.record.order:
-            difference.records.append(table.signed[entry.node])
+            difference.records_to_send.append(table.signed_records[entry.node])
     # Add the live members that the sender does not know at all.
     listed = {entry.node for entry in digest.entries}
     for node, member in table.members.items():
-        if node not in listed and member.live and _covers(digest, node):
-            difference.records.append(table.signed[node])
+        if node not in listed and member.is_live and _covers(digest, node):
+            difference.records_to_send.append(table.signed_records[node])
             to_claim.append(node)
-    difference.claims = [claim for node in to_claim if (claim := table.claim_about(node))]
+    difference.claims_to_send = [claim for node in to_claim if (claim := table.claim_about(node))]
     return difference
 
 
@@ -103,7 +111,7 @@ def _covers(digest: Digest, node: str) -> bool:
     return (after is None or node > after) and (until is None or node <= until)
 
 
-def deltas(
+def build_deltas(
     records: Iterable[SignedRecord], claims: list[Claim], wants: list[str]
 ) -> Iterator[GossipDelta]:
     """Pack updates into deltas within the size limit; always yields at least one."""
@@ -114,10 +122,14 @@ def deltas(
     ]
     # Even an empty reply is sent, since it tells the peer that it is in sync.
     min_parts = 0 if parts else 1
-    for start in range(0, max(len(claims), len(wants), min_parts), ENTRIES):
-        updates = Updates(claims=tuple(claims[start : start + ENTRIES]))
+    for start in range(0, max(len(claims), len(wants), min_parts), MAX_ENTRIES_PER_MESSAGE):
+        updates = Updates(claims=tuple(claims[start : start + MAX_ENTRIES_PER_MESSAGE]))
         parts.append(
-            GossipDelta(updates=updates, wants=tuple(wants[start : start + ENTRIES]), is_reply=True)
+            GossipDelta(
+                updates=updates,
+                wants=tuple(wants[start : start + MAX_ENTRIES_PER_MESSAGE]),
+                is_reply=True,
+            )
         )
     yield from parts
 
@@ -127,7 +139,7 @@ def _split_into_batches(records: Iterable[SignedRecord]) -> Iterator[tuple[Signe
     batch_bytes = 0
     for record in records:
         record_bytes = encoded_size(record)
-        if batch and batch_bytes + record_bytes > UPDATES_BUDGET:
+        if batch and batch_bytes + record_bytes > MAX_UPDATE_BYTES:
             yield tuple(batch)
             batch = []
             batch_bytes = 0

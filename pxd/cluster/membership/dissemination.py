@@ -16,7 +16,7 @@ from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import NodeRecord
 from pxd.wire import MAX_COUNT
 
-UPDATES_BUDGET = MAX_MESSAGE - 512
+MAX_UPDATE_BYTES = MAX_MESSAGE - 512
 """Bytes of updates in one message. The rest is for the message's other fields."""
 RETRANSMISSIONS = 4
 """Send each update to this many members, times log10(members)."""
@@ -24,11 +24,11 @@ RECORD_RATE = 2.0
 """How many changes of its own record a node spreads per second, on average."""
 RECORD_BURST = 6.0
 """How many such changes a node may spread at once."""
-FLAT_MEMBERS = 32
+SMALL_CLUSTER_SIZE = 32
 """In a larger cluster each member spreads fewer updates. Full synchronization brings the rest."""
-_DENIAL_RATE = 1.0
+_REFUTATION_RATE = 1.0
 """How many reports that it is gone a node refutes per second, on average."""
-_DENIAL_BURST = 3.0
+_REFUTATION_BURST = 3.0
 """How many such reports a node may refute at once."""
 _LOAD_FIELDS = frozenset({"running", "waiting", "loads", "links"})
 """Fields that change all the time; they must not delay more important changes."""
@@ -48,7 +48,7 @@ class _QueuedUpdate(Generic[ItemT]):
     def __init__(self, content: ItemT, known_to: tuple[str, ...]) -> None:
         self.content: ItemT = content
         self.size = encoded_size(content)
-        self.sent = 0
+        self.num_sends = 0
         self.known_to = set(known_to)
 
 
@@ -94,12 +94,12 @@ class BroadcastQueue:
         `others` are all members that updates should reach.
         """
         # Claims are small and urgent, so records get what they leave of the budget.
-        claims, budget = _take(self._claims, peer, others, UPDATES_BUDGET)
-        records, _ = _take(self._records, peer, others, budget)
+        claims, budget = _take_within_budget(self._claims, peer, others, MAX_UPDATE_BYTES)
+        records, _ = _take_within_budget(self._records, peer, others, budget)
         return Updates(tuple(records), tuple(claims))
 
 
-def _take(
+def _take_within_budget(
     items: dict[str, _QueuedUpdate[ItemT]], peer: str, others: Sequence[str], budget: int
 ) -> tuple[list[ItemT], int]:
     """Choose items for `peer`; also return the budget left. Forgets items sent often enough.
@@ -110,18 +110,18 @@ def _take(
     # log10(members + 1), where members include this node. It rounds up to at least 1.
     max_sends = RETRANSMISSIONS * math.ceil(math.log10(len(others) + 2))
     latest_first = list(items.items())[::-1]
-    for node, item in sorted(latest_first, key=lambda entry: entry[1].sent):
+    for node, item in sorted(latest_first, key=lambda entry: entry[1].num_sends):
         if peer not in item.known_to and item.size <= budget:
             budget -= item.size
             taken.append(item.content)
-            item.sent += 1
+            item.num_sends += 1
             item.known_to.add(peer)
-        if item.sent >= max_sends or item.known_to.issuperset(others):
+        if item.num_sends >= max_sends or item.known_to.issuperset(others):
             del items[node]
     return taken, budget
 
 
-class OwnUpdates:
+class LocalUpdateLimiter:
     """Limits how often this node spreads changes and refutes reports that it is gone."""
 
     def __init__(self) -> None:
@@ -130,34 +130,34 @@ class OwnUpdates:
         self._change_bucket = TokenBucket(RECORD_RATE, RECORD_BURST)
         self._accused_incarnation = -1
         """The greatest incarnation that is reported gone and not yet refuted; -1 if none."""
-        self._denial_bucket = TokenBucket(_DENIAL_RATE, _DENIAL_BURST)
+        self._refutation_bucket = TokenBucket(_REFUTATION_RATE, _REFUTATION_BURST)
 
-    def changed(self, fields: set[str], record: NodeRecord, num_members: int) -> None:
+    def on_record_changed(self, fields: set[str], record: NodeRecord, num_members: int) -> None:
         """Note changes of this node's record, now `record`, that others do not know yet."""
         # A new plan changes every node's record. In a large cluster, only its author gossips that.
         is_plan_author = record.plan is not None and record.plan.leader == record.id
-        if is_plan_author or num_members <= FLAT_MEMBERS or not fields <= _ECHOED_FIELDS:
+        if is_plan_author or num_members <= SMALL_CLUSTER_SIZE or not fields <= _ECHOED_FIELDS:
             self._unpublished |= fields
 
-    def take_due(self, now: float, num_members: int) -> bool:
+    def try_publish(self, now: float, num_members: int) -> bool:
         """Return whether to spread the record now. If so, the changes count as published."""
-        self._change_bucket.rate = RECORD_RATE / max(1.0, num_members / FLAT_MEMBERS)
+        self._change_bucket.rate = RECORD_RATE / max(1.0, num_members / SMALL_CLUSTER_SIZE)
         due = bool(self._unpublished) and self._change_bucket.has(now, self._tokens_needed)
         if due:
             self._change_bucket.take(now)
             self._unpublished.clear()
         return due
 
-    def reported_gone(self, incarnation: int) -> None:
+    def on_accused(self, incarnation: int) -> None:
         """Note that a member reports this node missing in `incarnation`."""
         self._accused_incarnation = max(self._accused_incarnation, incarnation)
 
-    def denial(self, now: float, record: NodeRecord) -> NodeRecord | None:
+    def take_refutation(self, now: float, record: NodeRecord) -> NodeRecord | None:
         """Take the pending report that this node is gone, and return a record that refutes it.
 
         Returns None if there is no report, or if the rate limit makes it wait.
         """
-        if self._accused_incarnation < record.incarnation or not self._denial_bucket.take(now):
+        if self._accused_incarnation < record.incarnation or not self._refutation_bucket.take(now):
             return None
         incarnation = min(self._accused_incarnation + 1, MAX_COUNT)
         # After the last possible incarnation, a later version must do.
@@ -171,7 +171,7 @@ class OwnUpdates:
         """Return when a change or a denial may next be sent; infinity if none is pending."""
         return min(
             self._change_bucket.ready_at(self._tokens_needed) if self._unpublished else math.inf,
-            self._denial_bucket.ready_at()
+            self._refutation_bucket.ready_at()
             if self._accused_incarnation >= record.incarnation
             else math.inf,
         )

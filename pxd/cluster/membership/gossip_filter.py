@@ -14,7 +14,7 @@ import msgspec
 from pxd.cluster.membership.dissemination import RECORD_BURST, RECORD_RATE
 from pxd.cluster.membership.member_list import MemberTable
 from pxd.cluster.membership.messages import Claim, SignedRecord
-from pxd.cluster.membership.signing import Signer, is_genuine, is_proven, unseal
+from pxd.cluster.membership.signing import Signer, decode_record, verify_claim, verify_record
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import NodeRecord
 
@@ -44,7 +44,7 @@ class IgnoredUpdate(msgspec.Struct, frozen=True):
     node: str
 
 
-class _Peer:
+class _PeerLimits:
     def __init__(self) -> None:
         self.allowance = TokenBucket(PEER_RATE, PEER_BURST)
         self.reported: set[IgnoredReason] = set()
@@ -56,13 +56,13 @@ class GossipFilter:
     def __init__(self, table: MemberTable, signer: Signer) -> None:
         self._table = table
         self._signer = signer
-        self._peers: dict[str, _Peer] = {}
+        self._peers: dict[str, _PeerLimits] = {}
         # By node. Only verified records are charged, so a forger cannot silence another node.
         self._change_buckets: dict[str, TokenBucket] = {}
         self._ignored: list[IgnoredUpdate] = []
         self._full_warning_bucket = TokenBucket(1 / 60, 1.0)
 
-    def open(self, now: float, peer: str, signed: SignedRecord) -> NodeRecord | None:
+    def accept_record(self, now: float, peer: str, signed: SignedRecord) -> NodeRecord | None:
         """Verify and decode another node's record. Return None if it is old or is refused."""
         member = self._table.members.get(signed.node)
         if member is not None and signed.order <= member.record.order:
@@ -73,13 +73,13 @@ class GossipFilter:
             return None
         bucket = self._change_buckets.get(signed.node)
         if bucket is not None and not bucket.has(now):
-            self._ignore("flood", peer, signed.node)
+            self._report_once("flood", peer, signed.node)
             return None
-        if not self.is_genuine(now, peer, signed):
+        if not self.check_signature(now, peer, signed):
             return None
-        record = unseal(signed)
+        record = decode_record(signed)
         if record is None:
-            self._ignore("forged", peer, signed.node)
+            self._report_once("forged", peer, signed.node)
             return None
         if bucket is None:
             # Twice what an honest node sends, since its updates may arrive in bursts.
@@ -88,22 +88,22 @@ class GossipFilter:
         bucket.take(now)
         return record
 
-    def is_genuine(self, now: float, peer: str, signed: SignedRecord) -> bool:
+    def check_signature(self, now: float, peer: str, signed: SignedRecord) -> bool:
         """Verify a record's signature. Also returns False if `peer` is over its rate limit."""
-        if not self._may_verify(now, peer, signed.node):
+        if not self._charge_for_verification(now, peer, signed.node):
             return False
-        return self._penalize_if_forged(now, peer, signed.node, is_genuine(signed, self._signer))
+        return self._penalize_if_forged(now, peer, signed.node, verify_record(signed, self._signer))
 
-    def is_proven(self, now: float, peer: str, claim: Claim) -> bool:
+    def check_proof(self, now: float, peer: str, claim: Claim) -> bool:
         """Verify a claim's proof. Also returns False if `peer` is over its rate limit."""
-        if not claim.proof or not self._may_verify(now, peer, claim.node):
+        if not claim.proof or not self._charge_for_verification(now, peer, claim.node):
             return False
-        return self._penalize_if_forged(now, peer, claim.node, is_proven(claim, self._signer))
+        return self._penalize_if_forged(now, peer, claim.node, verify_claim(claim, self._signer))
 
-    def within_limit(self, now: float, peer: str, items: list[T]) -> list[T]:
+    def limit_reply(self, now: float, peer: str, items: list[T]) -> list[T]:
         """Return as many of the requested items as the peer's budget allows, and charge for
         them."""
-        return items[: self._peer(peer).allowance.take_up_to(now, len(items))]
+        return items[: self._get_limits(peer).allowance.take_up_to(now, len(items))]
 
     def forget(self, node: str) -> None:
         """Forget a node that is no longer in the table."""
@@ -118,30 +118,30 @@ class GossipFilter:
         self._ignored = []
         return ignored
 
-    def _may_verify(self, now: float, peer: str, node: str) -> bool:
-        if self._peer(peer).allowance.take(now):
+    def _charge_for_verification(self, now: float, peer: str, node: str) -> bool:
+        if self._get_limits(peer).allowance.take(now):
             return True
-        self._ignore("flood", peer, node)
+        self._report_once("flood", peer, node)
         return False
 
     def _penalize_if_forged(self, now: float, peer: str, node: str, genuine: bool) -> bool:
         """Charge and report `peer` unless the update is `genuine`, and return `genuine`."""
         if not genuine:
             # An honest member passes on only what it has verified itself.
-            self._peer(peer).allowance.take_up_to(now, _FORGERY_COSTS)
-            self._ignore("forged", peer, node)
+            self._get_limits(peer).allowance.take_up_to(now, _FORGERY_COSTS)
+            self._report_once("forged", peer, node)
         return genuine
 
-    def _ignore(self, reason: IgnoredReason, peer: str, node: str) -> None:
-        reported = self._peer(peer).reported
+    def _report_once(self, reason: IgnoredReason, peer: str, node: str) -> None:
+        reported = self._get_limits(peer).reported
         if reason not in reported:
             reported.add(reason)
             self._ignored.append(IgnoredUpdate(reason, peer, node))
 
-    def _peer(self, peer: str) -> _Peer:
+    def _get_limits(self, peer: str) -> _PeerLimits:
         """Return a peer's budget. A new peer evicts the oldest one if there are too many."""
         if peer not in self._peers:
             if len(self._peers) >= _MAX_PEERS:
                 del self._peers[next(iter(self._peers))]
-            self._peers[peer] = _Peer()
+            self._peers[peer] = _PeerLimits()
         return self._peers[peer]

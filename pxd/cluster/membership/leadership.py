@@ -29,19 +29,19 @@ SETTLE_ALONE_S = 0.3
 """A node that expects no others takes its seniority this long after its start."""
 SETTLE_S = 1.0
 """A node takes its seniority this long after it has synchronized with a member."""
-SETTLE_LONELY_S = 6.0
+SETTLE_TIMEOUT_S = 6.0
 """A node takes its seniority this long after its start even if the expected members stay away."""
-STABLE_S = 1.0
+TAKEOVER_DELAY_S = 1.0
 """How long a node must be the derived leader before it takes office, unless the former one
 has left or its process has ended."""
 LEADER_TIMEOUT_S = 5.0
 """How long the others wait for a leader that went silent before the next one leads."""
 UNSTABLE_TIMEOUT_S = 12.0
 """The same if the network is unstable: leaders changed, or another member went silent, within the
-last `CALM_S` seconds."""
+last `INSTABILITY_WINDOW_S` seconds."""
 ISOLATED_TIMEOUT_S = 20.0
 """The same, for a node that hears none of several members: it is probably cut off itself."""
-CALM_S = 60.0
+INSTABILITY_WINDOW_S = 60.0
 
 
 class LeadershipEvent(msgspec.Struct, frozen=True):
@@ -81,17 +81,17 @@ class Leadership:
         self.seniority = 0
         """This node's position in join order; 0 until it has settled."""
         self.next_wakeup = math.inf
-        self._node = node
+        self._node_id = node
         self._expects_peers = expects_peers
         self._started = 0.0
         self._synced_at: float | None = None
-        self._office_at = math.inf
+        self._next_term_allowed_at = math.inf
         """The earliest time at which this node may begin a new term."""
         self._leader_changed_at = -math.inf
         self._silent_since: float | None = None
-        self._timeout = 0.0
+        self._silence_timeout_s = 0.0
         """The seconds after `_silent_since` at which a silent leader is given up."""
-        self._contested = False
+        self._was_contested = False
 
     @property
     def in_office(self) -> bool:
@@ -125,13 +125,15 @@ class Leadership:
             for term in _terms(member.record):
                 if self.term < term <= max_term:
                     self.term = term
-        self._settle(now, members, synced)
+        self._take_seniority_if_due(now, members, synced)
         events = self._derive_leader(now, members)
         events += self._take_or_leave_office(now, members)
         self.next_wakeup = self._compute_wakeup(members)
         return events
 
-    def _settle(self, now: float, members: Mapping[str, Member], synced: bool) -> None:
+    def _take_seniority_if_due(
+        self, now: float, members: Mapping[str, Member], synced: bool
+    ) -> None:
         """Take a seniority behind all known members, once the time to settle has passed."""
         if synced and self._synced_at is None:
             self._synced_at = now
@@ -144,7 +146,7 @@ class Leadership:
         if self._synced_at is not None:
             return self._synced_at + SETTLE_S
         alone = not self._expects_peers
-        return self._started + (SETTLE_ALONE_S if alone else SETTLE_LONELY_S)
+        return self._started + (SETTLE_ALONE_S if alone else SETTLE_TIMEOUT_S)
 
     def _derive_leader(self, now: float, members: Mapping[str, Member]) -> list[LeadershipEvent]:
         ratings = (self._rating(member) for member in members.values())
@@ -153,7 +155,7 @@ class Leadership:
             self._silent_since = None
             return []
         previous = members.get(self.leader) if self.leader is not None else None
-        if self._waits_for_leader(now, previous, members):
+        if self._keep_waiting_for_leader(now, previous, members):
             return []
         self._silent_since = None
         # Only the loss of a leader that was in office counts as a sign of instability.
@@ -162,12 +164,12 @@ class Leadership:
         is_gone = previous is not None and (
             previous.state == "left" or previous.record.leaving or previous.vanished
         )
-        alone = not any(member.live for node, member in members.items() if node != self._node)
-        self._office_at = now if is_gone or alone else now + STABLE_S
+        alone = not any(member.is_live for node, member in members.items() if node != self._node_id)
+        self._next_term_allowed_at = now if is_gone or alone else now + TAKEOVER_DELAY_S
         self.leader = leader
         return [LeaderChanged(leader, self.term)]
 
-    def _waits_for_leader(
+    def _keep_waiting_for_leader(
         self, now: float, leader: Member | None, members: Mapping[str, Member]
     ) -> bool:
         """Return whether a leader that went silent still has time to answer."""
@@ -175,18 +177,22 @@ class Leadership:
             return False
         if self._silent_since is None:
             self._silent_since = now
-            self._timeout = 0.0
+            self._silence_timeout_s = 0.0
         # The longest timeout called for since the silence began counts.
-        self._timeout = max(self._timeout, self._timeout_for(now, leader, members))
-        return now < self._silent_since + self._timeout
+        self._silence_timeout_s = max(
+            self._silence_timeout_s, self._choose_silence_timeout(now, leader, members)
+        )
+        return now < self._silent_since + self._silence_timeout_s
 
-    def _timeout_for(self, now: float, leader: Member, members: Mapping[str, Member]) -> float:
+    def _choose_silence_timeout(
+        self, now: float, leader: Member, members: Mapping[str, Member]
+    ) -> float:
         """Return the seconds to wait for a silent leader, given how stable the network looks."""
-        window_start = now - CALM_S
+        window_start = now - INSTABILITY_WINDOW_S
         others = [
             other
             for other in members.values()
-            if other is not leader and other.record.id != self._node
+            if other is not leader and other.record.id != self._node_id
         ]
         is_another_silent = any(_is_silent(member, window_start) for member in others)
         if is_another_silent and not any(member.state == "alive" for member in others):
@@ -200,7 +206,7 @@ class Leadership:
     def _take_or_leave_office(
         self, now: float, members: Mapping[str, Member]
     ) -> list[LeadershipEvent]:
-        if self.leader != self._node:
+        if self.leader != self._node_id:
             if not self.in_office:
                 return []
             self.leads = 0
@@ -208,45 +214,45 @@ class Leadership:
         # A leader in office begins another term only to win over a rival's plans.
         if self.in_office:
             contested = self._is_contested(members)
-            if contested and not self._contested:
+            if contested and not self._was_contested:
                 # After a partition, a later term is known before its holder is: give way to it.
-                self._office_at = max(self._office_at, now + STABLE_S)
-            self._contested = contested
+                self._next_term_allowed_at = max(self._next_term_allowed_at, now + TAKEOVER_DELAY_S)
+            self._was_contested = contested
             if not contested:
                 return []
-        if now < self._office_at:
+        if now < self._next_term_allowed_at:
             return []
         self.term = min(self.term + 1, MAX_COUNT)
         self.leads = self.term
-        self._contested = False
+        self._was_contested = False
         # If views differ for long, terms must not race each other.
-        self._office_at = now + STABLE_S
+        self._next_term_allowed_at = now + TAKEOVER_DELAY_S
         return [TookOffice(self.leader, self.term)]
 
     def _is_contested(self, members: Mapping[str, Member]) -> bool:
         """Return whether another node's plans could beat those of this node's term."""
         if self.term > self.leads:
             return True
-        own_plan = members[self._node].record.plan
+        own_plan = members[self._node_id].record.plan
         for member in members.values():
             record = member.record
-            if record.id != self._node and record.leads == self.leads:
+            if record.id != self._node_id and record.leads == self.leads:
                 return True
             plan = record.plan
             if plan is None or plan.term != self.leads:
                 continue
             # Another node may also have forged a plan in this node's name.
-            if plan.leader != self._node or own_plan is None or plan > own_plan:
+            if plan.leader != self._node_id or own_plan is None or plan > own_plan:
                 return True
         return False
 
     def _rating(self, member: Member) -> tuple[tuple[int, ...], str] | None:
         """Return (sort key, id) of a candidate, or None for others. The smallest rating leads."""
         record = member.record
-        is_self = record.id == self._node
+        is_self = record.id == self._node_id
         seniority = self.seniority if is_self else record.seniority
         leads = self.leads if is_self else record.leads
-        if not member.live or record.leaving or seniority == 0:
+        if not member.is_live or record.leaving or seniority == 0:
             return None
         # A greater term than `self.term` is one that `observe` has ignored as absurd.
         incumbency = leads if leads <= self.term else 0
@@ -257,9 +263,9 @@ class Leadership:
         if self.seniority == 0:
             return self._settle_at
         if self._silent_since is not None:
-            return self._silent_since + self._timeout
-        waits = self.leader == self._node and (not self.in_office or self._is_contested(members))
-        return self._office_at if waits else math.inf
+            return self._silent_since + self._silence_timeout_s
+        waits = self.leader == self._node_id and (not self.in_office or self._is_contested(members))
+        return self._next_term_allowed_at if waits else math.inf
 
 
 def _is_silent(member: Member, since: float) -> bool:

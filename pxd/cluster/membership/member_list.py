@@ -5,9 +5,9 @@ node shows a greater incarnation, which only the node itself can do. Tables that
 same updates therefore agree, whatever the order.
 
 A *record* is a node's signed description of itself, and a *claim* is a report that a node is
-suspect, dead or has left. A node goes in three steps. `bury` marks it as dead or left, but keeps it
-listed. Later it is *dropped*, which leaves only a tombstone. Finally the tombstone expires. Times
-are in seconds on a monotonic clock.
+suspect, dead or has left. A node goes in three steps. `mark_gone` marks it as dead or left, but
+keeps it listed. Later it is *dropped*, which leaves only a tombstone. Finally the tombstone
+expires. Times are in seconds on a monotonic clock.
 """
 
 import math
@@ -16,7 +16,7 @@ from typing import Literal
 import msgspec
 
 from pxd.cluster.membership.messages import Claim, DigestEntry, MemberState, SignedRecord
-from pxd.cluster.membership.signing import evidence
+from pxd.cluster.membership.signing import make_incarnation_proof
 from pxd.cluster.records import NodeRecord
 
 MAX_MEMBERS = 1024
@@ -28,7 +28,7 @@ TOMBSTONE_S = 3600.0
 MAX_TOMBSTONES = 4096
 _RTT_GAIN = 0.2
 """The weight of a new sample in the moving average of the round trip time."""
-_RANK: dict[MemberState, int] = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
+_STATE_PRECEDENCE: dict[MemberState, int] = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 
 EventKind = Literal[
     "joined", "updated", "suspected", "recovered", "died", "left", "dropped", "refuted"
@@ -66,14 +66,14 @@ class Member(msgspec.Struct, frozen=True):
     """Nobody listens at its address, so it is certainly dead. Mere silence may pass."""
 
     @property
-    def live(self) -> bool:
+    def is_live(self) -> bool:
         """Whether it is not known to be gone; a suspect still counts."""
         return self.state in ("alive", "suspect")
 
 
-def standing(view: Member | DigestEntry | Claim) -> tuple[int, int]:
+def state_precedence(view: Member | DigestEntry | Claim) -> tuple[int, int]:
     """Return a sort key for views of one node. The view with the greater key is newer."""
-    return view.incarnation, _RANK[view.state]
+    return view.incarnation, _STATE_PRECEDENCE[view.state]
 
 
 class Tombstone(msgspec.Struct, frozen=True):
@@ -88,11 +88,11 @@ class MemberTable:
     """All members, including this node, and the events since the last `take_events`."""
 
     def __init__(self, own_record: NodeRecord, signed: SignedRecord) -> None:
-        self.own_id = own_record.id
+        self.local_id = own_record.id
         self.members = {own_record.id: Member(own_record, "alive", 0.0, own_record.incarnation)}
-        self.signed = {own_record.id: signed}
+        self.signed_records = {own_record.id: signed}
         """The members' records as they signed them, ready to be passed on."""
-        self.live_others: list[str] = []
+        self.live_peers: list[str] = []
         """Members not known to be gone, without this node."""
         self.tombstones: dict[str, Tombstone] = {}
         self.dropped: list[str] = []
@@ -102,26 +102,26 @@ class MemberTable:
         self._drop_times: dict[str, float] = {}
 
     @property
-    def own(self) -> NodeRecord:
-        return self.members[self.own_id].record
+    def local_record(self) -> NodeRecord:
+        return self.members[self.local_id].record
 
-    def begin(self, now: float) -> None:
-        self._update_member(self.own_id, since=now)
+    def start(self, now: float) -> None:
+        self._update_member(self.local_id, since=now)
 
-    def dead(self) -> list[str]:
+    def dead_members(self) -> list[str]:
         """Return the members that went silent without a goodbye."""
         return [node for node in self._drop_times if self.members[node].state == "dead"]
 
-    def lost(self) -> list[str]:
+    def dead_including_dropped(self) -> list[str]:
         """Return the nodes that went silent without a goodbye, dropped ones included."""
         dropped = [
             node for node, tombstone in self.tombstones.items() if tombstone.claim.state == "dead"
         ]
-        return self.dead() + dropped
+        return self.dead_members() + dropped
 
-    def replace_own(self, record: NodeRecord, signed: SignedRecord, kind: EventKind) -> None:
-        self._update_member(self.own_id, record=record, incarnation=record.incarnation)
-        self.signed[self.own_id] = signed
+    def set_local_record(self, record: NodeRecord, signed: SignedRecord, kind: EventKind) -> None:
+        self._update_member(self.local_id, record=record, incarnation=record.incarnation)
+        self.signed_records[self.local_id] = signed
         self._events.append(MemberEvent(kind, record))
 
     @property
@@ -130,12 +130,12 @@ class MemberTable:
         ones."""
         return len(self.members) >= MAX_MEMBERS and not self._drop_times
 
-    def learn(self, now: float, record: NodeRecord, signed: SignedRecord) -> bool:
+    def merge_record(self, now: float, record: NodeRecord, signed: SignedRecord) -> bool:
         """Merge another node's genuine record. Returns whether it was new."""
         node = record.id
         member = self.members.get(node)
         if member is None:
-            if self.is_buried(node, record.incarnation):
+            if self.has_tombstone(node, record.incarnation):
                 return False
             self.tombstones.pop(node, None)
             # Make space by dropping the member that has been gone longest.
@@ -148,10 +148,10 @@ class MemberTable:
         else:
             # A new version alone does not revive a node; that takes a new incarnation.
             self._update_member(node, record=record)
-            if member.live:
+            if member.is_live:
                 self._events.append(MemberEvent("updated", record))
-        self.signed[node] = signed
-        if member is None or not member.live or member.record.addresses != record.addresses:
+        self.signed_records[node] = signed
+        if member is None or not member.is_live or member.record.addresses != record.addresses:
             self._drop_replaced(now)
         return True
 
@@ -169,21 +169,21 @@ class MemberTable:
                 since = member.since
         if kind == "joined":
             self._drop_times.pop(record.id, None)
-            self.live_others.append(record.id)
+            self.live_peers.append(record.id)
         self.members[record.id] = Member(record, "alive", since, record.incarnation, rtt)
         self._events.append(MemberEvent(kind, record))
 
-    def is_buried(self, node: str, incarnation: int) -> bool:
+    def has_tombstone(self, node: str, incarnation: int) -> bool:
         """Return whether a dropped node's tombstone says that this incarnation has ended."""
         tombstone = self.tombstones.get(node)
         return tombstone is not None and incarnation <= tombstone.claim.incarnation
 
-    def suspect(self, now: float, node: str) -> None:
+    def mark_suspect(self, now: float, node: str) -> None:
         """Suspect a member that counted as alive."""
         self._events.append(MemberEvent("suspected", self.members[node].record))
         self._update_member(node, state="suspect", since=now)
 
-    def bury(
+    def mark_gone(
         self,
         now: float,
         node: str,
@@ -196,23 +196,23 @@ class MemberTable:
         """Mark a node as dead or left. `proof` and `vanished` are as in `Member`."""
         member = self.members[node]
         self._update_member(node, state=state, incarnation=incarnation, proof=proof)
-        if not member.live:
+        if not member.is_live:
             # It counted as dead and is now known to have left. Report its end only once.
             return
         self._update_member(node, since=now, vanished=vanished)
         self._events.append(MemberEvent("died" if state == "dead" else "left", member.record))
-        if node != self.own_id:
-            self.live_others.remove(node)
+        if node != self.local_id:
+            self.live_peers.remove(node)
             self._drop_times[node] = now + DROP_AFTER_S
             self._drop_replaced(now)
 
     def expel(self, now: float, node: str) -> None:
         """Drop a member at once, and keep nothing that could be passed on to others."""
-        self.bury(now, node, "left", self.members[node].incarnation)
+        self.mark_gone(now, node, "left", self.members[node].incarnation)
         self._drop(now, node)
         self.tombstones.pop(node, None)
 
-    def measure(self, node: str, seconds: float) -> None:
+    def add_rtt_sample(self, node: str, seconds: float) -> None:
         """Add a sample to the smoothed round trip time.
 
         A lower sample replaces the estimate at once, because noise only ever adds delay.
@@ -229,9 +229,9 @@ class MemberTable:
             return self.tombstones[node].claim if node in self.tombstones else None
         if member.state == "alive":
             return None
-        return Claim(node, member.state, member.incarnation, self.own_id, member.proof)
+        return Claim(node, member.state, member.incarnation, self.local_id, member.proof)
 
-    def expire(self, now: float) -> None:
+    def drop_expired(self, now: float) -> None:
         """Drop nodes that have been gone long enough."""
         while self.next_expiry <= now:
             self._drop(now, next(iter(self._drop_times)))
@@ -247,12 +247,12 @@ class MemberTable:
 
     def _drop_replaced(self, now: float) -> None:
         """Drop dead nodes whose address a live node now uses: that machine has a new identity."""
-        dead_nodes = self.dead()
+        dead_nodes = self.dead_members()
         if not dead_nodes:
             return
         live_addresses: set[str] = set()
         for member in self.members.values():
-            if member.live:
+            if member.is_live:
                 live_addresses |= listen_addresses(member.record)
         for node in dead_nodes:
             if live_addresses & listen_addresses(self.members[node].record):
@@ -262,11 +262,13 @@ class MemberTable:
         """Replace a dead or departed member with a tombstone, and prune old tombstones."""
         del self._drop_times[node]
         member = self.members.pop(node)
-        signed = self.signed.pop(node)
+        signed = self.signed_records.pop(node)
         if member.state == "left":
-            claim = Claim(node, "left", member.incarnation, self.own_id, member.proof)
+            claim = Claim(node, "left", member.incarnation, self.local_id, member.proof)
         else:
-            claim = Claim(node, "dead", member.incarnation, self.own_id, evidence(signed))
+            claim = Claim(
+                node, "dead", member.incarnation, self.local_id, make_incarnation_proof(signed)
+            )
         self.tombstones.pop(node, None)
         self.tombstones[node] = Tombstone(claim, now + TOMBSTONE_S)
         # The oldest come first.

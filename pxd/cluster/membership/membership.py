@@ -26,10 +26,25 @@ from typing import Any, Literal
 import msgspec
 import numpy as np
 
-from pxd.cluster.membership.anti_entropy import ENTRIES, compare, deltas, digests
-from pxd.cluster.membership.dissemination import FLAT_MEMBERS, BroadcastQueue, OwnUpdates
+from pxd.cluster.membership.anti_entropy import (
+    MAX_ENTRIES_PER_MESSAGE,
+    build_deltas,
+    build_digests,
+    compare_digest,
+)
+from pxd.cluster.membership.dissemination import (
+    SMALL_CLUSTER_SIZE,
+    BroadcastQueue,
+    LocalUpdateLimiter,
+)
 from pxd.cluster.membership.gossip_filter import GossipFilter, IgnoredUpdate
-from pxd.cluster.membership.member_list import EventKind, Member, MemberEvent, MemberTable, standing
+from pxd.cluster.membership.member_list import (
+    EventKind,
+    Member,
+    MemberEvent,
+    MemberTable,
+    state_precedence,
+)
 from pxd.cluster.membership.messages import (
     Ack,
     Claim,
@@ -43,7 +58,7 @@ from pxd.cluster.membership.messages import (
     Updates,
 )
 from pxd.cluster.membership.probing import PROBE_TIMEOUT_S, Prober, sample
-from pxd.cluster.membership.signing import Signer, goodbye, seal
+from pxd.cluster.membership.signing import Signer, sign_goodbye, sign_record
 from pxd.cluster.membership.suspicion import Suspicion
 from pxd.cluster.records import NodeRecord
 from pxd.wire import MAX_COUNT
@@ -55,9 +70,9 @@ SYNC_EVERY_S = 15.0
 """Time between two full synchronizations with a random member. Longer in large clusters."""
 RECONNECT_EVERY_S = 5.0
 """How often a dead node is tried again, so that a healed partition is noticed."""
-HELPERS = 3
+NUM_INDIRECT_PROBES = 3
 """How many members to ask to ping a silent node."""
-LATE_S = 0.25
+FREEZE_THRESHOLD_S = 0.25
 """A timer this late means that this node itself was frozen, so others are not to blame."""
 
 _Evidence = Literal["refused", "silent"]
@@ -82,10 +97,10 @@ class Membership:
         """Whether a member has answered with all it knew."""
         self._rng = np.random.default_rng(seed)
         self._signer = signer
-        self._table = MemberTable(record, seal(record, signer))
+        self._table = MemberTable(record, sign_record(record, signer))
         self._queue = BroadcastQueue()
         self._prober = Prober(self._rng)
-        self._own_updates = OwnUpdates()
+        self._update_limiter = LocalUpdateLimiter()
         self._filter = GossipFilter(self._table, signer)
         self._suspicions: dict[str, Suspicion] = {}
         # Members that have not answered since their connection was lost, with the evidence so far.
@@ -110,13 +125,13 @@ class Membership:
     @property
     def record(self) -> NodeRecord:
         """This node's own record as it gossips it now."""
-        return self._table.own
+        return self._table.local_record
 
     def start(self, now: float) -> None:
         """Start the timers, at random offsets so that members do not act in lockstep."""
         self._running = True
         self._last_call_at = now
-        self._table.begin(now)
+        self._table.start(now)
         self._probe_at = now + self._prober.interval * self._rng.random()
         self._sync_at = now + SYNC_EVERY_S * self._rng.random()
         self._reconnect_at = now + RECONNECT_EVERY_S
@@ -127,14 +142,14 @@ class Membership:
         """Synchronize fully with a peer, whether or not it is a known member."""
         if self._running and peer != self.id and peer not in self._expelled:
             self._awaiting_sync.add(peer)
-            self._outbox.extend((peer, digest) for digest in digests(self._table))
+            self._outbox.extend((peer, digest) for digest in build_digests(self._table))
 
-    def connected(self, peer: str) -> None:
+    def on_connected(self, peer: str) -> None:
         """Note a new connection, and synchronize if one side may have missed something."""
         self._connected.add(peer)
         self._death_evidence.pop(peer, None)
         member = self._table.members.get(peer)
-        needs_sync = member is None or not member.live or peer in self._needs_resync
+        needs_sync = member is None or not member.is_live or peer in self._needs_resync
         self._needs_resync.discard(peer)
         if not self.synced:
             # A starting node gets many connections at once, but a few peers can send it everything.
@@ -142,7 +157,7 @@ class Membership:
         if needs_sync:
             self.join(peer)
 
-    def disconnected(self, now: float, peer: str) -> None:
+    def on_disconnected(self, now: float, peer: str) -> None:
         """Note a lost connection, and probe at once whether the peer is still there."""
         self._extend_deadlines_if_frozen(now)
         self._connected.discard(peer)
@@ -151,15 +166,15 @@ class Membership:
         if member is None:
             return
         self._needs_resync.add(peer)
-        if self._running and member.live:
+        if self._running and member.is_live:
             self._death_evidence.setdefault(peer, set())
-            seq = self._prober.begin_urgent(now, peer, member.rtt or 0.0)
+            seq = self._prober.start_probe_after_disconnect(now, peer, member.rtt or 0.0)
             if seq is not None:
                 self._ping(peer, seq)
-                self._ask_helpers(now)
+                self._send_indirect_pings(now)
             self._expected_wakeup = self.next_wakeup
 
-    def vanished(self, now: float, peer: str) -> None:
+    def on_connection_refused(self, now: float, peer: str) -> None:
         """Note that nobody listens any more where the peer's lost connection led.
 
         Its process has ended, unless others still reach it at another address.
@@ -174,7 +189,7 @@ class Membership:
 
         Several changes are published together, and mere load less often than the rest.
         """
-        old = self._table.own
+        old = self._table.local_record
         changed = {name for name in changes if getattr(old, name) != changes[name]}
         if changed:
             # TypeError if `changes` names one of these, too.
@@ -182,7 +197,7 @@ class Membership:
             version = min(old.version + 1, MAX_COUNT)
             record = msgspec.structs.replace(old, **changes, **fixed, version=version)
             self._set_own_record(record, "updated")
-            self._own_updates.changed(changed, record, self._num_live)
+            self._update_limiter.on_record_changed(changed, record, self._num_live)
 
     def expel(self, now: float, nodes: frozenset[str]) -> None:
         """Exclude exactly these nodes from now on: drop them, and ignore all updates from or about
@@ -192,7 +207,7 @@ class Membership:
             self._table.expel(now, node)
             self._suspicions.pop(node, None)
             self._death_evidence.pop(node, None)
-            self._prober.forget(node)
+            self._prober.cancel_probes(node)
         self._finish_call()
 
     def leave(self, now: float) -> None:
@@ -200,10 +215,10 @@ class Membership:
         if not self._running:
             return
         self._running = False
-        incarnation = self._table.own.incarnation
-        proof = goodbye(self.id, incarnation, self._signer)
-        self._table.bury(now, self.id, "left", incarnation, proof)
-        others = self._table.live_others
+        incarnation = self._table.local_record.incarnation
+        proof = sign_goodbye(self.id, incarnation, self._signer)
+        self._table.mark_gone(now, self.id, "left", incarnation, proof)
+        others = self._table.live_peers
         peers = [peer for peer in others if peer in self._connected]
         self._outbox = []
         for peer in peers or sample(self._rng, others, GOSSIP_FANOUT):
@@ -232,7 +247,7 @@ class Membership:
             self._sync_at,
             self._reconnect_at,
             self._gossip_at if self._queue else math.inf,
-            self._own_updates.next_wakeup(self._table.own),
+            self._update_limiter.next_wakeup(self._table.local_record),
             self._prober.next_wakeup,
             self._table.next_expiry,
             *(suspicion.deadline(self._num_live) for suspicion in self._suspicions.values()),
@@ -244,15 +259,15 @@ class Membership:
             return
         self._extend_deadlines_if_frozen(now)
         self._refute_if_due(now)
-        for requester, seq in self._prober.due_nacks(now):
+        for requester, seq in self._prober.take_due_nacks(now):
             self._send_nack(requester, seq)
-        self._ask_helpers(now)
+        self._send_indirect_pings(now)
         for target in self._prober.take_failed(now):
-            self._accuse(now, target)
+            self._on_probe_failed(now, target)
         self._expire_suspicions(now)
-        self._table.expire(now)
+        self._table.drop_expired(now)
         if now >= self._probe_at:
-            for _ in range(self._prober.width):
+            for _ in range(self._prober.num_parallel_probes):
                 self._probe_next(now)
             self._sync_with_non_members()
             self._probe_at = now + self._prober.interval
@@ -261,8 +276,8 @@ class Membership:
         if now >= self._reconnect_at:
             self._reconnect_at = now + RECONNECT_EVERY_S
             self._retry_dead_node()
-        if self._own_updates.take_due(now, self._num_live):
-            self._queue.push_record(self._table.signed[self.id])
+        if self._update_limiter.try_publish(now, self._num_live):
+            self._queue.push_record(self._table.signed_records[self.id])
         if self._queue and now >= self._gossip_at:
             self._gossip_at = now + GOSSIP_EVERY_S
             self._gossip()
@@ -286,7 +301,7 @@ class Membership:
             case PingRequest():
                 self._on_ping_request(now, peer, message)
             case PingNack():
-                self._prober.deny(peer, message.seq)
+                self._prober.on_nack(peer, message.seq)
             case Digest():
                 self._on_digest(now, peer, message)
             case GossipDelta():
@@ -296,7 +311,7 @@ class Membership:
     @property
     def _num_live(self) -> int:
         """The number of members that are not known to be gone, this node included."""
-        return len(self._table.live_others) + 1
+        return len(self._table.live_peers) + 1
 
     def _finish_call(self) -> None:
         """Forget the nodes that the table has dropped, and note when `tick` is next due."""
@@ -316,9 +331,9 @@ class Membership:
             return
         late = now - max(self._last_call_at, self._expected_wakeup)
         self._last_call_at = now
-        if late > LATE_S:
+        if late > FREEZE_THRESHOLD_S:
             grace = late + PROBE_TIMEOUT_S
-            self._prober.postpone(grace)
+            self._prober.extend_deadlines(grace)
             for suspicion in self._suspicions.values():
                 suspicion.started += grace
 
@@ -333,8 +348,8 @@ class Membership:
         ]
         corrections = {claim.node: claim for claim in counterclaims if claim is not None}
         if corrections:
-            claims = list(corrections.values())[:ENTRIES]
-            self._outbox.extend((peer, delta) for delta in deltas((), claims, []))
+            claims = list(corrections.values())[:MAX_ENTRIES_PER_MESSAGE]
+            self._outbox.extend((peer, delta) for delta in build_deltas((), claims, []))
         for claim in updates.claims:
             self._apply_claim(now, peer, claim)
 
@@ -344,22 +359,22 @@ class Membership:
         """Take in a record. If the node has gone since, return the claim that says so."""
         table = self._table
         node = signed.node
-        stored = table.signed.get(node)
+        stored = table.signed_records.get(node)
         if node in self._expelled or signed == stored:
             return None
         if stored is not None and signed.order < stored.order:
             return None
         if node == self.id:
-            if self._filter.is_genuine(now, peer, signed):
+            if self._filter.check_signature(now, peer, signed):
                 # This node has lost its counters: it had a greater incarnation before.
-                self._own_updates.reported_gone(signed.incarnation)
+                self._update_limiter.on_accused(signed.incarnation)
                 self._refute_if_due(now)
             return None
-        if table.is_buried(node, signed.incarnation):
-            # The node itself gets the claim anyway, from `_updates_for`.
+        if table.has_tombstone(node, signed.incarnation):
+            # The node itself gets the claim anyway, from `_take_updates_for`.
             return table.claim_about(node) if peer != node else None
-        record = self._filter.open(now, peer, signed)
-        if record is not None and table.learn(now, record, signed):
+        record = self._filter.accept_record(now, peer, signed)
+        if record is not None and table.merge_record(now, record, signed):
             if table.members[node].state == "alive":
                 self._suspicions.pop(node, None)
             is_new_incarnation = stored is None or signed.incarnation > stored.incarnation
@@ -369,7 +384,7 @@ class Membership:
             # and what is new to a newcomer is old to them.
             if (
                 not is_reply
-                or self._num_live <= FLAT_MEMBERS
+                or self._num_live <= SMALL_CLUSTER_SIZE
                 or (self.synced and is_new_incarnation)
             ):
                 self._queue.push_record(signed, peer)
@@ -383,11 +398,11 @@ class Membership:
         if member is None or claim.incarnation < member.incarnation:
             return
         if claim.state == "left":
-            is_newer = standing(claim) > standing(member)
-            if is_newer and self._filter.is_proven(now, peer, claim):
+            is_newer = state_precedence(claim) > state_precedence(member)
+            if is_newer and self._filter.check_proof(now, peer, claim):
                 self._mark_gone(now, claim)
                 self._queue.push_claim(claim, claim.by)
-        elif claim.incarnation == member.record.incarnation and member.live:
+        elif claim.incarnation == member.record.incarnation and member.is_live:
             # Even a claim that it is dead only raises a suspicion; see the module's docstring.
             self._suspect(now, member, claim.by)
 
@@ -396,32 +411,32 @@ class Membership:
 
         A later one exists if this node has lost its counters.
         """
-        own_incarnation = self._table.own.incarnation
+        own_incarnation = self._table.local_record.incarnation
         if claim.incarnation < own_incarnation:
             return
         suspected = claim.incarnation == own_incarnation and claim.state != "left"
-        if suspected or self._filter.is_proven(now, peer, claim):
-            self._own_updates.reported_gone(claim.incarnation)
+        if suspected or self._filter.check_proof(now, peer, claim):
+            self._update_limiter.on_accused(claim.incarnation)
             self._refute_if_due(now)
 
     def _refute_if_due(self, now: float) -> None:
         """Refute a pending claim about this node, if the rate limit allows it."""
-        record = self._own_updates.denial(now, self._table.own)
+        record = self._update_limiter.take_refutation(now, self._table.local_record)
         if record is not None:
             # Being accused suggests that this node is slow, so it gives others more time.
-            self._prober.worsen()
+            self._prober.worsen_health()
             self._set_own_record(record, "refuted")
-            self._queue.push_record(self._table.signed[self.id])
+            self._queue.push_record(self._table.signed_records[self.id])
 
     def _set_own_record(self, record: NodeRecord, kind: EventKind) -> None:
-        self._table.replace_own(record, seal(record, self._signer), kind)
+        self._table.set_local_record(record, sign_record(record, self._signer), kind)
 
     def _suspect(self, now: float, member: Member, accuser: str) -> None:
         node = member.record.id
         incarnation = member.incarnation
         if member.state == "alive":
             self._suspicions[node] = Suspicion(now)
-            self._table.suspect(now, node)
+            self._table.mark_suspect(now, node)
         if self._suspicions[node].confirm(accuser):
             self._queue.push_claim(Claim(node, "suspect", incarnation, accuser), accuser)
 
@@ -445,44 +460,48 @@ class Membership:
 
     def _mark_gone(self, now: float, claim: Claim, *, vanished: bool = False) -> None:
         state: Literal["dead", "left"] = "left" if claim.state == "left" else "dead"
-        self._table.bury(now, claim.node, state, claim.incarnation, claim.proof, vanished=vanished)
+        self._table.mark_gone(
+            now, claim.node, state, claim.incarnation, claim.proof, vanished=vanished
+        )
         self._death_evidence.pop(claim.node, None)
         self._suspicions.pop(claim.node, None)
-        self._prober.forget(claim.node)
+        self._prober.cancel_probes(claim.node)
 
     # Probes
 
     def _probe_next(self, now: float) -> None:
-        target = self._prober.next_target(self._table.live_others)
+        target = self._prober.next_target(self._table.live_peers)
         if target is not None:
             # The time to open a connection is not a round trip time.
-            seq = self._prober.begin(now, target, timed=target in self._connected)
+            seq = self._prober.start_probe(now, target, measures_rtt=target in self._connected)
             self._ping(target, seq)
-        elif not self._table.live_others:
+        elif not self._table.live_peers:
             # A node that is alone gets no acks, which would otherwise restore its health.
-            self._prober.improve()
+            self._prober.improve_health()
 
     def _ping(self, target: str, seq: int) -> None:
-        self._outbox.append((target, Ping(seq=seq, updates=self._updates_for(target))))
+        self._outbox.append((target, Ping(seq=seq, updates=self._take_updates_for(target))))
 
     def _send_ack(self, peer: str, seq: int) -> None:
-        self._outbox.append((peer, Ack(seq=seq, updates=self._updates_for(peer))))
+        self._outbox.append((peer, Ack(seq=seq, updates=self._take_updates_for(peer))))
 
     def _send_nack(self, peer: str, seq: int) -> None:
-        self._outbox.append((peer, PingNack(seq=seq, updates=self._updates_for(peer))))
+        self._outbox.append((peer, PingNack(seq=seq, updates=self._take_updates_for(peer))))
 
-    def _ask_helpers(self, now: float) -> None:
+    def _send_indirect_pings(self, now: float) -> None:
         """Ask other members to ping the nodes that do not answer this one."""
-        for seq, probe in self._prober.due_indirect(now):
-            others = [peer for peer in self._table.live_others if peer != probe.target]
+        for seq, probe in self._prober.take_probes_needing_helpers(now):
+            others = [peer for peer in self._table.live_peers if peer != probe.target]
             # Connected members can answer soonest.
             connected = [peer for peer in others if peer in self._connected]
             unconnected = [peer for peer in others if peer not in self._connected]
-            helpers = sample(self._rng, connected, HELPERS)
-            helpers += sample(self._rng, unconnected, HELPERS - len(helpers))
-            self._prober.ask(probe, helpers, self._connected)
+            helpers = sample(self._rng, connected, NUM_INDIRECT_PROBES)
+            helpers += sample(self._rng, unconnected, NUM_INDIRECT_PROBES - len(helpers))
+            self._prober.set_helpers(probe, helpers, self._connected)
             for peer in helpers:
-                request = PingRequest(seq=seq, target=probe.target, updates=self._updates_for(peer))
+                request = PingRequest(
+                    seq=seq, target=probe.target, updates=self._take_updates_for(peer)
+                )
                 self._outbox.append((peer, request))
 
     def _on_ping_request(self, now: float, requester: str, request: PingRequest) -> None:
@@ -490,7 +509,7 @@ class Membership:
         if request.target == self.id:
             self._send_ack(requester, request.seq)
         elif request.target in self._table.members:
-            seq = self._prober.relay(now, request.target, requester, request.seq)
+            seq = self._prober.start_relay(now, request.target, requester, request.seq)
             if seq is not None:
                 self._ping(request.target, seq)
         else:
@@ -498,19 +517,19 @@ class Membership:
             self._send_nack(requester, request.seq)
 
     def _on_ack(self, now: float, peer: str, seq: int) -> None:
-        probe = self._prober.acknowledge(peer, seq)
+        probe = self._prober.on_ack(peer, seq)
         if probe is not None:
             self._death_evidence.pop(probe.target, None)
-            if probe.timed and peer == probe.target and peer in self._table.members:
-                self._table.measure(peer, now - probe.sent)
-        elif (relay := self._prober.relayed(peer, seq)) is not None:
+            if probe.measures_rtt and peer == probe.target and peer in self._table.members:
+                self._table.add_rtt_sample(peer, now - probe.sent_at)
+        elif (relay := self._prober.finish_relay(peer, seq)) is not None:
             requester, their_seq = relay
             self._send_ack(requester, their_seq)
 
-    def _accuse(self, now: float, target: str) -> None:
+    def _on_probe_failed(self, now: float, target: str) -> None:
         """Suspect a node that did not answer, and notify it, so that it can refute that."""
         member = self._table.members.get(target)
-        if member is not None and member.live:
+        if member is not None and member.is_live:
             self._suspect(now, member, self.id)
             self._send_claim(peer=target, node=target)
             self._add_evidence(now, target, "silent")
@@ -518,12 +537,12 @@ class Membership:
     # Outgoing updates
 
     def _gossip(self) -> None:
-        peers = sample(self._rng, self._table.live_others, GOSSIP_FANOUT)
+        peers = sample(self._rng, self._table.live_peers, GOSSIP_FANOUT)
         if not peers:
             # A member that joins later learns everything from a digest.
             self._queue.clear()
         for peer in peers:
-            updates = self._queue.take(peer, self._table.live_others)
+            updates = self._queue.take(peer, self._table.live_peers)
             if updates.records or updates.claims:
                 self._outbox.append((peer, GossipDelta(updates=updates)))
 
@@ -532,17 +551,17 @@ class Membership:
         if claim := self._table.claim_about(node):
             self._outbox.append((peer, GossipDelta(updates=Updates(claims=(claim,)))))
 
-    def _updates_for(self, peer: str) -> Updates:
+    def _take_updates_for(self, peer: str) -> Updates:
         """Take the updates to piggyback on a message to `peer`, plus any claim about `peer`."""
-        updates = self._queue.take(peer, self._table.live_others)
+        updates = self._queue.take(peer, self._table.live_peers)
         claim = self._table.claim_about(peer)
         return Updates(updates.records, (*updates.claims, claim)) if claim else updates
 
     def _sync_with_random_member(self, now: float) -> None:
-        # The interval grows each time the cluster doubles beyond `FLAT_MEMBERS`.
-        num_doublings = math.ceil(math.log2(max(1.0, self._num_live / FLAT_MEMBERS)))
+        # The interval grows each time the cluster doubles beyond `SMALL_CLUSTER_SIZE`.
+        num_doublings = math.ceil(math.log2(max(1.0, self._num_live / SMALL_CLUSTER_SIZE)))
         self._sync_at = now + SYNC_EVERY_S * (1 + num_doublings)
-        for peer in sample(self._rng, self._table.live_others, 1):
+        for peer in sample(self._rng, self._table.live_peers, 1):
             self.join(peer)
 
     def _sync_with_non_members(self) -> None:
@@ -552,7 +571,7 @@ class Membership:
         """
         members = self._table.members
         strangers = {peer for peer in self._connected if peer not in members}
-        strangers.update(self._connected.intersection(self._table.dead()))
+        strangers.update(self._connected.intersection(self._table.dead_members()))
         for peer in sample(self._rng, sorted(strangers), GOSSIP_FANOUT):
             self.join(peer)
 
@@ -561,17 +580,19 @@ class Membership:
 
         This heals a partition in which each side took the other for dead.
         """
-        lost = self._table.lost()
+        lost = self._table.dead_including_dropped()
         # True with a probability of (dead nodes) / (other live members).
-        if lost and self._rng.random() * len(self._table.live_others) < len(lost):
+        if lost and self._rng.random() * len(self._table.live_peers) < len(lost):
             self.join(sample(self._rng, lost, 1)[0])
 
     def _on_digest(self, now: float, peer: str, digest: Digest) -> None:
         entries = tuple(entry for entry in digest.entries if entry.node not in self._expelled)
-        difference = compare(self._table, peer, msgspec.structs.replace(digest, entries=entries))
-        self._apply_updates(now, peer, Updates(claims=tuple(difference.heard)))
-        records = self._filter.within_limit(now, peer, difference.records)
-        replies = deltas(records, difference.claims, difference.wants)
+        difference = compare_digest(
+            self._table, peer, msgspec.structs.replace(digest, entries=entries)
+        )
+        self._apply_updates(now, peer, Updates(claims=tuple(difference.received_claims)))
+        records = self._filter.limit_reply(now, peer, difference.records_to_send)
+        replies = build_deltas(records, difference.claims_to_send, difference.nodes_to_request)
         self._outbox.extend((peer, reply) for reply in replies)
 
     def _on_delta(self, now: float, peer: str, delta: GossipDelta) -> None:
@@ -580,7 +601,7 @@ class Membership:
             self.synced = True
         wanted = dict.fromkeys(node for node in delta.wants if node in self._table.members)
         if wanted:
-            stored = [self._table.signed[node] for node in wanted]
-            records = self._filter.within_limit(now, peer, stored)
+            stored = [self._table.signed_records[node] for node in wanted]
+            records = self._filter.limit_reply(now, peer, stored)
             claims = [claim for node in wanted if (claim := self._table.claim_about(node))]
-            self._outbox.extend((peer, reply) for reply in deltas(records, claims, []))
+            self._outbox.extend((peer, reply) for reply in build_deltas(records, claims, []))

@@ -38,7 +38,7 @@ class Signer(Protocol):
         """Return whether `node` signed `statement`. Never raises, whatever the arguments."""
 
 
-def seal(record: NodeRecord, signer: Signer) -> SignedRecord:
+def sign_record(record: NodeRecord, signer: Signer) -> SignedRecord:
     """Sign this node's record. If it is too large, shorten reasons first, and then drop stages.
     Raises ValueError if it still does not fit."""
     content = _encoder.encode(record)
@@ -48,13 +48,13 @@ def seal(record: NodeRecord, signer: Signer) -> SignedRecord:
     return SignedRecord(record.id, record.incarnation, record.version, content, signature)
 
 
-def is_genuine(signed: SignedRecord, signer: Signer) -> bool:
+def verify_record(signed: SignedRecord, signer: Signer) -> bool:
     """Return whether the record was signed by the node that it describes."""
     statement = _record_statement(signed.node, signed.order, _digest(signed.content))
     return signer.verify(signed.node, statement, signed.signature)
 
 
-def unseal(signed: SignedRecord) -> NodeRecord | None:
+def decode_record(signed: SignedRecord) -> NodeRecord | None:
     """Decode a record; None if it is invalid, or does not match the fields beside it."""
     try:
         record = _decoder.decode(signed.content)
@@ -63,21 +63,21 @@ def unseal(signed: SignedRecord) -> NodeRecord | None:
     return record if (record.id, record.order) == (signed.node, signed.order) else None
 
 
-def goodbye(node: str, incarnation: int, signer: Signer) -> bytes:
+def sign_goodbye(node: str, incarnation: int, signer: Signer) -> bytes:
     """Sign the proof that this node has left."""
     return signer.sign(_left_statement(node, incarnation))
 
 
-def evidence(signed: SignedRecord) -> bytes:
+def make_incarnation_proof(signed: SignedRecord) -> bytes:
     """Return a short proof that the node has signed a record of this incarnation.
 
-    It consists of the version, the content's digest and the signature. `is_proven` checks it.
+    It consists of the version, the content's digest and the signature. `verify_claim` checks it.
     """
     version = signed.version.to_bytes(_VERSION_BYTES)
     return version + _digest(signed.content) + signed.signature
 
 
-def is_proven(claim: Claim, signer: Signer) -> bool:
+def verify_claim(claim: Claim, signer: Signer) -> bool:
     """Return whether the node itself signed the goodbye, or else the incarnation in the claim."""
     proof = claim.proof
     if claim.state == "left":

@@ -6,9 +6,9 @@ memberlist: one slow observer alone should not have a member declared dead.
 
 import math
 
-SHORTEST_S = 3.0
+MIN_TIMEOUT_S = 3.0
 """How long a suspicion lasts, times log10(members), once `CONFIRMATIONS` more members share it."""
-SPREAD = 1.5
+MAX_TIMEOUT_FACTOR = 1.5
 """How many times longer it lasts if no other member shares it."""
 CONFIRMATIONS = 2
 
@@ -30,11 +30,11 @@ class Suspicion:
 
     def deadline(self, num_members: int) -> float:
         """Return when to declare the member dead, given the number of live members."""
-        shortest = SHORTEST_S * max(1.0, math.log10(num_members))
+        shortest = MIN_TIMEOUT_S * max(1.0, math.log10(num_members))
         # Neither the accused nor the first accuser can confirm.
         if num_members - 2 < CONFIRMATIONS:
             return self.started + shortest
         num_confirmations = max(0, len(self._accusers) - 1)
         # Falls from 1 without confirmations to 0 with all of them.
         unconfirmed = 1 - math.log(num_confirmations + 1) / math.log(CONFIRMATIONS + 1)
-        return self.started + shortest * (1 + max(0.0, unconfirmed) * (SPREAD - 1))
+        return self.started + shortest * (1 + max(0.0, unconfirmed) * (MAX_TIMEOUT_FACTOR - 1))

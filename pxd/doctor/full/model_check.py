@@ -22,7 +22,7 @@ import httpx
 import msgspec
 import psutil
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.findings import Finding, ok, problem, warning
 from pxd.doctor.full import engine_alone
@@ -112,7 +112,7 @@ class ModelCheck:
 
     @property
     def _title(self) -> str:
-        title = KINDS[self._kind].title if self._kind in KINDS else "pxd"
+        title = EXECUTOR_KINDS[self._kind].title if self._kind in EXECUTOR_KINDS else "pxd"
         return f"{title}, {self._model.name}"
 
     def _show(self, activity: str) -> None:

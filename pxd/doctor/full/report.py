@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 import pxd
 from pxd import hardware
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.doctor.findings import DoctorReport, Finding, note, problem
 from pxd.doctor.full import model_check
 from pxd.doctor.full.model_check import ModelCheck
@@ -36,7 +36,7 @@ def examine_fully(
     began = time.monotonic()
     names = _private_names()
     findings = _describe_setup()
-    installed = [kind for kind in KINDS if is_installed(kind)]
+    installed = [kind for kind in EXECUTOR_KINDS if is_installed(kind)]
     kinds = installed if executor == "auto" and not model else [executor]
     if model:
         model = model._replace(name=model_name(model.name, names))

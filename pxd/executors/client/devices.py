@@ -22,7 +22,7 @@ import trio
 from msgspec.structs import replace
 
 from pxd import hardware
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import GPU_KINDS, LLAMA_CPP, Device, device_labels
 from pxd.executors.client.executor_choice import (
     choose_executor,
@@ -181,7 +181,7 @@ async def with_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
     async with trio.open_nursery() as nursery:
         for index, device in enumerate(devices):
             # A carve-out is memory that is set aside for an integrated GPU.
-            if device.runs(gguf=True) and (device.has_own_memory or device.carve_out):
+            if device.can_run_format(gguf=True) and (device.has_own_memory or device.carve_out):
                 nursery.start_soon(ask, index, device)
     return tuple(updated)
 
@@ -409,7 +409,7 @@ async def _measure_all(settings: Settings) -> tuple[list[Device], list[str]]:
     visible = hardware.find_gpus()[1] if allowed is None else allowed
     num_gpus = min(len(visible), MAX_DEVICES - 1)
     remaining: list[int | None] = list(range(1, num_gpus))
-    if KINDS[first.executors[0]].uses_cpu_beside_gpus:
+    if EXECUTOR_KINDS[first.executors[0]].uses_cpu_beside_gpus:
         remaining.append(None)
     for gpu in remaining:
         try:

@@ -10,7 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 import pxd
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.protocol import ExecutorError
 
@@ -21,9 +21,9 @@ _COMPLETE = ".pxd-installed"
 
 def distribution_of(name: str) -> str:
     """Return the PyPI name of a kind of executor. Any other name is returned unchanged."""
-    if name not in KINDS:
+    if name not in EXECUTOR_KINDS:
         return name
-    return KINDS[name].distribution or name
+    return EXECUTOR_KINDS[name].distribution or name
 
 
 def _version(name: str, prefix: Path | None = None) -> str:

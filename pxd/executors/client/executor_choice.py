@@ -18,7 +18,7 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.environments import (
     distribution_of,
@@ -34,7 +34,7 @@ from pxd.settings import ExecutorChoice, Settings
 
 def installed_kinds() -> tuple[str, ...]:
     """The kinds of executor that this process could import, whether or not they work."""
-    return tuple(filter(is_in_this_environment, KINDS))
+    return tuple(filter(is_in_this_environment, EXECUTOR_KINDS))
 
 
 def installed_versions() -> str:
@@ -49,7 +49,7 @@ def installed_versions() -> str:
 
 def missing_for_images(kind: str) -> str:
     """Return the package that a kind of executor still needs for images; empty if none."""
-    needed = KINDS[kind].images_need if kind in KINDS else ""
+    needed = EXECUTOR_KINDS[kind].vision_dependency if kind in EXECUTOR_KINDS else ""
     return "" if not needed or is_in_this_environment(needed) else needed
 
 
@@ -62,17 +62,18 @@ def software(settings: Settings, devices: Sequence[Device]) -> str:
 
 def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
     """Add the executor that `auto` prefers on a measured device, if one is installed."""
-    safetensors_kinds = device.executors_of(gguf=False)
+    safetensors_kinds = device.executors_for_format(gguf=False)
     if wanted != "auto" or not safetensors_kinds:
         return device
-    for name, kind in KINDS.items():
+    for name, kind in EXECUTOR_KINDS.items():
         if not kind.preferred_on:
             continue
         # The variable is SGLang's own, without which it does not run on a CPU.
         anywhere = os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
         if (anywhere or device.kind in kind.preferred_on) and is_installed(name):
             return replace(
-                device, executors=(*device.executors_of(gguf=True), name, *safetensors_kinds)
+                device,
+                executors=(*device.executors_for_format(gguf=True), name, *safetensors_kinds),
             )
     return device
 
@@ -96,7 +97,9 @@ async def choose_executor(
         kinds = ("mlx",)
     else:
         # llama.cpp is measured separately, and `with_preferred` adds SGLang afterwards.
-        kinds = tuple(kind for kind in kinds if kind != LLAMA_CPP and not KINDS[kind].preferred_on)
+        kinds = tuple(
+            kind for kind in kinds if kind != LLAMA_CPP and not EXECUTOR_KINDS[kind].preferred_on
+        )
     return await best_device(kinds, timeout, environment)
 
 
@@ -114,7 +117,9 @@ async def best_device(
         except (ExecutorError, ExecutorDied) as error:
             failures.append(f"{kind}: {error}")
     if not devices:
-        raise ExecutorError("; ".join(failures) or f"none of {', '.join(KINDS)} is installed")
+        raise ExecutorError(
+            "; ".join(failures) or f"none of {', '.join(EXECUTOR_KINDS)} is installed"
+        )
     return max(devices, key=_merit)
 
 

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import (
     MAX_DOWNGRADES,
@@ -113,14 +113,16 @@ class Fallbacks:
         """Choose the executor and the fast paths to leave out, for a model's next load."""
         history = self._history(model)
         left_out = tuple((history.paths | self._disabled).values())
-        kinds = device.executors_of(model.spec.cost.gguf)
+        kinds = device.executors_for_format(model.spec.cost.gguf)
         if len(kinds) < 2:
             return Selection(kinds[0] if kinds else "", left_out=left_out)
         preferred, other = kinds
         refusals = model.basis.inputs.model.refusals if model.basis else ()
         refused = {refusal.executor: refusal.reason for refusal in refusals}
         if preferred in refused:
-            why = FastPath(KINDS[preferred].title, refused[preferred][:MAX_FAST_PATH_REASON])
+            why = FastPath(
+                EXECUTOR_KINDS[preferred].title, refused[preferred][:MAX_FAST_PATH_REASON]
+            )
             return Selection(other, passed_over=(why,), left_out=left_out)
         if other in refused or history.executor is None:
             return Selection(preferred, has_fallback=other not in refused, left_out=left_out)
@@ -150,7 +152,7 @@ class Fallbacks:
             return "fall-back"
         # 2. Use the next executor.
         if selection.has_fallback:
-            title = KINDS[selection.executor].title
+            title = EXECUTOR_KINDS[selection.executor].title
             history.executor = FastPath(title, detail, cause)
             history.downgrade = f"{title}: {failure.detail}"[:MAX_REFUSAL]
             return "fall-back"

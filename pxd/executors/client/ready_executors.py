@@ -17,7 +17,7 @@ import trio
 from msgspec.structs import replace
 
 from pxd import hardware
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.environments import releases
 from pxd.executors.client.executor_per_model import combine
@@ -103,7 +103,7 @@ class ReadyExecutors:
     def _describer(self, gguf: bool) -> tuple[int, tuple[str, ...]]:
         """Return the index of the device that describes a format, and its executors for that."""
         for index, device in enumerate(self._devices):
-            if kinds := device.executors_of(gguf):
+            if kinds := device.executors_for_format(gguf):
                 return index, kinds
         return 0, ()
 
@@ -224,10 +224,14 @@ class ReadyExecutors:
                     )
             except ExecutorDied as error:
                 if executor.crashed:
-                    raise ModelRefused(f"its files crash {KINDS[kind].title}: {error}") from error
+                    raise ModelRefused(
+                        f"its files crash {EXECUTOR_KINDS[kind].title}: {error}"
+                    ) from error
                 raise
             finally:
-                is_reusable = kind == self._kind and not KINDS[kind].for_one_model
+                is_reusable = (
+                    kind == self._kind and not EXECUTOR_KINDS[kind].needs_process_per_model
+                )
                 if description is None or not is_reusable or self._lacks_room_for_spare:
                     await executor.aclose()
                 else:

@@ -37,7 +37,7 @@ from pxd.executors.llama_cpp.sizes import (
 from pxd.executors.loading.stage_memory import ADVICE, DEFAULT_KV_TOKENS, RESERVE, host_memory
 from pxd.executors.protocol import CacheTarget, NoMemory
 from pxd.executors.runner import CacheSpec
-from pxd.planning.context import longest
+from pxd.planning.context import bisect_max_tokens
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.scheduler.capabilities import Capabilities
@@ -158,7 +158,7 @@ class ContextAllocator:
             return self._device_bytes(smallest._replace(tokens=tokens)) <= free_bytes
 
         # Memory is short: settle the context length first, then spend what is left.
-        tokens = longest(BLOCK_TOKENS, target.context, fits_free_memory)
+        tokens = bisect_max_tokens(BLOCK_TOKENS, target.context, fits_free_memory)
         if not tokens:
             raise NoMemory(f"the weights leave no memory for KV caches; {ADVICE}")
         if tokens < target.min_context:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.checks.validate import NUM_BLOCKS
 from pxd.executors.loading.stage_memory import ADVICE, cache_capacity
 from pxd.executors.protocol import ExecutorError, ModelRefused
@@ -250,7 +250,7 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     torch.cuda.empty_cache()
     free_bytes = free_memory(device) - spec.min_working_bytes - MIN_STATES * sizes.state_bytes
     if device.type == "cuda":
-        free_bytes -= KINDS["sglang"].gpu_overhead
+        free_bytes -= EXECUTOR_KINDS["sglang"].gpu_overhead
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, spec.context)
     if num_blocks < 1:
         raise ExecutorError(f"there is no memory for one KV block; {ADVICE}")

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device, FastPath
 from pxd.executors.backends import Backend
 from pxd.executors.checks.cached_results import remembering
@@ -381,7 +381,7 @@ class Worker:
         device = self._backend.measure()
         if device.has_own_memory:
             return device
-        if not KINDS[self._backend.kind].for_one_model:
+        if not EXECUTOR_KINDS[self._backend.kind].needs_process_per_model:
             # A trial that ends the process must not keep the node from starting.
             leave_out(FastPath(name, "it only measures") for name in FAST_PATHS)
             engine = self._backend.engine()
@@ -456,7 +456,7 @@ def serve(descriptor: int, backend: Backend, other: Backend | None = None) -> in
 
 def main(arguments: list[str]) -> int:
     kind, *other, descriptor = arguments
-    if not KINDS[kind].needs_torch:
+    if not EXECUTOR_KINDS[kind].needs_torch:
         without_torch()
     if kind != LLAMA_CPP:
         index_transformers()

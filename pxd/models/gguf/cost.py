@@ -17,7 +17,7 @@ from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import read_metadata_value, read_model
 from pxd.planning.cost.config import RECURRENT_STATE_BYTES
 from pxd.planning.cost.encoders import encoder_task
-from pxd.planning.cost.weights import within_bounds
+from pxd.planning.cost.weights import check_size_limits
 from pxd.planning.model import Experts, ModelCost
 from pxd.weights.gguf import GgufHeader, GgufTensor
 
@@ -92,7 +92,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         gguf=True,
     )
     try:
-        return within_bounds(cost)
+        return check_size_limits(cost)
     except ValueError as error:
         raise ModelError(f"its GGUF file has impossible sizes: {error}") from error
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from pxd.cluster.model_names import quantization_of
+from pxd.cluster.model_names import parse_quantization
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
 from pxd.models.gguf.directory import auxiliary_kind, is_projector_for
 from pxd.models.gguf.origin import HubFile
@@ -88,7 +88,7 @@ class GgufRepository:
 
     def tag_of(self, path: str) -> str:
         """Return the shortest tag that means this file."""
-        tags = (quantization_of(path), Path(path).name)
+        tags = (parse_quantization(path), Path(path).name)
         return next((tag for tag in tags if matching_files(self.paths, tag)[:1] == [path]), path)
 
     def parts_of(self, path: str) -> list[HubFile]:
@@ -169,7 +169,7 @@ def matching_files(paths: Collection[str], tag: str) -> list[str]:
 def _with_tag(paths: list[str], tag: str) -> Iterator[str]:
     """Yield the paths that match `tag`, exact matches first: Q4_K_M also matches UD-Q4_K_M."""
     tag = first_part(tag).lower()
-    yield from (path for path in paths if tag in (path.lower(), quantization_of(path).lower()))
+    yield from (path for path in paths if tag in (path.lower(), parse_quantization(path).lower()))
     token = re.compile(rf"(^|[-./]){re.escape(tag)}([-./]|$)")
     yield from (path for path in paths if token.search(path.lower()))
 

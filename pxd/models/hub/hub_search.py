@@ -15,7 +15,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from pxd.cluster.model_names import quantization_of
+from pxd.cluster.model_names import parse_quantization
 from pxd.models.catalog import catalog
 from pxd.models.config import MAX_CONFIG_BYTES, Config, ModelConfig
 from pxd.models.errors import ModelError
@@ -25,7 +25,7 @@ from pxd.models.gguf.hub_repository import matching_files
 from pxd.models.hub.hugging_face import is_hub_id, without_secrets
 from pxd.models.store.local_models import is_model, part_names
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_of
-from pxd.planning.cost.encoders import FAMILIES, encoder_task
+from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_task
 from pxd.weights.quant_config import hub_config
 from pxd.wire import DECODE_ERRORS, Count
 
@@ -121,15 +121,15 @@ def _gguf_size(file: str, sizes: dict[str, int]) -> int:
 
 
 def _describe_gguf(model: HubModel, file: str, sizes: dict[str, int], gguf: _Gguf) -> HubModel:
-    kind = quantization_of(file)
+    kind = parse_quantization(file)
     family = gguf.architecture.replace("-", "")
-    is_unique = sum(is_model(name) and quantization_of(name) == kind for name in sizes) == 1
+    is_unique = sum(is_model(name) and parse_quantization(name) == kind for name in sizes) == 1
     return msgspec.structs.replace(
         model,
         name=f"{model.name}:{kind if is_unique else Path(file).name}",
         size=_gguf_size(file, sizes),
-        # `FAMILIES` lists encoders. For others, `Family()` stands for an unknown family.
-        tested=family in FAMILIES or family_of(family) != Family(),
+        # `ENCODER_FAMILIES` lists encoders. For others, `Family()` stands for an unknown family.
+        tested=family in ENCODER_FAMILIES or family_of(family) != Family(),
     )
 
 
@@ -143,7 +143,7 @@ def _check_family(config: Config) -> bool:
     if not isinstance(family, str):
         return False
     if encoder_task(config):
-        if family not in FAMILIES:
+        if family not in ENCODER_FAMILIES:
             raise ModelError(f"pxd runs no encoders of the family {family[:40]}")
         # A classifier with several labels is no reranker.
         labels = config.get("id2label")

@@ -14,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.cluster.model_names import full_name, is_quantization, may_be_gguf, quantization_of
+from pxd.cluster.model_names import full_name, is_quantization, looks_like_gguf, parse_quantization
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.describe import indexed_files
 from pxd.models.errors import ModelError
@@ -67,7 +67,7 @@ def find_local(name: str, *, hub_only: bool = False) -> LocalModel | None:
     by_name = {model.name: model for model in models}
     # The exact name comes first: for a repository with both formats, it means the safetensors.
     names = [name, f"{name}:latest"]
-    if may_be_gguf(name):
+    if looks_like_gguf(name):
         names.append(f"{name}:{DEFAULT_QUANTIZATION}")
     return next((by_name[candidate] for candidate in names if candidate in by_name), None)
 
@@ -112,7 +112,7 @@ def projectors_of(file: Path) -> list[Path]:
     if layers := layers_of(file):
         return [layers["projector"]] if "projector" in layers else []
     # Repositories keep a quantization in several parts in a folder of its own.
-    is_below = quantization_of(file.name).lower() in file.parent.name.lower()
+    is_below = parse_quantization(file.name).lower() in file.parent.name.lower()
     folders = [file.parent, file.parent.parent] if is_below else [file.parent]
     beside = {path.name: path for folder in folders for path in folder.glob(f"*{GGUF}")}
     return [beside[name] for name in choose_projectors(file.name, beside)]
@@ -125,14 +125,14 @@ def choose_projectors(model: str, files: Collection[str]) -> list[str]:
     stems = {model_stem(model), ""} if len(models) <= 1 else {model_stem(model)}
     fitting = (file for file in files if is_projector(file) and model_stem(file) in stems)
     # F16 comes first.
-    return sorted(fitting, key=lambda file: (quantization_of(file).upper() != "F16", file))
+    return sorted(fitting, key=lambda file: (parse_quantization(file).upper() != "F16", file))
 
 
 def model_stem(file: str) -> str:
     """Return the part of a file's name that a model's quantizations and projectors have in
     common."""
     name = re.sub(r"mmproj|(-\d+-of-\d+)?\.gguf$", "", Path(file).name.lower())
-    if is_quantization(tail := quantization_of(name)):
+    if is_quantization(tail := parse_quantization(name)):
         name = name.removesuffix(tail)
     return re.sub(r"[\W_]|model", "", name)
 
@@ -202,7 +202,7 @@ def _read(program: str, path: Path) -> LocalModel:
         return LocalModel(name, source, program, kind, size)
     files = parts_of(gguf_of(path))
     # The names of Ollama's files do not show a quantization.
-    kind = quantization_of(files[0].name) if files[0] == path else ""
+    kind = parse_quantization(files[0].name) if files[0] == path else ""
     size = sum(file.stat().st_size for file in files)
     return LocalModel(name, source, program, f"GGUF {kind}".strip(), size)
 

@@ -1,12 +1,13 @@
 """Estimates a placement: time to first token, time per token, peak tokens/s, bottleneck.
 
-Placements are compared by `Problem.balanced`, in which `lm_head` counts for less than in the peak.
+Placements are compared by `Problem.balancing_times`, in which `lm_head` counts for less than in the
+peak.
 
 With M micro-batches in flight, one round of a pipeline takes as long as the slowest stage needs for
 all of them, or as one of them needs for a round trip, whichever is longer.
 
-A placement is given as `order`, its nodes' indices in `Problem.nodes`, and `ends`, the indices in
-`Problem.cuts` of the layer boundaries at which their stages end.
+A placement is given as `order`, its nodes' indices in `Problem.node_ids`, and `ends`, the indices
+in `Problem.cuts` of the layer boundaries at which their stages end.
 """
 
 from collections.abc import Sequence
@@ -24,22 +25,22 @@ from pxd.planning.speed import Floats
 class ScoredPipeline(msgspec.Struct, frozen=True):
     """A pipeline: stages on the nodes of `order` that end at the cuts `ends`, and its score.
 
-    `value` is its share of a plan's objective, in tokens/s with `requests` at once, of which every
-    step holds `batch`; `token_s` the time per token of one request alone. `machines` are those
-    of its nodes that have several devices.
+    `score` is its share of a plan's objective, in tokens/s with `num_requests` at once, of which
+    every step holds `batch_size`; `token_s` the time per token of one request alone.
+    `multi_device_machines` are those of its nodes that have several devices.
     """
 
     order: tuple[int, ...]
     ends: tuple[int, ...]
-    value: float
+    score: float
     token_s: float
-    requests: int
-    batch: int
-    machines: frozenset[str] = frozenset()
+    num_requests: int
+    batch_size: int
+    multi_device_machines: frozenset[str] = frozenset()
 
 
 @cache
-def loads(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
+def batching_options(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
     """(requests, micro-batches, requests in each) that a pipeline is tried with, most first.
 
     Batches are powers of two; `max_requests` bounds the requests.
@@ -57,15 +58,17 @@ def loads(stages: int, max_requests: int) -> tuple[tuple[int, int, int], ...]:
     return tuple(sorted(candidates, reverse=True))
 
 
-def score(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> ScoredPipeline:
+def score_pipeline(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> ScoredPipeline:
     """Score a pipeline by its tokens/s under the best load that its KV cache holds."""
-    hops_s = sum(problem.hops(order))
-    token_s = float(problem.stage_seconds(problem.decode(1), order, ends).sum()) + hops_s
+    hops_s = sum(problem.hop_seconds(order))
+    token_s = float(problem.stage_seconds(problem.decode_times(1), order, ends).sum()) + hops_s
     best_speed = 0.0
     best_requests = 0
     best_batch = 1
-    for requests, num_batches, batch in loads(len(order), _max_requests(problem, order, ends)):
-        seconds = problem.stage_seconds(problem.balanced(batch), order, ends)
+    for requests, num_batches, batch in batching_options(
+        len(order), _max_requests(problem, order, ends)
+    ):
+        seconds = problem.stage_seconds(problem.balancing_times(batch), order, ends)
         speed = requests / _round_seconds(seconds, num_batches, hops_s)
         if speed > best_speed:
             best_speed = speed
@@ -80,7 +83,7 @@ def score(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> Scored
         token_s,
         best_requests,
         best_batch,
-        problem.machines(order),
+        problem.multi_device_machines(order),
     )
 
 
@@ -93,26 +96,28 @@ def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -
     """The number of requests of the workload's length that fit the KV cache at once; at least
     one."""
     stages = zip(order, (0, *ends), ends, strict=False)
-    return min(int(problem.max_requests(problem.kinds[node])[a, b]) for node, a, b in stages)
+    return min(int(problem.max_requests(problem.class_index[node])[a, b]) for node, a, b in stages)
 
 
-def estimate(problem: Problem, timer: SessionTimer, pipeline: ScoredPipeline) -> PipelineEstimate:
+def estimate_pipeline(
+    problem: Problem, timer: SessionTimer, pipeline: ScoredPipeline
+) -> PipelineEstimate:
     """Estimate a pipeline's session time, latencies and peak throughput."""
     order = pipeline.order
     ends = pipeline.ends
-    tokens = problem.stage_seconds(timer.token, order, ends)
-    chunks = problem.stage_seconds(timer.chunk, order, ends)
-    batches = problem.stage_seconds(problem.decode(pipeline.batch), order, ends)
-    hops = problem.hops(order)
+    tokens = problem.stage_seconds(timer.decode_times, order, ends)
+    chunks = problem.stage_seconds(timer.chunk_times, order, ends)
+    batches = problem.stage_seconds(problem.decode_times(pipeline.batch_size), order, ends)
+    hops = problem.hop_seconds(order)
     return PipelineEstimate(
-        session_s=timer.seconds(order, ends),
+        session_s=timer.session_seconds(order, ends),
         prompt_tokens=timer.session.prompt,
         ttft_s=timer.prompt_seconds(order, ends),
         token_s=float(tokens.sum()) + sum(hops),
-        tokens_per_s=pipeline.requests
-        / _round_seconds(batches, pipeline.requests // pipeline.batch, sum(hops)),
-        requests=pipeline.requests,
-        bottleneck=int(np.argmax(problem.stage_seconds(timer.serial, order, ends))),
+        tokens_per_s=pipeline.num_requests
+        / _round_seconds(batches, pipeline.num_requests // pipeline.batch_size, sum(hops)),
+        requests=pipeline.num_requests,
+        bottleneck=int(np.argmax(problem.stage_seconds(timer.serial_times, order, ends))),
         stages=tuple(
             StageEstimate(float(token), float(chunk) * timer.num_chunks, hop)
             for token, chunk, hop in zip(tokens, chunks, hops, strict=True)

@@ -6,20 +6,21 @@ a fixed order while they raise the sum of values and effort is left, so the resu
 takes depend on the problem alone. The last two pipelines become one only where that gains so much
 that the plan is preferred.
 
-Nodes are indices into `Problem.nodes`, and a spare is one that no pipeline uses. A pipeline's value
-is its throughput score. Effort stands in for time: it counts the table entries that are evaluated.
+Nodes are indices into `Problem.node_ids`, and a spare is one that no pipeline uses. A pipeline's
+value is its throughput score. Effort stands in for time: it counts the table entries that are
+evaluated.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import combinations, pairwise
 
-from pxd.planning.auto.cutting import best_pipelines, claim_equivalent_nodes
+from pxd.planning.auto.cutting import claim_equivalent_nodes, find_best_pipelines
 from pxd.planning.auto.estimate import ScoredPipeline
-from pxd.planning.auto.exact_search import best_partitions, effort_of
-from pxd.planning.auto.node_orders import few_orders
+from pxd.planning.auto.exact_search import estimate_search_cost, find_best_partitions
+from pxd.planning.auto.node_orders import promising_orders
 from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import preferred, value_of
+from pxd.planning.auto.redundancy import choose_best_plan, total_score
 
 PAIR_EFFORT = 1_500_000
 """The most effort for dividing two pipelines exactly. Beyond it, single nodes are exchanged."""
@@ -46,23 +47,23 @@ class LocalSearch:
 
     def improve(self, pipelines: Sequence[ScoredPipeline], effort: int) -> list[ScoredPipeline]:
         """Return pipelines at least as good as `pipelines`, spending about `effort` (see
-        `effort_of`)."""
+        `estimate_search_cost`)."""
         solved = [self._solve(pipeline.order) or pipeline for pipeline in pipelines]
         pipelines = [
-            max(pair, key=lambda pipeline: pipeline.value)
+            max(pair, key=lambda pipeline: pipeline.score)
             for pair in zip(pipelines, solved, strict=True)
         ]
         self._effort_left = effort
         # The cheapest step is tried first, and again after every success.
         steps = (
-            partial(self._change_each, _grown),
-            partial(self._change_each, _traded),
+            partial(self._improve_each_pipeline, _add_one_node),
+            partial(self._improve_each_pipeline, _replace_or_drop_one_node),
             self._redivide_pair,
         )
         tried = 0
         while tried < len(steps) and self._effort_left > 0:
             better = steps[tried](
-                sorted(pipelines, key=lambda pipeline: (pipeline.value, pipeline.order))
+                sorted(pipelines, key=lambda pipeline: (pipeline.score, pipeline.order))
             )
             if better is None:
                 tried += 1
@@ -74,20 +75,20 @@ class LocalSearch:
     def _solve(self, nodes: Iterable[int]) -> ScoredPipeline | None:
         """The best pipeline found for exactly these nodes."""
         nodes = sorted(nodes)
-        key = tuple(sorted(self._problem.alike[node] for node in nodes))
+        key = tuple(sorted(self._problem.equivalence_label[node] for node in nodes))
         if key not in self._cache:
-            orders = few_orders(self._problem, nodes) if nodes else []
+            orders = promising_orders(self._problem, nodes) if nodes else []
             self._effort_left -= (
                 len(orders) * len(nodes) * len(self._problem.cuts) ** 2 + SOLVE_EFFORT
             )
-            [self._cache[key]] = best_pipelines(self._problem, [orders])
+            [self._cache[key]] = find_best_pipelines(self._problem, [orders])
         pipeline = self._cache[key]
         if pipeline is None or set(pipeline.order) == set(nodes):
             return pipeline
         # The cached result is for other nodes that are interchangeable with these.
         return claim_equivalent_nodes(self._problem, pipeline, nodes, {})
 
-    def _change_each(
+    def _improve_each_pipeline(
         self,
         changes: Callable[[Nodes, list[int]], Iterator[Nodes]],
         pipelines: list[ScoredPipeline],
@@ -95,28 +96,30 @@ class LocalSearch:
         """Apply the best of its `changes` to each pipeline in place; return None if none helps."""
         changed = False
         for index, pipeline in enumerate(pipelines):
-            near = self._spares_near(pipeline.order, pipelines)
-            better = self._best([pipeline], ([nodes] for nodes in changes(pipeline.order, near)))
+            near = self._find_nearby_spares(pipeline.order, pipelines)
+            better = self._find_improvement(
+                [pipeline], ([nodes] for nodes in changes(pipeline.order, near))
+            )
             if better is not None:
                 pipelines[index] = better[0]
                 changed = True
         return pipelines if changed else None
 
-    def _spares_near(self, order: Nodes, pipelines: list[ScoredPipeline]) -> list[int]:
+    def _find_nearby_spares(self, order: Nodes, pipelines: list[ScoredPipeline]) -> list[int]:
         """Return a few unused nodes, nearest first, of which no two are interchangeable."""
         used = {node for pipeline in pipelines for node in pipeline.order}
         spares = [node for node in reversed(self._nodes) if node not in used]
-        distinct = sorted({self._problem.alike[node]: node for node in spares}.values())
-        if not self._problem.links.uniform:
-            distinct.sort(key=lambda node: sum(self._problem.hops((order[0], node))))
+        distinct = sorted({self._problem.equivalence_label[node]: node for node in spares}.values())
+        if not self._problem.links.is_uniform:
+            distinct.sort(key=lambda node: sum(self._problem.hop_seconds((order[0], node))))
         return distinct[:NEIGHBORS]
 
-    def _best(
+    def _find_improvement(
         self, current: list[ScoredPipeline], choices: Iterable[list[Nodes]]
     ) -> list[ScoredPipeline] | None:
         """The best pipelines on the nodes of one of the choices, if better than `current`."""
         best = None
-        best_value = sum(pipeline.value for pipeline in current) * MIN_GAIN
+        best_value = sum(pipeline.score for pipeline in current) * MIN_GAIN
         for choice in choices:
             if self._effort_left <= 0:
                 break
@@ -124,10 +127,10 @@ class LocalSearch:
             pipelines = [pipeline for pipeline in solved if pipeline is not None]
             if (
                 len(pipelines) == len(solved)
-                and sum(pipeline.value for pipeline in pipelines) > best_value
+                and sum(pipeline.score for pipeline in pipelines) > best_value
             ):
                 best = pipelines
-                best_value = sum(pipeline.value for pipeline in pipelines)
+                best_value = sum(pipeline.score for pipeline in pipelines)
         return best
 
     def _redivide_pair(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline] | None:
@@ -138,12 +141,12 @@ class LocalSearch:
             *zip(pipelines[: len(pipelines) // 2], reversed(pipelines), strict=False),
         ]
         for first, second in pairs:
-            near = self._spares_near(first.order, pipelines)[:PAIR_SPARES]
+            near = self._find_nearby_spares(first.order, pipelines)[:PAIR_SPARES]
             nodes = tuple(sorted((*first.order, *second.order, *near)))
             if nodes in self._tried_pairs:
                 continue
             self._tried_pairs.add(nodes)
-            better = self._divide(first, second, nodes, last=len(pipelines) == 2)
+            better = self._repartition(first, second, nodes, is_only_pair=len(pipelines) == 2)
             if better is not None:
                 return [
                     pipeline for pipeline in pipelines if pipeline not in (first, second)
@@ -152,27 +155,32 @@ class LocalSearch:
                 break
         return None
 
-    def _divide(
-        self, first: ScoredPipeline, second: ScoredPipeline, nodes: Nodes, *, last: bool
+    def _repartition(
+        self, first: ScoredPipeline, second: ScoredPipeline, nodes: Nodes, *, is_only_pair: bool
     ) -> list[ScoredPipeline] | None:
         """Return better pipelines on `nodes` than these two, or None.
 
-        `last` says that the plan has no others, so that merging them would cost its redundancy.
+        `is_only_pair` says that the plan has no others, so that merging them would cost its
+        redundancy.
         """
-        effort = effort_of(self._problem, nodes, thrifty=True)
+        effort = estimate_search_cost(self._problem, nodes, thrifty=True)
         if effort > PAIR_EFFORT:
-            return self._best([first, second], _exchanges(first.order, second.order))
+            return self._find_improvement(
+                [first, second], _move_or_swap_one_node(first.order, second.order)
+            )
         self._effort_left -= int(effort) + SOLVE_EFFORT
-        divisions = best_partitions(self._problem, nodes, thrifty=True)
-        pipelines = preferred(divisions) if last else divisions[0]
-        return pipelines if value_of(pipelines) > (first.value + second.value) * MIN_GAIN else None
+        divisions = find_best_partitions(self._problem, nodes, thrifty=True)
+        pipelines = choose_best_plan(divisions) if is_only_pair else divisions[0]
+        return (
+            pipelines if total_score(pipelines) > (first.score + second.score) * MIN_GAIN else None
+        )
 
 
-def _grown(order: Nodes, near: list[int]) -> Iterator[Nodes]:
+def _add_one_node(order: Nodes, near: list[int]) -> Iterator[Nodes]:
     return ((*order, spare) for spare in near)
 
 
-def _traded(order: Nodes, near: list[int]) -> Iterator[Nodes]:
+def _replace_or_drop_one_node(order: Nodes, near: list[int]) -> Iterator[Nodes]:
     """Yield `order` with each node in turn replaced by a spare, or removed."""
     for node in order:
         rest = tuple(other for other in order if other != node)
@@ -181,7 +189,7 @@ def _traded(order: Nodes, near: list[int]) -> Iterator[Nodes]:
             yield rest
 
 
-def _exchanges(first: Nodes, second: Nodes) -> Iterator[list[Nodes]]:
+def _move_or_swap_one_node(first: Nodes, second: Nodes) -> Iterator[list[Nodes]]:
     """Yield both node sets after each possible move or swap of one node between them."""
     for a in first:
         rest = tuple(node for node in first if node != a)
@@ -200,9 +208,9 @@ MIN_GAP = 1.5
 """Round-trip times that differ by less than this factor are of one scale."""
 
 
-def regions(problem: Problem, nodes: Sequence[int]) -> list[list[list[int]]]:
+def group_nodes_by_latency(problem: Problem, nodes: Sequence[int]) -> list[list[list[int]]]:
     """For each scale, finest first, the nodes in groups joined by links no longer than that."""
-    if problem.links.uniform:
+    if problem.links.is_uniform:
         return []
     rtts = sorted({_rtt(problem, a, b) for a, b in combinations(nodes, 2)})
     gaps = [(above / below, below) for below, above in pairwise(rtts) if above > below * MIN_GAP]
@@ -211,7 +219,7 @@ def regions(problem: Problem, nodes: Sequence[int]) -> list[list[list[int]]]:
 
 
 def _rtt(problem: Problem, a: int, b: int) -> float:
-    return problem.links.rtt(problem.nodes[a], problem.nodes[b])
+    return problem.links.rtt(problem.node_ids[a], problem.node_ids[b])
 
 
 def _connected_components(

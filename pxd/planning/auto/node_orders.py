@@ -3,7 +3,7 @@
 Only the ends of a pipeline carry more than layers, and only links tell its neighbors apart. So
 what is tried is which kinds of node stand at the ends, and where links differ, short round trips.
 
-Nodes are indices into `Problem.nodes`, which has the most memory first. Nodes of one kind have
+Nodes are indices into `Problem.node_ids`, which has the most memory first. Nodes of one kind have
 equal memory and speed. Links are `uniform` if all pairs of nodes are equally far apart.
 """
 
@@ -15,24 +15,24 @@ from pxd.planning.auto.problem import Problem
 
 Order = tuple[int, ...]
 
-ALL_ENDS = 5
+MAX_NODES_FOR_ALL_ENDS = 5
 """Up to this many nodes every pair of kinds is tried at the ends."""
-ALL_ORDERS = 4
+MAX_NODES_FOR_ALL_ORDERS = 4
 """Up to this many nodes every order is tried where links differ."""
 
 
-def orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
+def candidate_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     """Distinct orders of `nodes`, at least one, the same for any order of the input."""
     members = tuple(sorted(nodes))
     if len(members) <= 1:
         return [members]
-    if not problem.links.uniform:
-        short = len(members) <= ALL_ORDERS
-        return list(permutations(members)) if short else _round_trips(problem, members)
+    if not problem.links.is_uniform:
+        short = len(members) <= MAX_NODES_FOR_ALL_ORDERS
+        return list(permutations(members)) if short else _short_ring_orders(problem, members)
     # One node of each kind.
-    first_nodes = list({problem.kinds[node]: node for node in reversed(members)}.values())
+    first_nodes = list({problem.class_index[node]: node for node in reversed(members)}.values())
     last_nodes = members[::-1]
-    if len(members) > ALL_ENDS:
+    if len(members) > MAX_NODES_FOR_ALL_ENDS:
         first_nodes = sorted({first_nodes[0], first_nodes[-1], members[0]})
         last_nodes = (members[-1], members[1])
     by_kinds: dict[Order, Order] = {}
@@ -40,31 +40,32 @@ def orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
         for last in last_nodes:
             if last != first:
                 order = _with_ends(members, first, last)
-                by_kinds.setdefault(tuple(problem.kinds[node] for node in order), order)
+                by_kinds.setdefault(tuple(problem.class_index[node] for node in order), order)
     return list(by_kinds.values())
 
 
-def few_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
-    """The two or so of `orders` that are most likely to be best, at little cost."""
+def promising_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
+    """The two or so of `candidate_orders` that are most likely to be best, at little cost."""
     members = tuple(sorted(nodes))
     if len(members) <= 2:
-        return orders(problem, members)
-    if not problem.links.uniform:
-        return _round_trips(problem, members)
+        return candidate_orders(problem, members)
+    if not problem.links.is_uniform:
+        return _short_ring_orders(problem, members)
     return [_with_ends(members, members[0], members[1]), members]
 
 
-def max_orders(problem: Problem, stages: int, *, few: bool) -> int:
-    """A bound on how many `orders`, or `few_orders`, of this many nodes there are.
+def max_num_orders(problem: Problem, stages: int, *, few: bool) -> int:
+    """A bound on how many `candidate_orders`, or `promising_orders`, of this many nodes there are.
 
-    The numbers mirror this module: `_round_trips` gives 4 orders and `few_orders` otherwise 2.
-    Above `ALL_ENDS`, `orders` combines 3 first nodes with 2 last ones.
+    The numbers mirror this module: `_short_ring_orders` gives 4 orders and `promising_orders`
+    otherwise 2. Above `MAX_NODES_FOR_ALL_ENDS`, `candidate_orders` combines 3 first nodes with 2
+    last ones.
     """
-    if not problem.links.uniform:
-        return factorial(stages) if stages <= ALL_ORDERS and not few else 4
+    if not problem.links.is_uniform:
+        return factorial(stages) if stages <= MAX_NODES_FOR_ALL_ORDERS and not few else 4
     if few:
         return 2
-    return max(1, stages * (stages - 1)) if stages <= ALL_ENDS else 6
+    return max(1, stages * (stages - 1)) if stages <= MAX_NODES_FOR_ALL_ENDS else 6
 
 
 def _with_ends(members: Order, first: int, last: int) -> Order:
@@ -72,7 +73,7 @@ def _with_ends(members: Order, first: int, last: int) -> Order:
     return (first, *inner, last)
 
 
-def _round_trips(problem: Problem, members: Order) -> list[Order]:
+def _short_ring_orders(problem: Problem, members: Order) -> list[Order]:
     """A short round trip, cut open beside its largest node, which bears an end of the model best.
 
     Nearest neighbors from the first node, then 2-opt until nothing improves.
@@ -80,7 +81,7 @@ def _round_trips(problem: Problem, members: Order) -> list[Order]:
 
     def length(way: Sequence[int]) -> float:
         # `hops` of a pair gives the seconds there and back; only the way there counts.
-        return sum(problem.hops(step)[0] for step in pairwise(way))
+        return sum(problem.hop_seconds(step)[0] for step in pairwise(way))
 
     left = list(members[1:])
     ring = [members[0]]

@@ -1,11 +1,11 @@
 """Precomputes the sizes and times that all searches of the planner look up.
 
 Terms:
-- A node is a device or a tensor-parallel (TP) group. A `node` is its index in `Problem.nodes`, and
-  a `node_id` its string id.
+- A node is a device or a tensor-parallel (TP) group. A `node` is its index in `Problem.node_ids`,
+  and a `node_id` its string id.
 - Nodes with equal memory and speed are of one kind, and share a row in all tables.
 - A cut is a layer boundary at which the model may be split. `Problem.cuts` maps a cut's index to
-  its layer, and `cut_at` maps back. A (from cut, to cut) array has an entry for each possible
+  its layer, and `cut_index` maps back. A (from cut, to cut) array has an entry for each possible
   stage.
 - A pipeline is given as its nodes in `order`, and the cut indices `ends` at which their stages end.
 - The host is the CPU whose RAM holds the routed experts that do not fit on a GPU.
@@ -24,9 +24,9 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
-from pxd.planning.capacity import Budget, StageSizes, budgets_of
+from pxd.planning.capacity import Budget, StageSizes, compute_budgets
 from pxd.planning.links import Links
-from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
+from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.planning.speed import (
     PREFILL_CHUNK,
@@ -37,7 +37,7 @@ from pxd.planning.speed import (
     SpeedModel,
     floats,
 )
-from pxd.planning.tensor_parallel.groups import work_of
+from pxd.planning.tensor_parallel.groups import rank_time_fraction
 from pxd.units import cdiv
 
 Bools = npt.NDArray[np.bool_]
@@ -49,24 +49,26 @@ FALLBACK_BANDWIDTH = 50.0
 """GB/s. Both fallbacks are assumed if no device's speed is known."""
 
 
-class Tables(NamedTuple):
+class StepTimes(NamedTuple):
     """The seconds of a step on each kind of node."""
 
-    sums: Floats
+    cumulative_s: Floats
     """(kind, cut): the layers up to each cut, with `lm_head` in the last."""
-    overhead: Floats
+    overhead_s: Floats
     """(kind,): what a stage takes beside its layers."""
-    offloaded_byte: Floats
+    offloaded_byte_s: Floats
     """(kind,): what each byte of experts in the host's RAM adds."""
 
     @property
     def whole_model_s(self) -> Floats:
         """(kind,): all layers and `lm_head`."""
-        return self.sums[:, -1]
+        return self.cumulative_s[:, -1]
 
-    def plus(self, count: int, other: "Tables") -> "Tables":
+    def plus(self, count: int, other: "StepTimes") -> "StepTimes":
         """The seconds of this step and of `count` others."""
-        return Tables(*(first + count * second for first, second in zip(self, other, strict=True)))
+        return StepTimes(
+            *(first + count * second for first, second in zip(self, other, strict=True))
+        )
 
 
 class NodeClass(msgspec.Struct, frozen=True, order=True):
@@ -82,7 +84,7 @@ class NodeClass(msgspec.Struct, frozen=True, order=True):
 class Problem:
     """Inputs in canonical order (most memory first, then by id) with everything looked up.
 
-    `nodes` are the offers and groups that can hold anything of the model at all; a node is its
+    `node_ids` are the offers and groups that can hold anything of the model at all; a node is its
     index in it, and `kinds[node]` its row in the tables. A point where the model may be cut is its
     index in `cuts`. Raises ValueError for two offers of one node, or a model whose layers do not
     fit together.
@@ -94,67 +96,76 @@ class Problem:
         self.workload = inputs.workload
         self.sizes = StageSizes(model, inputs.settings.min_kv_tokens)
         self.cuts = self.sizes.cuts
-        self.last = len(self.cuts) - 1
+        self.last_cut_index = len(self.cuts) - 1
         """The index of the last cut, which is the end of the model."""
 
         by_id = {offer.id: offer for offer in inputs.offers}
         if len(by_id) != len(inputs.offers):
             raise ValueError("two offers of the same node")
-        budgets = budgets_of(inputs)
+        budgets = compute_budgets(inputs)
         self.groups = {group.id: group for group in inputs.groups}
         self.offers = by_id | {id: by_id[group.ranks[0][0]] for id, group in self.groups.items()}
         """The offers by id. A group's id maps to the offer of its rank 0."""
-        usable = [node_id for node_id in budgets if self.sizes.holds_any(budgets[node_id])]
+        usable = [node_id for node_id in budgets if self.sizes.can_hold_any_stage(budgets[node_id])]
         usable.sort(
-            key=lambda node_id: (-budgets[node_id].weights, -budgets[node_id].layers, node_id)
+            key=lambda node_id: (
+                -budgets[node_id].weight_bytes,
+                -budgets[node_id].max_layers,
+                node_id,
+            )
         )
-        self.nodes = tuple(usable)
+        self.node_ids = tuple(usable)
         self.budgets = {node_id: budgets[node_id] for node_id in usable}
-        self.skipping = {
+        self.layer_skipping_ids = {
             node_id for node_id in usable if node_id in by_id and by_id[node_id].skips_layers
         }
         """The nodes whose stage may overlap the previous one."""
-        self.index_of = {node_id: index for index, node_id in enumerate(usable)}
-        self.fallbacks = {
-            self.index_of[node_id] for node_id in usable if budgets[node_id].is_fallback
+        self.node_index = {node_id: index for index, node_id in enumerate(usable)}
+        self.fallback_cpus = {
+            self.node_index[node_id] for node_id in usable if budgets[node_id].is_fallback
         }
         """The CPUs beside GPUs."""
-        self.cut_at = {layer: index for index, layer in enumerate(self.cuts)}
+        self.cut_index = {layer: index for index, layer in enumerate(self.cuts)}
 
         devices = [node_id for node_id in usable if node_id in by_id]
         devices += [offer for group in inputs.groups for offer, _ in group.ranks]
-        self._speeds = dict(zip(devices, known_speeds([by_id[id] for id in devices]), strict=True))
-        kinds = [self._class_of(node_id) for node_id in usable]
-        self.kind_list = sorted(set(kinds), reverse=True)
-        row_of = {kind: index for index, kind in enumerate(self.kind_list)}
-        self.kinds = tuple(row_of[kind] for kind in kinds)
+        self._speeds = dict(
+            zip(devices, fill_in_speeds([by_id[id] for id in devices]), strict=True)
+        )
+        kinds = [self._classify_node(node_id) for node_id in usable]
+        self.node_classes = sorted(set(kinds), reverse=True)
+        row_of = {kind: index for index, kind in enumerate(self.node_classes)}
+        self.class_index = tuple(row_of[kind] for kind in kinds)
 
         self.links = Links(inputs.links, inputs.offers)
-        self.alike = self.kinds if self.links.uniform else tuple(range(len(usable)))
+        self.equivalence_label = (
+            self.class_index if self.links.is_uniform else tuple(range(len(usable)))
+        )
         """A label for each node. Nodes with the same label are interchangeable."""
         multi_device = {offer.node for offer in inputs.offers if offer.device}
         machines = enumerate(self.offers[node_id].node for node_id in usable)
         self._machines = {index: machine for index, machine in machines if machine in multi_device}
 
-        self.prompt, self.output = _clip_workload(inputs)
-        self._speed_model = SpeedModel(model, [kind.speed for kind in self.kind_list])
-        self._decode: dict[tuple[int, float], Tables] = {}
-        self._balanced: dict[int, Tables] = {}
-        self._fits: dict[int, Bools] = {}
-        self._max_requests: dict[int, npt.NDArray[np.int16]] = {}
+        self.prompt_tokens, self.output_tokens = _clip_workload(inputs)
+        self._speed_model = SpeedModel(model, [kind.speed for kind in self.node_classes])
+        self._decode_cache: dict[tuple[int, float], StepTimes] = {}
+        self._balancing_cache: dict[int, StepTimes] = {}
+        self._fit_cache: dict[int, Bools] = {}
+        self._max_requests_cache: dict[int, npt.NDArray[np.int16]] = {}
 
-    def _class_of(self, node_id: str) -> NodeClass:
+    def _classify_node(self, node_id: str) -> NodeClass:
         budget = self.budgets[node_id]
         offer = self.offers[node_id]
         unmeasured = MeasuredSpeed(0, 0)
         host = self.offers.get(offer.host or "")
-        host_bandwidth = known_speeds([host])[0][1] if host else FALLBACK_BANDWIDTH
+        host_bandwidth = fill_in_speeds([host])[0][1] if host else FALLBACK_BANDWIDTH
         speed = DeviceSpeed(*self._speeds[offer.id], host_bandwidth, offer.kind == "metal")
         if (group := self.groups.get(node_id)) is None:
             return NodeClass(budget, speed, offer.measured or unmeasured)
         units = sum(budget.shares)
         ranks = [
-            (self._speeds[id], work_of(self.model, share / units)) for id, share in group.ranks
+            (self._speeds[id], rank_time_fraction(self.model, share / units))
+            for id, share in group.ranks
         ]
         # The slowest rank sets the pace.
         tflops = min(rank_tflops / work for (rank_tflops, _), work in ranks)
@@ -166,15 +177,20 @@ class Problem:
         """Add the time of the groups' all-reduces to `sums`, (kind, cut)."""
         if not self.groups:
             return sums
-        groups = (self.groups.get(kind.group) for kind in self.kind_list)
-        layer_s = floats([group.layer_s(self.model, positions) if group else 0 for group in groups])
+        groups = (self.groups.get(kind.group) for kind in self.node_classes)
+        layer_s = floats(
+            [
+                group.all_reduce_s_per_layer(self.model, positions) if group else 0
+                for group in groups
+            ]
+        )
         return sums + layer_s[:, None] * floats(self.cuts)
 
     def machine_of(self, node: int) -> str:
         """The machine of a node; for a group, that of rank 0."""
-        return self.offers[self.nodes[node]].node
+        return self.offers[self.node_ids[node]].node
 
-    def machines(self, order: Sequence[int]) -> frozenset[str]:
+    def multi_device_machines(self, order: Sequence[int]) -> frozenset[str]:
         """Return those machines of the nodes in `order` that have several devices."""
         return frozenset(self._machines[node] for node in order if node in self._machines)
 
@@ -182,8 +198,8 @@ class Problem:
         """Whether layers [start, end) lie between cuts and fit the node."""
         return (
             node_id in self.budgets
-            and start in self.cut_at
-            and end in self.cut_at
+            and start in self.cut_index
+            and end in self.cut_index
             and self.sizes.fits(self.budgets[node_id], start, end)
         )
 
@@ -193,60 +209,64 @@ class Problem:
         model = self.model
         zeros = (0,) * model.layers
         windows = floats([window or np.inf for window in model.windows or zeros])
-        kv = floats(model.kv_bytes_per_token) * np.minimum(self.prompt + self.output, windows)
+        kv = floats(model.kv_bytes_per_token) * np.minimum(
+            self.prompt_tokens + self.output_tokens, windows
+        )
         return self._prefix_sums(kv + floats(model.state_bytes or zeros))
 
     @cached_property
     def _stage_weights(self) -> Floats:
         """The stored bytes of every stage, (from cut, to cut)."""
-        weights = _differences(self._prefix_sums(floats(self.model.layer_bytes)))
+        weights = _range_sums(self._prefix_sums(floats(self.model.layer_bytes)))
         # First stages (row 0) add the embedding, and last stages (the last column) `lm_head`. A
         # stage with both may share tied weights.
-        weights[0] += self.model.ends_bytes(lm_head=False)
-        weights[:, -1] += self.model.ends_bytes(embedding=False)
+        weights[0] += self.model.non_layer_bytes(lm_head=False)
+        weights[:, -1] += self.model.non_layer_bytes(embedding=False)
         weights[0, -1] = self.model.total_bytes
         return weights
 
     def _free_bytes(self, budget: Budget) -> Floats:
         """What the weights of every stage leave of a device's memory, (from cut, to cut)."""
-        free = budget.total - self._stage_weights * budget.expansion
-        free[0] -= self.sizes.vision(0)
+        free = budget.total_bytes - self._stage_weights * budget.expansion
+        free[0] -= self.sizes.vision_bytes(0)
         return free
 
     def max_requests(self, kind: int) -> npt.NDArray[np.int16]:
         """How many of the workload's requests a stage's KV cache holds at once, but at least one:
         (from cut, to cut)."""
-        if kind not in self._max_requests:
-            budget = self.kind_list[kind].budget
+        if kind not in self._max_requests_cache:
+            budget = self.node_classes[kind].budget
             free = self._free_bytes(budget)
-            if budget.host:
+            if budget.host_expert_bytes:
                 free += self._offloaded_bytes(budget) * budget.expansion
-            needed = np.maximum(_differences(self.request_bytes), 1e-9)
-            requests = np.clip(np.minimum(budget.kv, free) / needed, 1, self.workload.max_requests)
-            self._max_requests[kind] = requests.astype(np.int16)
-        return self._max_requests[kind]
+            needed = np.maximum(_range_sums(self.request_bytes), 1e-9)
+            requests = np.clip(
+                np.minimum(budget.kv_bytes, free) / needed, 1, self.workload.max_requests
+            )
+            self._max_requests_cache[kind] = requests.astype(np.int16)
+        return self._max_requests_cache[kind]
 
-    def fits(self, kind: int) -> Bools:
+    def fit_table(self, kind: int) -> Bools:
         """(from cut, to cut): whether that stage is within the node's memory and limits."""
-        if kind not in self._fits:
-            budget = self.kind_list[kind].budget
+        if kind not in self._fit_cache:
+            budget = self.node_classes[kind].budget
             fits = np.zeros((len(self.cuts), len(self.cuts)), dtype=np.bool_)
             end = 0
-            for start in range(self.last):
+            for start in range(self.last_cut_index):
                 # A stage that starts later never ends earlier.
                 end = max(end, start)
-                while end < self.last and self.sizes.fits(
+                while end < self.last_cut_index and self.sizes.fits(
                     budget, self.cuts[start], self.cuts[end + 1]
                 ):
                     end += 1
                 fits[start, start + 1 : end + 1] = True
-            self._fits[kind] = fits
-        return self._fits[kind]
+            self._fit_cache[kind] = fits
+        return self._fit_cache[kind]
 
     @cached_property
     def _stage_kv(self) -> Floats:
         """The bytes of every stage's KV cache, but for rounding: (from cut, to cut)."""
-        return _differences(floats([0, *(self.sizes.min_kv(0, cut) for cut in self.cuts[1:])]))
+        return _range_sums(floats([0, *(self.sizes.min_kv_bytes(0, cut) for cut in self.cuts[1:])]))
 
     def _offloaded_bytes(self, budget: Budget) -> Floats:
         """The experts that every stage keeps in RAM, (from cut, to cut). Whole layers' experts go
@@ -257,113 +277,121 @@ class Problem:
         layers = np.minimum(np.searchsorted(experts, before + missing), self.model.layers)
         return floats(experts[layers] - before)
 
-    def stage_table(self, tables: Tables, kind: int) -> Floats:
+    def stage_table(self, tables: StepTimes, kind: int) -> Floats:
         """The seconds of every stage on a kind of node, (from cut, to cut); infinite for those that
         do not fit."""
-        seconds = _differences(tables.sums[kind]) + tables.overhead[kind]
-        budget = self.kind_list[kind].budget
-        if budget.host:
-            seconds += self._offloaded_bytes(budget) * tables.offloaded_byte[kind]
-        return np.where(self.fits(kind), seconds, np.inf)
+        seconds = _range_sums(tables.cumulative_s[kind]) + tables.overhead_s[kind]
+        budget = self.node_classes[kind].budget
+        if budget.host_expert_bytes:
+            seconds += self._offloaded_bytes(budget) * tables.offloaded_byte_s[kind]
+        return np.where(self.fit_table(kind), seconds, np.inf)
 
-    def stage_seconds(self, tables: Tables, order: Sequence[int], ends: Sequence[int]) -> Floats:
+    def stage_seconds(self, tables: StepTimes, order: Sequence[int], ends: Sequence[int]) -> Floats:
         """The seconds of a step on each stage of a pipeline, (stages,)."""
         seconds = []
         for node, start, end in zip(order, (0, *ends), ends, strict=False):
-            kind = self.kinds[node]
-            layers = tables.sums[kind, end] - tables.sums[kind, start]
-            offloaded = self._offloaded(self.kind_list[kind], self.cuts[start], self.cuts[end])
-            seconds.append(layers + tables.overhead[kind] + offloaded * tables.offloaded_byte[kind])
+            kind = self.class_index[node]
+            layers = tables.cumulative_s[kind, end] - tables.cumulative_s[kind, start]
+            offloaded = self._stage_offloaded_bytes(
+                self.node_classes[kind], self.cuts[start], self.cuts[end]
+            )
+            seconds.append(
+                layers + tables.overhead_s[kind] + offloaded * tables.offloaded_byte_s[kind]
+            )
         return floats(seconds)
 
-    def _offloaded(self, kind: NodeClass, start: int, end: int) -> int:
+    def _stage_offloaded_bytes(self, kind: NodeClass, start: int, end: int) -> int:
         """The bytes of experts that a stage of layers [start, end) keeps in RAM."""
-        if not kind.budget.host:
+        if not kind.budget.host_expert_bytes:
             return 0
-        return self.sizes.experts(start, self.sizes.host_layers(kind.budget, start, end))
+        return self.sizes.expert_bytes(start, self.sizes.min_host_layers(kind.budget, start, end))
 
-    def decode(self, batch: int, depth: float | None = None) -> Tables:
+    def decode_times(self, batch: int, depth: float | None = None) -> StepTimes:
         """A decode step of `batch` requests of `depth` tokens. By default they are the workload's,
         half-way through their outputs."""
         if depth is None:
-            depth = self.prompt + self.output / 2
-        if (batch, depth) not in self._decode:
+            depth = self.prompt_tokens + self.output_tokens / 2
+        if (batch, depth) not in self._decode_cache:
             times = self._speed_model.decode(batch, depth)
-            self._decode[batch, depth] = self._tables(times, self._decode_scales, batch)
-        return self._decode[batch, depth]
+            self._decode_cache[batch, depth] = self._build_step_times(
+                times, self._decode_scales, batch
+            )
+        return self._decode_cache[batch, depth]
 
-    def prefill(self, tokens: int, depth: float) -> Tables:
+    def prefill_times(self, tokens: int, depth: float) -> StepTimes:
         """A chunk of a prompt whose `tokens` attend to `depth` positions on average."""
-        return self._tables(self._speed_model.prefill(tokens, depth), self._prefill_scales, tokens)
+        return self._build_step_times(
+            self._speed_model.prefill(tokens, depth), self._prefill_scales, tokens
+        )
 
-    def balanced(self, batch: int) -> Tables:
-        """Like `decode`, but `lm_head` counts for less, as it has no work during prefill. Its
+    def balancing_times(self, batch: int) -> StepTimes:
+        """Like `decode_times`, but `lm_head` counts for less, as it has no work during prefill. Its
         weight is decoding's share of the layers' work, so that stages which these tables balance
         are balanced in the long run."""
-        if batch not in self._balanced:
-            step = self._speed_model.decode(batch, self.prompt + self.output / 2)
-            chunk = self._speed_model.prefill(PREFILL_CHUNK, self.prompt / 2)
-            chunks_per_step = batch * self.prompt / self.output / PREFILL_CHUNK
+        if batch not in self._balancing_cache:
+            step = self._speed_model.decode(batch, self.prompt_tokens + self.output_tokens / 2)
+            chunk = self._speed_model.prefill(PREFILL_CHUNK, self.prompt_tokens / 2)
+            chunks_per_step = batch * self.prompt_tokens / self.output_tokens / PREFILL_CHUNK
             decoding = step.layers.sum(axis=1)
             all_work = decoding + chunk.layers.sum(axis=1) * chunks_per_step
             share = decoding / np.maximum(all_work, np.finfo(float).tiny)
             step = step._replace(lm_head=step.lm_head * share)
-            self._balanced[batch] = self._tables(step, self._decode_scales, batch)
-        return self._balanced[batch]
+            self._balancing_cache[batch] = self._build_step_times(step, self._decode_scales, batch)
+        return self._balancing_cache[batch]
 
-    def hops(self, order: Sequence[int], positions: float = 1) -> list[float]:
+    def hop_seconds(self, order: Sequence[int], positions: float = 1) -> list[float]:
         """Seconds of the hop after each stage, for the hidden states of some positions.
 
         From the last stage it carries the token back to the first.
         """
         size = positions * self.model.hidden_size * self.model.activation_bytes
-        names = [self.offers[self.nodes[node]].id for node in order]
-        onward = [self.links.transfer(a, b, size) for a, b in pairwise(names)]
-        return [*onward, self.links.transfer(names[-1], names[0], 0)]
+        names = [self.offers[self.node_ids[node]].id for node in order]
+        onward = [self.links.transfer_seconds(a, b, size) for a, b in pairwise(names)]
+        return [*onward, self.links.transfer_seconds(names[-1], names[0], 0)]
 
     @cached_property
     def _decode_scales(self) -> Floats:
         """The ratio of measured to estimated decode time, (kinds,)."""
         scales = {}
-        for row, kind in enumerate(self.kind_list):
+        for row, kind in enumerate(self.node_classes):
             measured = kind.measured
             if measured.decode_s and measured.start < measured.end <= self.model.layers:
                 times = SpeedModel(self.model, [kind.speed]).decode(1, measured.decode_depth)
                 scales[row] = measured.decode_s / self._expected_seconds(kind, times)
-        return self._for_all_kinds(scales)
+        return self._fill_in_scales(scales)
 
     @cached_property
     def _prefill_scales(self) -> Floats:
         """The ratio of measured to estimated prefill time, (kinds,)."""
         scales = {}
-        for row, kind in enumerate(self.kind_list):
+        for row, kind in enumerate(self.node_classes):
             measured = kind.measured
             if measured.prefill_s and measured.start < measured.end <= self.model.layers:
                 tokens = measured.chunk or PREFILL_CHUNK
                 times = SpeedModel(self.model, [kind.speed]).prefill(tokens, measured.prefill_depth)
                 scales[row] = measured.prefill_s * tokens / self._expected_seconds(kind, times)
-        return self._for_all_kinds(scales)
+        return self._fill_in_scales(scales)
 
     def _expected_seconds(self, kind: NodeClass, times: LayerTimes) -> float:
         """What the speed model says of the stage that a node has measured."""
         start = kind.measured.start
         end = kind.measured.end
         seconds = STAGE_OVERHEAD_S + times.layers[0, start:end].sum()
-        seconds += self._offloaded(kind, start, end) * times.offloaded_byte[0]
+        seconds += self._stage_offloaded_bytes(kind, start, end) * times.offloaded_byte[0]
         if end == self.model.layers:
             seconds += times.lm_head[0]
         return float(seconds)
 
-    def _for_all_kinds(self, scales: dict[int, float]) -> Floats:
+    def _fill_in_scales(self, scales: dict[int, float]) -> Floats:
         """Complete the ratios of measured to expected time, (kinds,). A node that has not measured
         itself yet is assumed to miss the estimate by as much as the others."""
         geometric_mean = float(np.exp(np.log([*scales.values()]).mean())) if scales else 1.0
-        return floats([scales.get(row, geometric_mean) for row in range(len(self.kind_list))])
+        return floats([scales.get(row, geometric_mean) for row in range(len(self.node_classes))])
 
-    def _tables(self, times: LayerTimes, scales: Floats, positions: int) -> Tables:
+    def _build_step_times(self, times: LayerTimes, scales: Floats, positions: int) -> StepTimes:
         """Sum the layers' `times` for a step of `positions` tokens, and apply each kind's scale."""
         lm_head = times.lm_head.copy()
-        for row, kind in enumerate(self.kind_list):
+        for row, kind in enumerate(self.node_classes):
             first_rank = self.offers.get(kind.group)
             if first_rank:
                 # Rank 0 runs `lm_head` alone.
@@ -371,14 +399,14 @@ class Problem:
         sums = self._prefix_sums(times.layers)
         sums[:, -1] += lm_head
         sums = self._with_all_reduces(sums * scales[:, None], positions)
-        return Tables(sums, STAGE_OVERHEAD_S * scales, times.offloaded_byte * scales)
+        return StepTimes(sums, STAGE_OVERHEAD_S * scales, times.offloaded_byte * scales)
 
     def _prefix_sums(self, per_layer: Floats) -> Floats:
         """Prefix sums at each cut: (..., layers) to (..., cuts)."""
         return np.insert(np.cumsum(per_layer, axis=-1), 0, 0.0, axis=-1)[..., list(self.cuts)]
 
 
-def _differences(sums: Floats) -> Floats:
+def _range_sums(sums: Floats) -> Floats:
     """The sums over all stages, (from cut, to cut), from the prefix sums at the cuts."""
     return sums[None, :] - sums[:, None]
 
@@ -388,12 +416,12 @@ def with_rated_speeds(inputs: PlanInputs) -> PlanInputs:
     Speeds that are not known are filled in, so that a subset of the offers has the same."""
     offers = tuple(
         replace(offer, tflops=tflops, bandwidth=width * offer.expansion, measured=None)
-        for offer, (tflops, width) in zip(inputs.offers, known_speeds(inputs.offers), strict=True)
+        for offer, (tflops, width) in zip(inputs.offers, fill_in_speeds(inputs.offers), strict=True)
     )
     return replace(inputs, offers=offers)
 
 
-def known_speeds(offers: Sequence[NodeOffer]) -> list[tuple[float, float]]:
+def fill_in_speeds(offers: Sequence[DeviceOffer]) -> list[tuple[float, float]]:
     """Return (TFLOP/s, GB/s of stored weights) for each offer.
 
     An unknown speed is replaced by the mean of the known ones.

@@ -10,7 +10,7 @@ from typing import Any, cast, get_args
 from pxd.planning.model import EncoderTask, ModelCost
 from pxd.units import cdiv
 
-FAMILIES = (
+ENCODER_FAMILIES = (
     *("bert", "roberta", "xlm-roberta", "camembert", "modernbert", "nomic_bert", "mpnet"),
     *("distilbert", "electra", "albert", "deberta-v2"),
 )
@@ -35,7 +35,7 @@ def encoder_task(config: Mapping[str, Any]) -> EncoderTask:
         return cast(EncoderTask, task)  # pxd writes that for a GGUF file.
     classes = str(config.get("architectures"))
     if (
-        config.get("model_type") not in (*FAMILIES, *_UNSUPPORTED_FAMILIES)
+        config.get("model_type") not in (*ENCODER_FAMILIES, *_UNSUPPORTED_FAMILIES)
         and "ForMaskedLM" not in classes
     ):
         return ""

@@ -42,7 +42,7 @@ _ALIASES: dict[str, tuple[str, ...]] = {
     ),
 }  # fmt: skip
 # What the configurations of some families leave out, by `model_type` without `_text`.
-_IMPLIED: dict[str, dict[str, int]] = {
+_FAMILY_DEFAULTS: dict[str, dict[str, int]] = {
     "gemma2": {"sliding_window_pattern": 2},
     "gemma3": {
         "num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 256, "vocab_size": 262208,
@@ -63,8 +63,9 @@ class ConfigFields:
     """Reads fields of a config.json by their standard names.
 
     A field is looked up in the nested text config, then in the outer config, then in the defaults
-    of the model's family. A count may be a list with one value per layer: `at` selects the layer,
-    and `layer` is -1 until then. Invalid values raise a one-line ValueError that names the field.
+    of the model's family. A count may be a list with one value per layer: `for_layer` selects the
+    layer, and `layer` is -1 until then. Invalid values raise a one-line ValueError that names the
+    field.
     """
 
     def __init__(self, config: Mapping[str, Any], layer: int = -1) -> None:
@@ -74,20 +75,22 @@ class ConfigFields:
         text: Mapping[str, Any] = next(
             (section for section in nested if isinstance(section, Mapping)), {}
         )
-        names = [_name(source.get("model_type")) for source in (text, config)]
+        names = [_str_or_empty(source.get("model_type")) for source in (text, config)]
         families = [name.removesuffix("_text") for name in names]
-        implied = next((_IMPLIED[family] for family in families if family in _IMPLIED), {})
+        implied = next(
+            (_FAMILY_DEFAULTS[family] for family in families if family in _FAMILY_DEFAULTS), {}
+        )
         self._sources: tuple[Mapping[str, Any], ...] = (text, config, implied)
 
-    def at(self, layer: int) -> "ConfigFields":
+    def for_layer(self, layer: int) -> "ConfigFields":
         """Return a reader that takes this layer's entry from per-layer lists."""
         return ConfigFields(self._config, layer)
 
-    def raw(self, name: str) -> Any:
+    def get(self, name: str) -> Any:
         """Return the first value that is not null, by any of the field's names."""
         return self._find(name)[1]
 
-    def maybe(self, name: str) -> int | None:
+    def optional_int(self, name: str) -> int | None:
         """Return a count of zero or more; None where the configuration does not say."""
         key, value = self._find(name)
         if isinstance(value, list | tuple) and self.layer >= 0:
@@ -96,9 +99,9 @@ class ConfigFields:
             value = value[self.layer]
         return None if value is None else _check_count(key, value, _LIMITS.get(name, MAX_SIZE))
 
-    def count(self, name: str, default: int | None = None) -> int:
+    def positive_int(self, name: str, default: int | None = None) -> int:
         """Return a count of one or more."""
-        value = self.maybe(name)
+        value = self.optional_int(name)
         if value is None:
             value = default
         if value is None:
@@ -107,21 +110,23 @@ class ConfigFields:
             raise _field_error(self._find(name)[0], value)
         return value
 
-    def flag(self, name: str, default: bool = False) -> bool:
-        value = self._typed(name, bool, "which is not true or false")
+    def get_bool(self, name: str, default: bool = False) -> bool:
+        value = self._get_typed(name, bool, "which is not true or false")
         return default if value is None else bool(value)
 
-    def names(self, name: str) -> tuple[str, ...]:
+    def get_strings(self, name: str) -> tuple[str, ...]:
         """Return a list of strings; empty where there is none."""
-        value = self._typed(name, list | tuple, "which is not a list of names, one per layer") or ()
+        value = (
+            self._get_typed(name, list | tuple, "which is not a list of names, one per layer") or ()
+        )
         if not all(isinstance(item, str) for item in value):
             raise _field_error(name, value, "which is not a list of names, one per layer")
         return tuple(value)
 
-    def mapping(self, name: str) -> Mapping[str, Any]:
-        return self._typed(name, Mapping, "which is not an object") or {}
+    def get_mapping(self, name: str) -> Mapping[str, Any]:
+        return self._get_typed(name, Mapping, "which is not an object") or {}
 
-    def _typed(self, name: str, kind: Any, otherwise: str) -> Any:
+    def _get_typed(self, name: str, kind: Any, otherwise: str) -> Any:
         """Return a field of type `kind`, or None if absent. `otherwise` ends the error message."""
         key, value = self._find(name)
         is_too_long = isinstance(value, list | tuple) and len(value) > 2 * MAX_LAYERS
@@ -150,7 +155,7 @@ def dtype_of(*configs: Mapping[str, Any]) -> str:
     In transformers, the whole model's dtype overrides that of its language model.
     """
     names = (config.get("dtype") or config.get("torch_dtype") for config in configs)
-    name = _name(next(filter(None, names), "")).removeprefix("torch.")
+    name = _str_or_empty(next(filter(None, names), "")).removeprefix("torch.")
     return name if name in ("float16", "float32") else "bfloat16"
 
 
@@ -168,7 +173,7 @@ def _field_error(name: str, value: Any, why: str = "which is invalid") -> ValueE
     return ValueError(f"config.json says {name} = {_abbreviate(value)}, {why}")
 
 
-def _name(value: Any) -> str:
+def _str_or_empty(value: Any) -> str:
     return value if isinstance(value, str) else ""
 
 

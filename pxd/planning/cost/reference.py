@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import msgspec
 
-from pxd.planning.cluster_file import in_words
-from pxd.planning.cost.weights import within_bounds
+from pxd.planning.cluster_file import format_validation_error
+from pxd.planning.cost.weights import check_size_limits
 from pxd.planning.model import Experts, ModelCost
 
 Size = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
@@ -69,7 +69,7 @@ def read_cost_fields(data: Any) -> CostFields:
     try:
         return msgspec.convert(data, CostFields)
     except msgspec.ValidationError as error:
-        raise ValueError(in_words(error)) from error
+        raise ValueError(format_validation_error(error)) from error
 
 
 def to_model_cost(fields: CostFields, *, mlx: bool = False) -> ModelCost:
@@ -108,4 +108,4 @@ def to_model_cost(fields: CostFields, *, mlx: bool = False) -> ModelCost:
         lm_head_flops=2 * hidden * fields.vocab_size,
         hidden_size=hidden,
     )
-    return within_bounds(cost)
+    return check_size_limits(cost)

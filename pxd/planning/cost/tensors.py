@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from pxd.planning.cost.fields import ConfigFields
-from pxd.planning.cost.formats import WeightSizes
-from pxd.planning.cost.weights import LayerWeights, with_weights, within_bounds
+from pxd.planning.cost.formats import QuantizationScheme
+from pxd.planning.cost.weights import LayerWeights, check_size_limits, with_weights
 from pxd.planning.model import ModelCost
 from pxd.units import cdiv
 
@@ -48,7 +48,7 @@ class TensorSizes(msgspec.Struct, frozen=True):
     tied: bool
 
 
-def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
+def sum_tensor_sizes(tensors: Mapping[str, int], layers: int) -> TensorSizes:
     """Sum tensor sizes into layers, embedding and `lm_head`, leaving out vision and audio towers.
 
     If the names do not number all `layers`, each layer gets an equal share.
@@ -80,12 +80,12 @@ def sort_tensors(tensors: Mapping[str, int], layers: int) -> TensorSizes:
     return TensorSizes(tuple(layer_bytes), embedding, lm_head, tied)
 
 
-def with_tensors(
+def refine_with_tensors(
     estimate: ModelCost, config: Mapping[str, Any], tensors: Mapping[str, StoredTensor]
 ) -> ModelCost:
     """Replace the weights and FLOPs that were estimated from `config` by those of all the model's
     tensors. Raises ValueError."""
-    formats = WeightSizes(ConfigFields(config))
+    formats = QuantizationScheme(ConfigFields(config))
     prefix, _ = find_layers(tensors, estimate.layers)
     layers = [LayerWeights() for _ in range(estimate.layers)]
     for name, tensor in tensors.items():
@@ -101,7 +101,9 @@ def with_tensors(
         if _EXPERTS.search(name):
             layer.expert_size += tensor.size
             layer.expert_parameters += parameters
-    sizes = sort_tensors({name: tensor.size for name, tensor in tensors.items()}, estimate.layers)
+    sizes = sum_tensor_sizes(
+        {name: tensor.size for name, tensor in tensors.items()}, estimate.layers
+    )
     cost = msgspec.structs.replace(
         estimate if prefix is None else with_weights(estimate, layers, formats),
         layer_bytes=sizes.layers,
@@ -109,10 +111,10 @@ def with_tensors(
         lm_head_bytes=sizes.lm_head,
         tied=sizes.tied,
     )
-    return within_bounds(cost)
+    return check_size_limits(cost)
 
 
-def count_parameters(name: str, tensor: StoredTensor, formats: WeightSizes) -> int:
+def count_parameters(name: str, tensor: StoredTensor, formats: QuantizationScheme) -> int:
     """Return how many weights a tensor holds. Integers may each pack several. Raises ValueError."""
     if _SCALES.search(name):
         return 0

@@ -41,11 +41,11 @@ def vision_cost(
     fields = ConfigFields(config)
     encoder = config["vision_config"]
     element_bytes = fields.element_bytes
-    text_hidden = fields.count("hidden_size")
+    text_hidden = fields.positive_int("hidden_size")
     hidden, inner = _widths(encoder)
-    patch = _number(encoder, "patch_size", 16)
+    patch = _get_dimension(encoder, "patch_size", 16)
     # The input values of one patch, in three color channels.
-    pixels = 3 * patch**2 * _number(encoder, "temporal_patch_size", 1)
+    pixels = 3 * patch**2 * _get_dimension(encoder, "temporal_patch_size", 1)
     tiles, patches, tokens = _largest_image(config, processor, patch)
     if tiles > 1:
         pixels += 2 * patch**2  # a mask of int64
@@ -57,36 +57,37 @@ def vision_cost(
     cache = max(ENCODED_IMAGES * embeddings, MIN_CACHE_BYTES)
     return VisionCost(
         weight_bytes=min(
-            stored or vision_weights(config, text_hidden, deepstack) * element_bytes, MAX_SIZE
+            stored or count_vision_parameters(config, text_hidden, deepstack) * element_bytes,
+            MAX_SIZE,
         ),
         working_bytes=min(BASE_BYTES + inputs + activations + embeddings + cache, MAX_SIZE),
         cache_bytes=min(cache, MAX_SIZE),
     )
 
 
-def vision_weights(config: Mapping[str, Any], text_hidden: int, deepstack: int = 0) -> int:
+def count_vision_parameters(config: Mapping[str, Any], text_hidden: int, deepstack: int = 0) -> int:
     """Return the number of weights in the matrices of the encoder and its projector."""
     encoder = config["vision_config"]
     family = str(config.get("model_type"))
     hidden, inner = _widths(encoder)
     # A gated MLP has three matrices. Attention, below, always has four.
     matrices = 3 if family in ("qwen2_5_vl", "mistral3", "gemma4") else 2
-    layers = _number(encoder, "depth", _number(encoder, "num_hidden_layers", 27))
-    projector = hidden * text_hidden * _number(config, "scale_factor", 1) ** 2
+    layers = _get_dimension(encoder, "depth", _get_dimension(encoder, "num_hidden_layers", 27))
+    projector = hidden * text_hidden * _get_dimension(config, "scale_factor", 1) ** 2
     if family.startswith("qwen"):
-        merged = hidden * _number(encoder, "spatial_merge_size", 2) ** 2
+        merged = hidden * _get_dimension(encoder, "spatial_merge_size", 2) ** 2
         projector = merged * (merged + text_hidden)
     elif family == "mistral3":
         projector += text_hidden**2
     elif family == "gemma4":  # and a large table of positions
-        projector += 2 * hidden * _number(encoder, "position_embedding_size", 10240)
+        projector += 2 * hidden * _get_dimension(encoder, "position_embedding_size", 10240)
     return layers * hidden * (4 * hidden + matrices * inner) + (1 + deepstack) * projector
 
 
 def _widths(encoder: Mapping[str, Any]) -> tuple[int, int]:
     """Return the encoder's hidden size and the intermediate size of its MLP."""
-    hidden = _number(encoder, "embed_dim", _number(encoder, "hidden_size", 1152))
-    return hidden, _number(encoder, "intermediate_size", 4 * hidden)
+    hidden = _get_dimension(encoder, "embed_dim", _get_dimension(encoder, "hidden_size", 1152))
+    return hidden, _get_dimension(encoder, "intermediate_size", 4 * hidden)
 
 
 def _largest_image(
@@ -96,30 +97,34 @@ def _largest_image(
     encoder = config["vision_config"]
     size = processor.get("size")
     size = size if isinstance(size, dict) else {}
-    side = _number(encoder, "image_size", 896)
+    side = _get_dimension(encoder, "image_size", 896)
     match config.get("model_type"):
         case "idefics3" | "smolvlm":
             patches = max(1, side // patch) ** 2
-            across = cdiv(_number(size, "longest_edge", 4 * side), side)
+            across = cdiv(_get_dimension(size, "longest_edge", 4 * side), side)
             # A grid of tiles, plus the whole image scaled down.
             tiles = across**2 + 1 if processor.get("do_image_splitting", True) else 1
-            return tiles, patches, cdiv(tiles * patches, _number(config, "scale_factor", 2) ** 2)
+            return (
+                tiles,
+                patches,
+                cdiv(tiles * patches, _get_dimension(config, "scale_factor", 2) ** 2),
+            )
         case "gemma3":
-            return 1, max(1, side // patch) ** 2, _number(config, "mm_tokens_per_image", 256)
+            return 1, max(1, side // patch) ** 2, _get_dimension(config, "mm_tokens_per_image", 256)
         case "gemma4":
-            tokens = _number(processor, "max_soft_tokens", 280)
-            return 1, tokens * _number(encoder, "pooling_kernel_size", 3) ** 2, tokens
+            tokens = _get_dimension(processor, "max_soft_tokens", 280)
+            return 1, tokens * _get_dimension(encoder, "pooling_kernel_size", 3) ** 2, tokens
         case "mistral3":
-            patches = max(1, _number(size, "longest_edge", side) // patch) ** 2
-            return 1, patches, cdiv(patches, _number(config, "spatial_merge_size", 2) ** 2)
+            patches = max(1, _get_dimension(size, "longest_edge", side) // patch) ** 2
+            return 1, patches, cdiv(patches, _get_dimension(config, "spatial_merge_size", 2) ** 2)
     # All other families are treated like Qwen, which merges a square of patches into one token.
-    merged = _number(encoder, "spatial_merge_size", 2) ** 2
+    merged = _get_dimension(encoder, "spatial_merge_size", 2) ** 2
     limit = processor.get("max_pixels") or size.get("longest_edge")
     processor_limit = limit // (merged * patch**2) if isinstance(limit, int) else MAX_IMAGE_TOKENS
     tokens = max(1, min(processor_limit, MAX_IMAGE_TOKENS))
     return 1, tokens * merged, tokens
 
 
-def _number(settings: Mapping[str, Any], name: str, default: int) -> int:
+def _get_dimension(settings: Mapping[str, Any], name: str, default: int) -> int:
     value = settings.get(name)
     return value if isinstance(value, int) and 0 < value <= _MAX_DIMENSION else default

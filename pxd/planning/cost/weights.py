@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from pxd.planning.cost.formats import WeightSizes
+from pxd.planning.cost.formats import QuantizationScheme
 from pxd.planning.model import MAX_SIZE, Experts, ModelCost
 
 
@@ -24,7 +24,7 @@ class LayerWeights:
 
 
 def with_weights(
-    cost: ModelCost, layers: Sequence[LayerWeights], formats: WeightSizes
+    cost: ModelCost, layers: Sequence[LayerWeights], formats: QuantizationScheme
 ) -> ModelCost:
     """Return `cost` with the sizes and FLOPs of `layers`. Expert counts come from `cost`."""
     # For layers that have expert tensors although the config calls them dense.
@@ -44,7 +44,7 @@ def with_weights(
     parameters = sum(layer.parameters for layer in layers)
     is_quantized = any(layer.quantized for layer in layers)
     # How much the weights grow when dequantized. `ModelCost` accepts 1 to 1000.
-    expansion = formats.plain.size(parameters) / stored_bytes if is_quantized else 1.0
+    expansion = formats.unquantized.num_bytes(parameters) / stored_bytes if is_quantized else 1.0
     return replace(
         cost,
         layer_bytes=tuple(layer.size for layer in layers),
@@ -54,7 +54,7 @@ def with_weights(
     )
 
 
-def within_bounds(cost: ModelCost) -> ModelCost:
+def check_size_limits(cost: ModelCost) -> ModelCost:
     """Return `cost` unchanged. Raises ValueError if no machine could ever hold or compute it."""
     sizes = (*cost.layer_bytes, cost.embedding_bytes, cost.lm_head_bytes, *cost.state_bytes)
     flops = (*cost.layer_flops, *cost.attention_flops, cost.lm_head_flops)

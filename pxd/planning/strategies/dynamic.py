@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from fractions import Fraction
 from math import ceil
 
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
-from pxd.planning.strategies.greedy import greedy
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
+from pxd.planning.strategies.greedy import allocate_greedy
 from pxd.planning.strategies.input_order import Capacity, SortedNodes
-from pxd.planning.strategies.packing import Groups, PipelinePacker, fit
+from pxd.planning.strategies.packing import Groups, PipelinePacker, pack_best_fit
 
-EXACT_NODES = 14
+MAX_EXHAUSTIVE_NODES = 14
 """Up to this many nodes, the search is exhaustive."""
 SEARCH_STEPS = 15_000
 """With more nodes, no further attempt starts once so many search states were visited."""
@@ -29,8 +29,8 @@ _SKIP_DIVISOR = 3
 """After a failed attempt, the bounded search skips a third of the stage counts that remain."""
 
 
-def dynamic(
-    model: ModelCost, offers: Sequence[NodeOffer], settings: PlanSettings
+def allocate_dp(
+    model: ModelCost, offers: Sequence[DeviceOffer], settings: PlanSettings
 ) -> tuple[Placement, ...]:
     """Return node-disjoint pipelines with the largest k²/s found, at least that of `greedy`.
 
@@ -41,25 +41,29 @@ def dynamic(
     # with every piece counted as the largest.
     for cautious in (False, True):
         sorted_nodes = SortedNodes(model, offers, settings, cautious=cautious)
-        search = exact_groups if len(sorted_nodes.nodes) <= EXACT_NODES else bounded_groups
+        search = (
+            search_exhaustively
+            if len(sorted_nodes.nodes) <= MAX_EXHAUSTIVE_NODES
+            else search_bounded
+        )
         placements = [
             sorted_nodes.place_layers(members)
-            for members in search(sorted_nodes.capacities, sorted_nodes.pieces)
+            for members in search(sorted_nodes.capacities, sorted_nodes.num_pieces)
         ]
         candidates.append(tuple(placement for placement in placements if placement is not None))
         if None not in placements:
             break
-    candidates.append(greedy(model, offers, settings))
-    return max(candidates, key=balance)
+    candidates.append(allocate_greedy(model, offers, settings))
+    return max(candidates, key=score_partition)
 
 
-def balance(pipelines: Sequence[Sequence[object]]) -> Fraction:
+def score_partition(pipelines: Sequence[Sequence[object]]) -> Fraction:
     """Return the score k²/s of k pipelines with s stages in total; 0 without pipelines."""
     stages = sum(len(pipeline) for pipeline in pipelines)
     return Fraction(len(pipelines) ** 2, stages) if stages else Fraction(0)
 
 
-def exact_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
+def search_exhaustively(capacities: Sequence[Capacity], pieces: int) -> Groups:
     """Return the groups of nodes with the largest k²/s. Each group holds all `pieces`.
 
     Among equal scores, the fewest pipelines win.
@@ -68,7 +72,7 @@ def exact_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
     best: Groups = []
     for num_pipelines in range(packer.max_pipelines, 0, -1):
         num_stages = packer.fewest_stages(num_pipelines)
-        best_score = balance(best)
+        best_score = score_partition(best)
         while (
             num_stages <= len(capacities) and Fraction(num_pipelines**2, num_stages) >= best_score
         ):
@@ -80,22 +84,25 @@ def exact_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
     return best
 
 
-def bounded_groups(capacities: Sequence[Capacity], pieces: int) -> Groups:
-    """Approximate `exact_groups`: best fit first, then a search limited by `SEARCH_STEPS`."""
+def search_bounded(capacities: Sequence[Capacity], pieces: int) -> Groups:
+    """Approximate `search_exhaustively`: best fit first, then a search limited by
+    `SEARCH_STEPS`."""
     packer = PipelinePacker(capacities, pieces)
     num_nodes = len(capacities)
     best: Groups = []
     # Start from greedy packings, which complete a pipeline with the best-fitting node or pair of
     # nodes. Long pipelines can lower the score, so also try only the shortest ones.
     for pairs in (False, True):
-        groups = sorted(fit(capacities, pieces, pairs=pairs), key=len)
+        groups = sorted(pack_best_fit(capacities, pieces, pairs=pairs), key=len)
         prefixes = [groups[: count + 1] for count in range(len(groups))]
-        best = max([best, *prefixes], key=balance)
+        best = max([best, *prefixes], key=score_partition)
     for num_pipelines in range(packer.max_pipelines, 0, -1):
         num_stages = packer.fewest_stages(num_pipelines)
         # The largest s for which k²/s still beats the best score.
         max_stages = (
-            min(num_nodes, ceil(num_pipelines**2 / balance(best)) - 1) if best else num_nodes
+            min(num_nodes, ceil(num_pipelines**2 / score_partition(best)) - 1)
+            if best
+            else num_nodes
         )
         while num_stages <= max_stages and packer.steps < SEARCH_STEPS:
             better = packer.build(num_pipelines, num_stages, limit=num_nodes + _BACKTRACKING_STEPS)

@@ -25,7 +25,7 @@ _Chain = tuple[int, tuple[str, ...]]
 """Index of the cut that a chain reaches, and its nodes in order."""
 
 
-def farthest_placement(
+def find_farthest_chain(
     sizes: StageSizes, budgets: Mapping[str, Budget]
 ) -> tuple[int, tuple[str, ...]]:
     """Return the farthest layer that a chain of these nodes can reach, and such a chain.
@@ -36,13 +36,13 @@ def farthest_placement(
     kinds = sorted(set(budgets.values()), reverse=True)
     nodes_by_kind = [sorted(node for node in budgets if budgets[node] == kind) for kind in kinds]
     beam_width = max(_MIN_BEAM, _EXTENSIONS // max(1, len(budgets) * len(kinds)))
-    reach = functools.cache(lambda kind, position: sizes.reach(kinds[kind], position))
+    reach = functools.cache(lambda kind, position: sizes.farthest_cut(kinds[kind], position))
     farthest: _Chain = (0, ())
     chains: dict[_Counts, _Chain] = {(0,) * len(kinds): farthest}
 
     def rank(counts: _Counts) -> tuple[int, int, _Counts]:
         """Sort by the farthest cut, then by the least memory used."""
-        spent = sum(count * kind.weights for count, kind in zip(counts, kinds, strict=True))
+        spent = sum(count * kind.weight_bytes for count, kind in zip(counts, kinds, strict=True))
         return -chains[counts][0], spent, counts
 
     # Each round extends all chains by one node, until one reaches the end of the model.

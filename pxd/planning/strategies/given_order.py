@@ -2,7 +2,7 @@
 
 Layers are given out in proportion to compute, capped by capacity (water-filling, after the layer
 allocator of Parallax v0.1.2), and the boundaries then moved as little as exact sizes demand: fast
-by `clamp`, which may miss a split that exists, and exactly by `cut_placement`.
+by `split_near_targets`, which may miss a split that exists, and exactly by `split_exactly`.
 
 A cut is a layer boundary at which the model may be split (`sizes.cuts`), and a piece is what lies
 between two neighboring cuts.
@@ -62,7 +62,7 @@ def water_fill(
     return counts
 
 
-def cut_placement(
+def split_exactly(
     sizes: StageSizes, budgets: Sequence[Budget], compute: Sequence[float]
 ) -> Ranges | None:
     """Return layer ranges that cover the model, at least one layer for each node in this order.
@@ -74,12 +74,14 @@ def cut_placement(
     model = sizes.model
     cuts = sizes.cuts
     last = len(budgets) - 1
-    kv_bytes = sizes.min_kv(0, model.layers)
+    kv_bytes = sizes.min_kv_bytes(0, model.layers)
     capacities = []
     for index, budget in enumerate(budgets):
-        memory = layer_capacity(budget.weights, model, embedding=index == 0, lm_head=index == last)
-        kv = budget.kv * model.layers // kv_bytes if kv_bytes else model.layers
-        capacities.append(max(1, min(memory, kv, budget.layers)))
+        memory = layer_capacity(
+            budget.weight_bytes, model, embedding=index == 0, lm_head=index == last
+        )
+        kv = budget.kv_bytes * model.layers // kv_bytes if kv_bytes else model.layers
+        capacities.append(max(1, min(memory, kv, budget.max_layers)))
     # Unequal layers can make the estimate fall short although an exact split exists.
     targets = water_fill(capacities, compute, model.layers, minimum=1) or capacities
     # For each cut that the stages so far can reach: the distance, and where they end.
@@ -88,7 +90,7 @@ def cut_placement(
         before = best
         best = {}
         for start, (distance, ends_before) in before.items():
-            for end in range(start + 1, sizes.reach(budget, start) + 1):
+            for end in range(start + 1, sizes.farthest_cut(budget, start) + 1):
                 new_distance = distance + (cuts[end] - cuts[start] - target) ** 2
                 if end not in best or new_distance < best[end][0]:
                     best[end] = new_distance, (*ends_before, end)
@@ -98,7 +100,9 @@ def cut_placement(
     return [(cuts[start], cuts[end]) for start, end in pairwise(indices)]
 
 
-def clamp(sizes: StageSizes, budgets: Sequence[Budget], targets: Sequence[int]) -> Ranges | None:
+def split_near_targets(
+    sizes: StageSizes, budgets: Sequence[Budget], targets: Sequence[int]
+) -> Ranges | None:
     """Return layer ranges that end near `targets` (indices of cuts), at least one piece per node.
 
     Returns None on failure. If some pieces are too large for some nodes, that can happen even
@@ -121,7 +125,7 @@ def clamp(sizes: StageSizes, budgets: Sequence[Budget], targets: Sequence[int]) 
     for stage, budget in enumerate(budgets):
         min_end = max(start + 1, earliest_starts[stage + 1])
         # Leave one piece for each later stage.
-        max_end = min(sizes.reach(budget, start), goal - (len(budgets) - 1 - stage))
+        max_end = min(sizes.farthest_cut(budget, start), goal - (len(budgets) - 1 - stage))
         if min_end > max_end:
             return None
         end = min(max(targets[stage], min_end), max_end)

@@ -11,57 +11,65 @@ model.
 
 from collections.abc import Sequence
 
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
 from pxd.planning.strategies.input_order import SortedNodes
 
 
-def greedy(
-    model: ModelCost, offers: Sequence[NodeOffer], settings: PlanSettings
+def allocate_greedy(
+    model: ModelCost, offers: Sequence[DeviceOffer], settings: PlanSettings
 ) -> tuple[Placement, ...]:
     """Build node-disjoint pipelines one after another, each with as few stages as possible.
 
     The order of `offers` does not matter. Raises ValueError for two offers of one node.
     """
-    inputs = SortedNodes(model, offers, settings)
-    unused = list(range(len(inputs.nodes)))
+    sorted_nodes = SortedNodes(model, offers, settings)
+    unused = list(range(len(sorted_nodes.nodes)))
     placements: list[Placement] = []
-    while (built := _next_pipeline(inputs, unused)) is not None:
+    while (built := _build_next_pipeline(sorted_nodes, unused)) is not None:
         members, placement = built
         placements.append(placement)
         unused = [node for node in unused if node not in members]
     return tuple(placements)
 
 
-def _next_pipeline(inputs: SortedNodes, unused: Sequence[int]) -> tuple[set[int], Placement] | None:
+def _build_next_pipeline(
+    sorted_nodes: SortedNodes, unused: Sequence[int]
+) -> tuple[set[int], Placement] | None:
     """Build one pipeline from `unused` nodes. Return their indices and its placement, or None."""
-    if sum(inputs.capacities[node].plain for node in unused) < inputs.pieces:
+    if sum(sorted_nodes.capacities[node].as_middle for node in unused) < sorted_nodes.num_pieces:
         return None
-    alone = _alone(inputs, unused)
-    if alone is not None and (placement := inputs.place_layers([alone])) is not None:
+    alone = _find_standalone_node(sorted_nodes, unused)
+    if alone is not None and (placement := sorted_nodes.place_layers([alone])) is not None:
         return {alone}, placement
     members: list[int] = []
-    missing_pieces = inputs.pieces
+    missing_pieces = sorted_nodes.num_pieces
     for node in unused:
-        capacity = inputs.capacities[node]
-        can_be_last = (capacity.lm_head if members else capacity.both) >= missing_pieces
-        if can_be_last and (placement := inputs.place_layers([*members, node])) is not None:
+        capacity = sorted_nodes.capacities[node]
+        can_be_last = (capacity.as_last if members else capacity.as_only_stage) >= missing_pieces
+        if can_be_last and (placement := sorted_nodes.place_layers([*members, node])) is not None:
             return {*members, node}, placement
         # One piece always stays for the node that will hold `lm_head`.
-        still_missing = max(1, missing_pieces - (capacity.plain if members else capacity.embedding))
+        still_missing = max(
+            1, missing_pieces - (capacity.as_middle if members else capacity.as_first)
+        )
         if can_be_last or still_missing < missing_pieces:
             members.append(node)
             missing_pieces = still_missing
-        if len(members) == inputs.pieces:
+        if len(members) == sorted_nodes.num_pieces:
             break
     return None
 
 
-def _alone(inputs: SortedNodes, unused: Sequence[int]) -> int | None:
+def _find_standalone_node(sorted_nodes: SortedNodes, unused: Sequence[int]) -> int | None:
     """Return the smallest node that holds the model and leaves enough for another pipeline."""
-    pieces = inputs.pieces
-    sizes = inputs.capacities
-    total = sum(sizes[node].plain for node in unused)
+    pieces = sorted_nodes.num_pieces
+    capacities = sorted_nodes.capacities
+    total = sum(capacities[node].as_middle for node in unused)
     if total - pieces < pieces + 1:
         return None
-    fitting = [n for n in unused if sizes[n].both >= pieces and total - sizes[n].both >= pieces]
+    fitting = [
+        n
+        for n in unused
+        if capacities[n].as_only_stage >= pieces and total - capacities[n].as_only_stage >= pieces
+    ]
     return fitting[-1] if fitting else None

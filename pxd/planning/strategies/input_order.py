@@ -10,10 +10,10 @@ from itertools import accumulate, pairwise
 
 import msgspec
 
-from pxd.planning.auto.problem import known_speeds
-from pxd.planning.capacity import Budget, StageSizes, budget_of
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
-from pxd.planning.strategies.given_order import clamp, cut_placement, water_fill
+from pxd.planning.auto.problem import fill_in_speeds
+from pxd.planning.capacity import Budget, StageSizes, compute_budget
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
+from pxd.planning.strategies.given_order import split_exactly, split_near_targets, water_fill
 
 
 class Capacity(msgspec.Struct, frozen=True):
@@ -23,10 +23,10 @@ class Capacity(msgspec.Struct, frozen=True):
     first.
     """
 
-    plain: int
-    embedding: int
-    lm_head: int
-    both: int
+    as_middle: int
+    as_first: int
+    as_last: int
+    as_only_stage: int
 
 
 class SortedNodes:
@@ -39,7 +39,7 @@ class SortedNodes:
     def __init__(
         self,
         model: ModelCost,
-        offers: Sequence[NodeOffer],
+        offers: Sequence[DeviceOffer],
         settings: PlanSettings,
         *,
         cautious: bool = False,
@@ -47,18 +47,19 @@ class SortedNodes:
         if len({offer.id for offer in offers}) != len(offers):
             raise ValueError("two offers of the same node")
         self._sizes = StageSizes(model, settings.min_kv_tokens)
-        self.pieces = len(self._sizes.cuts) - 1
-        whole = _whole_model(self._sizes, cautious=cautious)
-        budgets = {offer.id: budget_of(offer, model, settings) for offer in offers}
+        self.num_pieces = len(self._sizes.cuts) - 1
+        whole = _total_requirements(self._sizes, cautious=cautious)
+        budgets = {offer.id: compute_budget(offer, model, settings) for offer in offers}
         capacities = {
-            node: _capacity(budget, model, self.pieces, whole) for node, budget in budgets.items()
+            node: _compute_capacity(budget, model, self.num_pieces, whole)
+            for node, budget in budgets.items()
         }
-        usable = [offer for offer in offers if capacities[offer.id].plain > 0]
-        usable.sort(key=lambda offer: (-capacities[offer.id].plain, offer.id))
+        usable = [offer for offer in offers if capacities[offer.id].as_middle > 0]
+        usable.sort(key=lambda offer: (-capacities[offer.id].as_middle, offer.id))
         self.nodes = tuple(offer.id for offer in usable)
         self.capacities = tuple(capacities[node] for node in self.nodes)
         self._budgets = [budgets[node] for node in self.nodes]
-        self._tflops = [tflops for tflops, _ in known_speeds(usable)]
+        self._tflops = [tflops for tflops, _ in fill_in_speeds(usable)]
 
     def place_layers(self, members: Sequence[int]) -> Placement | None:
         """Return a pipeline over the nodes with these indices, in this order.
@@ -69,59 +70,59 @@ class SortedNodes:
         budgets = [self._budgets[index] for index in members]
         speeds = [self._tflops[index] for index in members]
         # Try the fast heuristic first, and then the exact search.
-        ranges = clamp(self._sizes, budgets, self._targets(members, speeds))
+        ranges = split_near_targets(self._sizes, budgets, self._target_ends(members, speeds))
         if ranges is None:
-            ranges = cut_placement(self._sizes, budgets, speeds)
+            ranges = split_exactly(self._sizes, budgets, speeds)
         if ranges is None:
             return None
         return tuple((self.nodes[i], *span) for i, span in zip(members, ranges, strict=True))
 
-    def _targets(self, members: Sequence[int], speeds: Sequence[float]) -> list[int]:
+    def _target_ends(self, members: Sequence[int], speeds: Sequence[float]) -> list[int]:
         """Return the ends of the stages if all pieces were equal, as indices of cuts."""
         sizes = [self.capacities[node] for node in members]
-        capacities = [size.plain for size in sizes]
-        capacities[0] = sizes[0].embedding
-        capacities[-1] = sizes[-1].lm_head
+        capacities = [size.as_middle for size in sizes]
+        capacities[0] = sizes[0].as_first
+        capacities[-1] = sizes[-1].as_last
         if len(sizes) == 1:
-            capacities = [sizes[0].both]
-        capacities = [min(capacity, self.pieces) for capacity in capacities]
-        counts = water_fill(capacities, speeds, self.pieces)
+            capacities = [sizes[0].as_only_stage]
+        capacities = [min(capacity, self.num_pieces) for capacity in capacities]
+        counts = water_fill(capacities, speeds, self.num_pieces)
         if counts is None or 0 in counts:
             # Somebody would get nothing, or unequal pieces fit although the estimate says no.
             at_least_one = [max(1, capacity) for capacity in capacities]
-            counts = water_fill(at_least_one, speeds, self.pieces, minimum=1)
+            counts = water_fill(at_least_one, speeds, self.num_pieces, minimum=1)
         return list(accumulate(counts or capacities))
 
 
-def _whole_model(sizes: StageSizes, *, cautious: bool) -> Budget:
+def _total_requirements(sizes: StageSizes, *, cautious: bool) -> Budget:
     """Return what all pieces need, without the ends. `cautious` counts each as the largest."""
     pieces = list(pairwise(sizes.cuts)) if cautious else [(0, sizes.model.layers)]
     return Budget(
-        weights=len(pieces)
+        weight_bytes=len(pieces)
         * max(1, *(sum(sizes.model.layer_bytes[start:end]) for start, end in pieces)),
-        kv=len(pieces) * max(sizes.min_kv(start, end) for start, end in pieces),
-        layers=len(pieces) * max(end - start for start, end in pieces),
+        kv_bytes=len(pieces) * max(sizes.min_kv_bytes(start, end) for start, end in pieces),
+        max_layers=len(pieces) * max(end - start for start, end in pieces),
     )
 
 
-def _capacity(budget: Budget, model: ModelCost, pieces: int, whole: Budget) -> Capacity:
+def _compute_capacity(budget: Budget, model: ModelCost, pieces: int, whole: Budget) -> Capacity:
     """Count the pieces that fit into `budget`, given that all `pieces` together need `whole`."""
-    limits = [budget.kv * pieces // whole.kv] if whole.kv else []
-    if budget.layers < model.layers:
-        limits.append(budget.layers * pieces // whole.layers)
+    limits = [budget.kv_bytes * pieces // whole.kv_bytes] if whole.kv_bytes else []
+    if budget.max_layers < model.layers:
+        limits.append(budget.max_layers * pieces // whole.max_layers)
 
     def beside(*, embedding: bool, lm_head: bool) -> int:
-        ends = model.ends_bytes(embedding=embedding, lm_head=lm_head)
+        ends = model.non_layer_bytes(embedding=embedding, lm_head=lm_head)
         if embedding:
             ends += int(model.vision_bytes / budget.expansion)
-        by_weights = (budget.weights - ends) * pieces // whole.weights
-        by_total = (budget.total - ends * budget.expansion) * pieces
-        by_total //= whole.weights * budget.expansion + whole.kv
+        by_weights = (budget.weight_bytes - ends) * pieces // whole.weight_bytes
+        by_total = (budget.total_bytes - ends * budget.expansion) * pieces
+        by_total //= whole.weight_bytes * budget.expansion + whole.kv_bytes
         return max(0, min([by_weights, int(by_total), *limits]))
 
     return Capacity(
-        plain=beside(embedding=False, lm_head=False),
-        embedding=beside(embedding=True, lm_head=False),
-        lm_head=beside(embedding=False, lm_head=True),
-        both=beside(embedding=True, lm_head=True),
+        as_middle=beside(embedding=False, lm_head=False),
+        as_first=beside(embedding=True, lm_head=False),
+        as_last=beside(embedding=False, lm_head=True),
+        as_only_stage=beside(embedding=True, lm_head=True),
     )

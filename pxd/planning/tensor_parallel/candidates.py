@@ -10,12 +10,12 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from itertools import combinations
 
-from pxd.planning.capacity import StageSizes, budget_of
+from pxd.planning.capacity import StageSizes, compute_budget
 from pxd.planning.links import DEFAULT_BANDWIDTH, TOKEN_BYTES, GroupPath, Links
-from pxd.planning.model import NodeOffer
+from pxd.planning.model import DeviceOffer
 from pxd.planning.result import PlanInputs
-from pxd.planning.tensor_parallel.goal import NoGroup
-from pxd.planning.tensor_parallel.groups import Group, Rank, sent_bytes
+from pxd.planning.tensor_parallel.goal import NoGroupReason
+from pxd.planning.tensor_parallel.groups import Group, Rank, all_reduce_bytes
 from pxd.wire import CollectiveKind, Shard
 
 DEVICE_WAIT_S = {"metal": 180e-6, "cuda": 40e-6, "rocm": 40e-6}
@@ -27,26 +27,26 @@ BANDWIDTHS = {"jaccl": 5.0, "nccl": 10.0}
 """Seconds and GB/s of JACCL (omlx#3118), and of NCCL over PCIe."""
 
 
-class Candidates:
+class TpGroupBuilder:
     """The groups that the offers with these `ids` could form for a model.
 
-    A group with a device in `without_backends` uses TLS. Links that have not been timed are judged
+    A group with a device in `tls_only_devices` uses TLS. Links that have not been timed are judged
     by their round trips.
     """
 
     def __init__(
-        self, inputs: PlanInputs, ids: Iterable[str], without_backends: frozenset[str] = frozenset()
+        self, inputs: PlanInputs, ids: Iterable[str], tls_only_devices: frozenset[str] = frozenset()
     ) -> None:
         self._inputs = inputs
         self._ids = sorted(ids)
-        self._without_backends = without_backends
+        self._tls_only_devices = tls_only_devices
         self._offers = {offer.id: offer for offer in inputs.offers}
         self._links = Links(inputs.links, inputs.offers)
         self._sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
 
-    def alike(self) -> list[list[NodeOffer]]:
+    def compatible_sets(self) -> list[list[DeviceOffer]]:
         """Sets of offers that could be ranks of one group but for their links."""
-        by_kind: dict[tuple[str, str, str], list[NodeOffer]] = {}
+        by_kind: dict[tuple[str, str, str], list[DeviceOffer]] = {}
         for id in self._ids:
             offer = self._offers[id]
             is_sharded = self._inputs.model.sharding_on(offer.executor).units > 1
@@ -54,31 +54,34 @@ class Candidates:
                 by_kind.setdefault((offer.kind, offer.executor, offer.software), []).append(offer)
         return [offers for offers in by_kind.values() if len(offers) > 1]
 
-    def path(self, a: NodeOffer, b: NodeOffer) -> GroupPath:
+    def path(self, a: DeviceOffer, b: DeviceOffer) -> GroupPath:
         return LOCAL_PATH if a.node == b.node else self._links.assumed_path(a.node, b.node)
 
-    def of(self, offers: Sequence[NodeOffer]) -> Group | None:
+    def build_group(self, offers: Sequence[DeviceOffer]) -> Group | None:
         """The group of exactly these offers; None if they cannot be one."""
         ranks = self._assign_shares(offers)
-        return self.linked(ranks) if ranks else None
+        return self.build_from_ranks(ranks) if ranks else None
 
-    def why_unlinked(self) -> NoGroup | None:
-        """Why the links allow no group of offers that are `alike`; None if they allow one."""
+    def find_link_problem(self) -> NoGroupReason | None:
+        """Why the links allow no group of offers that are `compatible_sets`; None if they allow
+        one."""
         pairs = [
-            (a, b, self.path(a, b)) for offers in self.alike() for a, b in combinations(offers, 2)
+            (a, b, self.path(a, b))
+            for offers in self.compatible_sets()
+            for a, b in combinations(offers, 2)
         ]
-        if not pairs or any(self.joins(a, b) for a, b, _ in pairs):
+        if not pairs or any(self.can_link(a, b) for a, b, _ in pairs):
             return None
         # Report the pair that comes closest: a direct one, if there is any.
         a, b, path = min(pairs, key=lambda pair: (not pair[2].direct, pair[2].wireless))
-        return NoGroup("wireless" if path.direct else "indirect", (a.node, b.node))
+        return NoGroupReason("wireless" if path.direct else "indirect", (a.node, b.node))
 
-    def joins(self, a: NodeOffer, b: NodeOffer) -> bool:
+    def can_link(self, a: DeviceOffer, b: DeviceOffer) -> bool:
         """Whether the link between two offers allows a group: it must be direct and wired."""
         path = self.path(a, b)
         return path.direct and not path.wireless
 
-    def linked(self, ranks: Sequence[Rank]) -> Group | None:
+    def build_from_ranks(self, ranks: Sequence[Rank]) -> Group | None:
         """These ranks as a group over their present links; None if they cannot be one. A link that
         is not timed does not end a group: a node may only have started again."""
         offers = [self._offers[id] for id, _ in ranks if id in self._offers]
@@ -90,7 +93,7 @@ class Candidates:
             return None
         if self._inputs.model.sharding_on(offers[0].executor).units != sum(s for _, s in ranks):
             return None
-        collective = self._collective(offers, paths)
+        collective = self._choose_collective(offers, paths)
         seconds = max(path.p90 for path in paths)
         bandwidth = min(path.bandwidth or DEFAULT_BANDWIDTH for path in paths)
         if collective == "jaccl" or (collective == "nccl" and {*paths} == {LOCAL_PATH}):
@@ -100,22 +103,22 @@ class Candidates:
             # A ring all-reduce takes 2(n - 1) steps.
             seconds *= 2 * (len(ranks) - 1)
         # Links are timed with `TOKEN_BYTES`. Add the transfer of what this model sends beyond that.
-        extra_bytes = sent_bytes(self._inputs.model, len(ranks), collective) - TOKEN_BYTES
+        extra_bytes = all_reduce_bytes(self._inputs.model, len(ranks), collective) - TOKEN_BYTES
         seconds += max(0, extra_bytes) / (bandwidth * 1e9)
         seconds += 0 if collective == "nccl" else DEVICE_WAIT_S.get(offers[0].kind, 0)
         return Group(tuple(ranks), min(seconds, 1e3), bandwidth, collective)
 
-    def _collective(
-        self, offers: Sequence[NodeOffer], paths: Sequence[GroupPath]
+    def _choose_collective(
+        self, offers: Sequence[DeviceOffer], paths: Sequence[GroupPath]
     ) -> CollectiveKind:
-        has_failed = any(offer.id in self._without_backends for offer in offers)
+        has_failed = any(offer.id in self._tls_only_devices for offer in offers)
         if has_failed or not all(path.trusted for path in paths):
             return "tls"
         if offers[0].executor == "mlx":
             return "jaccl" if all(path.rdma for path in paths) else "ring"
         return "nccl" if offers[0].kind == "cuda" else "tls"
 
-    def _assign_shares(self, offers: Sequence[NodeOffer]) -> tuple[Rank, ...]:
+    def _assign_shares(self, offers: Sequence[DeviceOffer]) -> tuple[Rank, ...]:
         """Assign each offer its share of the model, or return no ranks if that is impossible.
 
         Shares are as equal as they can be while each rank holds all layers. If no shares allow
@@ -130,14 +133,14 @@ class Candidates:
             return ()
         if sharding.equal_only:
             return tuple((offer.id, units // count) for offer in offers)
-        budgets = {offer.id: budget_of(offer, model, settings) for offer in offers}
+        budgets = {offer.id: compute_budget(offer, model, settings) for offer in offers}
 
         def max_share(rank: int, id: str) -> int:
             def exceeds(share: int) -> bool:
                 # Sizes depend only on the share and on being rank 0, so treat all others as one
                 # rank.
                 shares = (units - share, share) if rank else (share, units - share)
-                sizes = self._sizes.of_rank(Shard(min(rank, 1), shares), offers[0].executor)
+                sizes = self._sizes.for_shard(Shard(min(rank, 1), shares), offers[0].executor)
                 return not sizes.fits(budgets[id], 0, model.layers)
 
             return bisect_left(range(1, units), True, key=exceeds)
@@ -145,14 +148,18 @@ class Candidates:
         ids = [offer.id for offer in offers]
         limits = {id: max_share(rank, id) for rank, id in enumerate(ids)}
         if all(limits.values()) and sum(limits.values()) >= units:
-            return _apportioned(
+            return _distribute_units(
                 ids, units, lambda id, share: share if share <= limits[id] else float("inf")
             )
-        ids.sort(key=lambda id: -budgets[id].total)
-        return _apportioned(ids, units, lambda id, share: share / max(1, budgets[id].total))
+        ids.sort(key=lambda id: -budgets[id].total_bytes)
+        return _distribute_units(
+            ids, units, lambda id, share: share / max(1, budgets[id].total_bytes)
+        )
 
 
-def _apportioned(ids: list[str], units: int, load: Callable[[str, int], float]) -> tuple[Rank, ...]:
+def _distribute_units(
+    ids: list[str], units: int, load: Callable[[str, int], float]
+) -> tuple[Rank, ...]:
     """Distribute `units`, at least one per offer, so as to minimize the greatest `load`."""
     shares = dict.fromkeys(ids, 1)
     for _ in range(units - len(ids)):

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from pxd.planning.model import MAX_REFUSAL, NodeId
-from pxd.planning.result import Basis
+from pxd.planning.result import ReplanInputs
 from pxd.planning.tensor_parallel.groups import Group
 from pxd.wire import MAX_RANKS, CollectiveKind, Count
 
@@ -38,7 +38,7 @@ NoGroupCode = Literal[
 ]
 
 
-class NoGroup(msgspec.Struct, frozen=True, omit_defaults=True):
+class NoGroupReason(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why devices are in no group: a code with its arguments. `pxd/views/groups.py` words it."""
 
     code: NoGroupCode
@@ -59,17 +59,17 @@ class GroupFailure(msgspec.Struct, frozen=True):
     expired: bool = False
 
 
-class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
-    """What groups depend on beside a plan's `Basis`."""
+class TpConstraints(msgspec.Struct, frozen=True, kw_only=True):
+    """What groups depend on beside a plan's `ReplanInputs`."""
 
-    waits: Literal["", "loading", "busy"] = ""
+    wait_reason: Literal["", "loading", "busy"] = ""
     """Why the pipelines are to stay as they are for now, if they are."""
     failures: tuple[GroupFailure, ...] = ()
-    without_backends: frozenset[str] = frozenset()
+    tls_only_devices: frozenset[str] = frozenset()
     """The offers whose groups use TLS, even on a trusted link."""
 
     @property
-    def given_up(self) -> list[GroupFailure]:
+    def blocking_failures(self) -> list[GroupFailure]:
         """The groups that did not even work over TLS, and are not to be tried again yet."""
         return [
             failure
@@ -78,16 +78,20 @@ class GroupingGoal(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     @property
-    def why_failed(self) -> NoGroup | None:
-        return NoGroup("failed", detail=self.given_up[-1].detail) if self.given_up else None
+    def why_failed(self) -> NoGroupReason | None:
+        return (
+            NoGroupReason("failed", detail=self.blocking_failures[-1].detail)
+            if self.blocking_failures
+            else None
+        )
 
     def has_failed(self, group: Group) -> bool:
         devices = tuple(sorted(offer for offer, _ in group.ranks))
-        return any(failure.devices == devices for failure in self.given_up)
+        return any(failure.devices == devices for failure in self.blocking_failures)
 
 
 class GroupingChoice(msgspec.Struct, frozen=True):
     """`basis` has the groups and the context."""
 
-    basis: Basis
-    why_no_group: NoGroup | None = None
+    basis: ReplanInputs
+    why_no_group: NoGroupReason | None = None

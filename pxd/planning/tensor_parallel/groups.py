@@ -14,10 +14,10 @@ from pxd.planning.model import ModelCost, NodeId, Placement, Seconds, Sharding, 
 from pxd.units import cdiv
 from pxd.wire import MAX_RANKS, CollectiveKind, Shard
 
-ALL_REDUCES = 2
+ALL_REDUCES_PER_LAYER = 2
 """For each layer: after attention, and after the MLP."""
-UNDIVIDED_DENSE = 0.05
-UNDIVIDED_EXPERTS = 0.2
+REPLICATED_WORK_DENSE = 0.05
+REPLICATED_WORK_MOE = 0.2
 """`s`: norms, routers and starting kernels. With the output projection, which on MLX only rank 0
 runs, that is the 0.1 and 0.25 that published speeds fit (exo#2070)."""
 
@@ -44,13 +44,13 @@ class Group(msgspec.Struct, frozen=True):
         shares = tuple(share for _, share in self.ranks)
         return [(offer, Shard(rank, shares)) for rank, (offer, _) in enumerate(self.ranks)]
 
-    def layer_s(self, model: ModelCost, positions: float = 1) -> float:
+    def all_reduce_s_per_layer(self, model: ModelCost, positions: float = 1) -> float:
         """Seconds that the all-reduces of one layer take."""
-        size = (positions - 1) * sent_bytes(model, len(self.ranks), self.collective)
-        return ALL_REDUCES * (self.all_reduce_s + size / max(1.0, self.bandwidth * 1e9))
+        size = (positions - 1) * all_reduce_bytes(model, len(self.ranks), self.collective)
+        return ALL_REDUCES_PER_LAYER * (self.all_reduce_s + size / max(1.0, self.bandwidth * 1e9))
 
 
-def sent_bytes(model: ModelCost, ranks: int, collective: CollectiveKind) -> float:
+def all_reduce_bytes(model: ModelCost, ranks: int, collective: CollectiveKind) -> float:
     """What a rank sends in an all-reduce of one position: over TLS, float32 to every other rank;
     otherwise the model's own type, as a ring does."""
     if collective == "tls":
@@ -63,7 +63,7 @@ def group_id(ranks: Iterable[Rank]) -> str:
     return "+".join(f"{offer}*{share}" for offer, share in ranks)
 
 
-def ranks_of(name: str) -> tuple[Rank, ...]:
+def parse_group_id(name: str) -> tuple[Rank, ...]:
     """The inverse of `group_id`. The id of an offer has one rank."""
     # "a*2+b*1" splits into ["a", "2", "b", "1", ""].
     parts = re.split(r"\*([1-9][0-9]{0,3})(?:\+|\Z)", name)
@@ -73,20 +73,20 @@ def ranks_of(name: str) -> tuple[Rank, ...]:
 
 def devices_of(placement: Placement) -> frozenset[str]:
     """The offers that a pipeline uses, with all ranks of its groups."""
-    return frozenset(offer for name, _, _ in placement for offer, _ in ranks_of(name))
+    return frozenset(offer for name, _, _ in placement for offer, _ in parse_group_id(name))
 
 
 def has_group(placement: Placement) -> bool:
-    return any(len(ranks_of(name)) > 1 for name, _, _ in placement)
+    return any(len(parse_group_id(name)) > 1 for name, _, _ in placement)
 
 
-def work_of(model: ModelCost, share: float) -> float:
+def rank_time_fraction(model: ModelCost, share: float) -> float:
     """The part of a layer's time that a rank with this part of its weights takes."""
-    undivided = UNDIVIDED_EXPERTS if any(model.experts) else UNDIVIDED_DENSE
+    undivided = REPLICATED_WORK_MOE if any(model.experts) else REPLICATED_WORK_DENSE
     return undivided + (1 - undivided) * share
 
 
-def narrowed(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
+def shard_model_cost(model: ModelCost, sharding: Sharding, shard: Shard) -> ModelCost:
     """Return the model's cost with only the sizes that the rank of `shard` holds."""
     share = shard.shares[shard.rank]
     total_shares = sum(shard.shares)

@@ -12,32 +12,32 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from pxd.planning.context import holds_model
-from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.model import NodeOffer
-from pxd.planning.replan import with_kept_context
-from pxd.planning.result import Basis, PlanInputs
-from pxd.planning.tensor_parallel.candidates import Candidates
-from pxd.planning.tensor_parallel.goal import GroupingChoice, GroupingGoal, NoGroup
-from pxd.planning.tensor_parallel.groups import Group, ranks_of
+from pxd.planning.context import can_hold_model
+from pxd.planning.fixed_layers import has_fixed_layers
+from pxd.planning.model import DeviceOffer
+from pxd.planning.replan import choose_replan_context
+from pxd.planning.result import PlanInputs, ReplanInputs
+from pxd.planning.tensor_parallel.candidates import TpGroupBuilder
+from pxd.planning.tensor_parallel.goal import GroupingChoice, NoGroupReason, TpConstraints
+from pxd.planning.tensor_parallel.groups import Group, parse_group_id
 from pxd.wire import MAX_RANKS
 
 
-def asks_for_groups(inputs: PlanInputs) -> bool:
+def is_tp_requested(inputs: PlanInputs) -> bool:
     return not inputs.model.encoder and any(offer.ranks > 1 for offer in inputs.offers)
 
 
-def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
+def choose_groups(basis: ReplanInputs, goal: TpConstraints) -> GroupingChoice:
     """Decide on the groups and the context. Groups of the previous pipelines stay as they are."""
     inputs = basis.inputs
-    if not asks_for_groups(inputs):
-        return GroupingChoice(with_kept_context(basis))
+    if not is_tp_requested(inputs):
+        return GroupingChoice(choose_replan_context(basis))
     asking = {offer.id: offer for offer in inputs.offers if offer.ranks > 1}
-    candidates = Candidates(inputs, asking, goal.without_backends)
+    candidates = TpGroupBuilder(inputs, asking, goal.tls_only_devices)
     # Keep the previous groups whose devices still ask for that size and for the same layers.
-    before = (ranks_of(name) for placement in basis.previous for name, _, _ in placement)
+    before = (parse_group_id(name) for placement in basis.previous for name, _, _ in placement)
     kept = (
-        candidates.linked(ranks)
+        candidates.build_from_ranks(ranks)
         for ranks in before
         if all(id in asking and asking[id].ranks == len(ranks) for id, _ in ranks)
         and len({asking[id].fixed_layers for id, _ in ranks}) == 1
@@ -47,31 +47,33 @@ def choose_groups(basis: Basis, goal: GroupingGoal) -> GroupingChoice:
     for group in filter(None, kept):
         _claim_group(group, groups, free, goal)
     serving = {offer for placement in basis.previous for offer, _, _ in placement}
-    for alike in candidates.alike():
-        for members in _partner_sets([offer for offer in alike if offer.id in free], candidates):
+    for alike in candidates.compatible_sets():
+        for members in _find_partner_sets(
+            [offer for offer in alike if offer.id in free], candidates
+        ):
             # Otherwise a returning node would make its partners drop the stages that they are
             # loading, and prolong the outage.
-            if goal.waits == "loading" and len({offer.node for offer in members}) > 1:
+            if goal.wait_reason == "loading" and len({offer.node for offer in members}) > 1:
                 continue
             # A busy model gets a group only as an extra pipeline: on unused devices, and if its
             # number of pipelines is not limited.
-            if goal.waits == "busy" and (
+            if goal.wait_reason == "busy" and (
                 basis.max_pipelines or any(offer.id in serving for offer in members)
             ):
                 continue
-            if new := candidates.of(members):
+            if new := candidates.build_group(members):
                 _claim_group(new, groups, free, goal)
     grouped = replace(inputs, groups=tuple(groups))
-    why = _why_ungrouped(inputs, goal, [*free.values()]) if free else None
-    if groups and holds_model(grouped):
+    why = _explain_ungrouped(inputs, goal, [*free.values()]) if free else None
+    if groups and can_hold_model(grouped):
         basis = replace(basis, inputs=grouped)
     elif groups:
-        why = NoGroup("tp-layers" if has_fixed(inputs) else "tp-memory")
-    return GroupingChoice(with_kept_context(basis), why_no_group=why)
+        why = NoGroupReason("tp-layers" if has_fixed_layers(inputs) else "tp-memory")
+    return GroupingChoice(choose_replan_context(basis), why_no_group=why)
 
 
 def _claim_group(
-    group: Group, groups: list[Group], free: dict[str, NodeOffer], goal: GroupingGoal
+    group: Group, groups: list[Group], free: dict[str, DeviceOffer], goal: TpConstraints
 ) -> None:
     """Add `group` to `groups` and claim its offers, unless one is taken or the group has failed."""
     if all(id in free for id, _ in group.ranks) and not goal.has_failed(group):
@@ -80,18 +82,20 @@ def _claim_group(
             del free[id]
 
 
-def _partner_sets(offers: Sequence[NodeOffer], candidates: Candidates) -> Iterator[list[NodeOffer]]:
+def _find_partner_sets(
+    offers: Sequence[DeviceOffer], candidates: TpGroupBuilder
+) -> Iterator[list[DeviceOffer]]:
     """Divide offers into sets of the size that they ask for: within nodes, and then across."""
     left = sorted(offers, key=lambda offer: (offer.node, offer.device))
     for across_nodes in (False, True):
         for first in list(left):
             if first not in left:
                 continue
-            members: list[NodeOffer] = []
+            members: list[DeviceOffer] = []
             for other in left[left.index(first) :]:
                 suits = (other.ranks, other.fixed_layers) == (first.ranks, first.fixed_layers)
                 is_near = across_nodes or other.node == first.node
-                if suits and is_near and all(candidates.joins(other, peer) for peer in members):
+                if suits and is_near and all(candidates.can_link(other, peer) for peer in members):
                     members.append(other)
             members = members[: first.ranks]
             if len(members) == first.ranks:
@@ -99,25 +103,29 @@ def _partner_sets(offers: Sequence[NodeOffer], candidates: Candidates) -> Iterat
                 yield members
 
 
-def _why_ungrouped(inputs: PlanInputs, goal: GroupingGoal, left: Sequence[NodeOffer]) -> NoGroup:
+def _explain_ungrouped(
+    inputs: PlanInputs, goal: TpConstraints, left: Sequence[DeviceOffer]
+) -> NoGroupReason:
     """Why these offers are in no group."""
     [(ranks, count)] = Counter(offer.ranks for offer in left).most_common(1)
     sharding = inputs.model.sharding_on(left[0].executor)
     units = sharding.units
     if units < 2:
-        return NoGroup("unsharded", detail=sharding.refusal)
+        return NoGroupReason("unsharded", detail=sharding.refusal)
     # The group sizes among which the model's heads can be divided.
     possible = [n for n in range(2, units + 1) if not (sharding.equal_only and units % n)]
     if ranks not in possible:
-        return NoGroup("tp-heads", ranks=ranks, count=min(possible, key=lambda n: abs(n - ranks)))
+        return NoGroupReason(
+            "tp-heads", ranks=ranks, count=min(possible, key=lambda n: abs(n - ranks))
+        )
     if count < ranks:
         nodes = tuple(dict.fromkeys(offer.node for offer in left if offer.ranks == ranks))
-        return NoGroup("tp-devices", nodes[:MAX_RANKS], ranks=ranks, count=count)
-    candidates = Candidates(inputs, [offer.id for offer in left])
-    if why := goal.why_failed or candidates.why_unlinked():
+        return NoGroupReason("tp-devices", nodes[:MAX_RANKS], ranks=ranks, count=count)
+    candidates = TpGroupBuilder(inputs, [offer.id for offer in left])
+    if why := goal.why_failed or candidates.find_link_problem():
         return why
-    if goal.waits and any(
-        next(_partner_sets(alike, candidates), None) for alike in candidates.alike()
+    if goal.wait_reason and any(
+        next(_find_partner_sets(alike, candidates), None) for alike in candidates.compatible_sets()
     ):
-        return NoGroup(goal.waits)
-    return NoGroup("tp-unlike", ranks=ranks)
+        return NoGroupReason(goal.wait_reason)
+    return NoGroupReason("tp-unlike", ranks=ranks)

@@ -18,7 +18,7 @@ from pathlib import Path
 import trio
 
 from pxd import hardware
-from pxd.cluster.plan_memory import all_reservations, usable_bytes
+from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
 from pxd.models.errors import ConversionError
 from pxd.models.lora.copy_jobs import (
     COMMAND,
@@ -189,7 +189,9 @@ class Converter:
         up."""
         record = self._cluster.record
         plan = self._cluster.plan
-        reservations = all_reservations(plan.models if plan else (), whole_cache=whole_cache)
+        reservations = bytes_reserved_by_models(
+            plan.models if plan else (), whole_cache=whole_cache
+        )
         return (usable_bytes([record]) - reservations)[record.id]
 
     async def _enforce_memory_limit(self, child: ChildProcess) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import trio
 
-from pxd.cluster.model_names import name_for
+from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, NodeRecord
 from pxd.models.hub.running_downloads import RunningDownload, running_downloads
 from pxd.serving.cluster import Cluster
@@ -31,7 +31,7 @@ async def publish_downloads(cluster: Cluster) -> None:
             samples.append((trio.current_time(), done))
             speed = _bytes_per_second(samples)
             source = download.source
-            name = download.model or known_name(cluster, source) or name_for(source)
+            name = download.model or known_name(cluster, source) or shortest_unique_name(source)
             repository = source.partition(":")[0]
             # Keep the sizes and the name within the limits of a node's record.
             sizes = min(done, MAX_COUNT), min(download.total, MAX_COUNT)

@@ -13,10 +13,10 @@ import msgspec
 import trio
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.model_names import name_for
+from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import MAX_MODELS, NodeRecord
-from pxd.control.inputs import inputs_for
+from pxd.control.inputs import inputs_from_records
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError, ConversionError, ModelError, NoSuchModel
@@ -24,7 +24,7 @@ from pxd.models.hub.hub_cache import delete_commit
 from pxd.models.store.disk_space import check_disk
 from pxd.models.store.library import Deleted, ModelLibrary
 from pxd.models.store.model_store import missing_bytes
-from pxd.planning.context import MIN_CONTEXT, holds_model
+from pxd.planning.context import MIN_CONTEXT, can_hold_model
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.model_manager.inventory import Inventory
 from pxd.serving.model_manager.name_resolution import assign_name
@@ -128,7 +128,9 @@ class Downloads:
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             error_names_model = isinstance(error, NoSuchModel)
             message = (
-                str(error) if error_names_model else f"{name_for(asked)} is not available: {error}"
+                str(error)
+                if error_names_model
+                else f"{shortest_unique_name(asked)} is not available: {error}"
             )
             raise ChoiceError("bad_model", " ".join((*notes, message))) from error
         async with self._lock:
@@ -266,8 +268,8 @@ def _memory_notes(name: str, model: DescribedModel, nodes: Iterable[NodeRecord])
     """Warn of a model that cannot be loaded now. It is pulled anyway: more machines may join."""
     cost = model.cost
     context = 0 if cost.encoder else min(MIN_CONTEXT, cost.context)
-    inputs = inputs_for(name, cost, nodes, context)
-    if not inputs.offers or holds_model(inputs):
+    inputs = inputs_from_records(name, cost, nodes, context)
+    if not inputs.offers or can_hold_model(inputs):
         return []
     unsplit = f", and {model.description.unsupported}" if model.description.unsupported else ""
     return [

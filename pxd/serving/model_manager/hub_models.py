@@ -130,7 +130,9 @@ def _restarting_holder(members: Iterable[Member], name: str, layers: range) -> s
         if member.state == "alive" or trio.current_time() > member.since + RESTART_S:
             continue
         record = member.record
-        layer_ranges = [run for model in record.models if model.name == name for run in model.runs]
+        layer_ranges = [
+            run for model in record.models if model.name == name for run in model.layer_ranges
+        ]
         layer_ranges += [(stage.start, stage.end) for stage in record.stages if stage.model == name]
         if any(start < layers.stop and layers.start < end for start, end in layer_ranges):
             return record.name

@@ -1,11 +1,11 @@
 """Publishes the models on this node's disk in its record: their revisions, sizes and parts.
 
-The record is what a node tells all others about itself. It has one `HeldModel` for each model with
-files here, from which other nodes learn where to fetch. A model is scanned every `RESCAN_S`, or
-sooner if invalidated, but its files are parsed again only if their stamp (names, sizes and times)
-has changed. A scan also deletes copies of revisions that are no longer in use.
+The record is what a node tells all others about itself. It has one `ModelOnDisk` for each model
+with files here, from which other nodes learn where to fetch. A model is scanned every `RESCAN_S`,
+or sooner if invalidated, but its files are parsed again only if their stamp (names, sizes and
+times) has changed. A scan also deletes copies of revisions that are no longer in use.
 
-A files digest identifies one revision of a model. `HeldModel.fingerprint` holds that digest.
+A files digest identifies one revision of a model. `ModelOnDisk.fingerprint` holds that digest.
 """
 
 import logging
@@ -19,10 +19,10 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from pxd.cluster.model_names import is_same_source, name_for, split_adapter
+from pxd.cluster.model_names import is_same_source, shortest_unique_name, split_adapter
 from pxd.cluster.model_settings import RevisionEntry
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, HeldModel
+from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, ModelOnDisk
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.hub.hub_cache import cache_root, downloaded_sources
@@ -51,7 +51,7 @@ FREE_DISK_TOLERANCE = 0.01
 class _ScanResult(NamedTuple):
     """The contents of a directory at the time of `stamp`."""
 
-    held: HeldModel
+    held: ModelOnDisk
     directory: Path | None = None
     stamp: Stamp = ()
     is_original: bool = False
@@ -217,7 +217,7 @@ class Inventory:
             # For a model with an adapter, the download is the adapter.
             downloads = {name: split_adapter(other)[1] or other for name, other in known.items()}
             names = (name for name, other in downloads.items() if is_same_source(other, source))
-            name = next(names, None) or name_for(source, known)
+            name = next(names, None) or shortest_unique_name(source, known)
             _, adapter = split_adapter(known.get(name, ""))
             if not adapter:
                 cluster.local_sources.setdefault(name, source)
@@ -261,7 +261,7 @@ class Inventory:
         if problem != self._cluster.problem_of("inventory"):
             self._cluster.report_problem("inventory", problem)
 
-    def _record_of(self, name: str, result: _ScanResult) -> HeldModel:
+    def _record_of(self, name: str, result: _ScanResult) -> ModelOnDisk:
         [source, *_] = self._cluster.sources_of(name)
         source = source if source != name else ""
         capabilities = result.held.capabilities
@@ -277,11 +277,11 @@ class Inventory:
             result = self._describe(name, previous)
         except (ModelError, OSError) as error:
             log.info("cannot read the revision of %s: %s", name, error)
-            result = _ScanResult(HeldModel(name))
+            result = _ScanResult(ModelOnDisk(name))
         except Exception:
             # Every start reads all models, so one of them could keep the node from ever running.
             log.exception("cannot read %s; this is a bug in pxd", name)
-            result = _ScanResult(HeldModel(name, readable=False))
+            result = _ScanResult(ModelOnDisk(name, readable=False))
         try:
             files = self._library.files_of(name)
         except OSError as error:
@@ -291,9 +291,11 @@ class Inventory:
         external_bytes = used_bytes(files.own | files.external) - own_bytes
         if result is None and not files.own:
             return None
-        result = result or _ScanResult(HeldModel(name, readable=False))
+        result = result or _ScanResult(ModelOnDisk(name, readable=False))
         return result._replace(
-            held=msgspec.structs.replace(result.held, own=own_bytes, external=external_bytes)
+            held=msgspec.structs.replace(
+                result.held, managed_bytes=own_bytes, external_bytes=external_bytes
+            )
         )
 
     def _describe(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
@@ -304,11 +306,11 @@ class Inventory:
             return None
         stamp = stamp_of(directory)
         model_files = describe_files(directory)
-        held = HeldModel(
+        held = ModelOnDisk(
             name,
             digest_files(directory),
             layers=model_files.layers,
-            runs=model_files.layers_here()[:MAX_LAYER_RUNS],
+            layer_ranges=model_files.layers_here()[:MAX_LAYER_RUNS],
             size=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
             context=model_files.context or 0,
             capabilities=_capabilities(directory),

@@ -12,18 +12,18 @@ from pathlib import Path
 
 import trio
 
-from pxd.cluster.model_choice import served
+from pxd.cluster.model_choice import served_models
 from pxd.cluster.model_names import (
+    find_same_basename,
     full_name,
     is_gguf_source,
     is_same_source,
-    may_mean,
-    name_for,
+    join_adapter,
+    normalize_model_name,
     resolve_model_name,
+    shortest_unique_name,
     split_adapter,
     suggest_names,
-    with_adapter,
-    without_affixes,
 )
 from pxd.models.catalog import entry_called
 from pxd.models.errors import ModelError, NoSuchModel
@@ -43,22 +43,24 @@ def known_sources(cluster: Cluster) -> dict[str, str]:
     for member in cluster.members.values():
         known |= {model.name: model.source or model.name for model in member.record.models}
     # Later entries win, so the cluster's sources override this node's.
-    return known | cluster.local_sources | served(cluster.choice) | dict(cluster.choice.sources)
+    return (
+        known | cluster.local_sources | served_models(cluster.choice) | dict(cluster.choice.sources)
+    )
 
 
 def resolve_alias(cluster: Cluster, asked: str) -> str:
     """Return the name of the model that the alias `asked` stands for; anything else unchanged. An
     alias never hides a model, not even one that came after it."""
     table = cluster.model_settings
-    alias = table.alias_called(asked)
+    alias = table.find_alias(asked)
     if alias is None or resolve_model_name(asked, known_sources(cluster)) is not None:
         return asked
-    return table.targets[alias]
+    return table.alias_targets[alias]
 
 
 def aliases_in_force(cluster: Cluster) -> dict[str, str]:
     """Return the model of each alias that `resolve_alias` resolves."""
-    targets = cluster.model_settings.targets
+    targets = cluster.model_settings.alias_targets
     known = known_sources(cluster) if targets else {}
     return {
         alias: model for alias, model in targets.items() if resolve_model_name(alias, known) is None
@@ -75,7 +77,7 @@ def known_name(cluster: Cluster, asked: str) -> str | None:
         if is_same_source(source, asked):
             return name
     if "/" in asked:
-        name = name_for(asked)
+        name = shortest_unique_name(asked)
         return None if name.lower() in map(str.lower, known) else name
     return resolve_model_name(asked, known) or asked
 
@@ -107,7 +109,7 @@ async def assign_name(
         return
     async with (
         assign_name(cluster, model) as model,
-        _assign_single_name(cluster, with_adapter(model, adapter), wanted) as name,
+        _assign_single_name(cluster, join_adapter(model, adapter), wanted) as name,
     ):
         yield name
 
@@ -116,7 +118,7 @@ def _claim_typed_name(cluster: Cluster, source: str, typed: str) -> str:
     """Return the name for a new `source`, based on what the user `typed`, and drop any provisional
     name that it has. Return "" to use the default name, as for a source already pulled or
     pinned."""
-    name = without_affixes(typed)
+    name = normalize_model_name(typed)
     known = known_sources(cluster)
     entry = entry_called(name)
     # Ollama's `smollm2` has another size than the one in pxd's list.
@@ -145,13 +147,13 @@ async def _assign_single_name(cluster: Cluster, asked: str, wanted: str) -> Asyn
         name = next((name for name in known if name.lower() == wanted.lower()), wanted)
         if not is_same_source(known.get(name, asked), asked):
             raise ModelError(f"{name} is already the name of {known[name]}")
-    if "/" not in asked and name not in known and may_mean(asked, known):
+    if "/" not in asked and name not in known and find_same_basename(asked, known):
         raise NoSuchModel(f"there is no model {asked!r}; {suggest_names(asked, known)}")
     # Another source has the default name. Share it if the files are equal; else take a free name.
     if name is None:
-        name = name_for(asked)
+        name = shortest_unique_name(asked)
         if not await _has_files_of(cluster, name, asked):
-            name = name_for(asked, known_sources(cluster))
+            name = shortest_unique_name(asked, known_sources(cluster))
     previous_source = cluster.local_sources.get(name)
     remember_source(cluster, name, asked)
     try:

@@ -39,8 +39,8 @@ def offline_models(cluster: Cluster) -> dict[str, str]:
 def missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
     """Return the offline machines whose files or memory a model lacks, if that is its problem."""
     status = cluster.status(name)
-    may_be_downloading = status.is_coming and name in cluster.choice.names
-    if status.ready or may_be_downloading:
+    may_be_downloading = status.is_starting and name in cluster.choice.names
+    if status.ready_pipeline_ids or may_be_downloading:
         return None
     copies = {
         member: model
@@ -53,7 +53,7 @@ def missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
         return None
     # Missing files are reported before missing memory.
     if name in offline_models(cluster):
-        if whole := [member for member in holders if copies[member].whole]:
+        if whole := [member for member in holders if copies[member].is_complete]:
             reason = f"is on {explain_offline(whole)}"
         else:
             reason = f"has layers on {explain_offline(holders)}"
@@ -77,7 +77,9 @@ def alternatives(cluster: Cluster, name: str) -> list[str]:
         if model.name == name or "completion" not in (model.capabilities or ["completion"]):
             continue
         status = cluster.status(model.name)
-        if status.ready or (status.is_coming and model.complete and model.size < memory):
+        if status.ready_pipeline_ids or (
+            status.is_starting and model.complete and model.size < memory
+        ):
             names.append(model.name)
     return names
 

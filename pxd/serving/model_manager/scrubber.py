@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from pxd.cluster.records import HeldModel
+from pxd.cluster.records import ModelOnDisk
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.store.integrity import scrub_weights
 from pxd.models.store.library import ModelLibrary
@@ -45,7 +45,7 @@ class Scrubber:
         while True:
             await trio.sleep(POLL_S)
             for model in self._cluster.record.models:
-                if not model.runs:  # the ranges of layers that are on this disk
+                if not model.layer_ranges:  # the ranges of layers that are on this disk
                     continue
                 try:
                     await self._scrub(model)
@@ -55,7 +55,7 @@ class Scrubber:
                 except ModelError as error:
                     log.warning("%s could not be verified or repaired: %s", model.name, error)
 
-    async def _scrub(self, model: HeldModel) -> None:
+    async def _scrub(self, model: ModelOnDisk) -> None:
         await self._pause(model, 0.0)
         name = model.name
         library = self._library
@@ -80,13 +80,13 @@ class Scrubber:
         if damaged := await trio.to_thread.run_sync(scrub):
             library.damaged(name, damaged)
             await self._on_damage(name)
-            for start, end in model.runs:
+            for start, end in model.layer_ranges:
                 # None asks for the whole model, with its vision encoder. The empty fingerprint
                 # means the cluster's revision.
                 last = None if (start, end) == (0, model.layers) else end
                 await self._models.fetch_verified(name, "", start, last, lambda _, __="": None)
 
-    async def _pause(self, model: HeldModel, seconds: float) -> None:
+    async def _pause(self, model: ModelOnDisk, seconds: float) -> None:
         """Sleep, then wait until no request runs and no stage loads. Raises `ModelError` if the
         model has been removed."""
         await trio.sleep(seconds)
@@ -94,5 +94,5 @@ class Scrubber:
         while cluster.is_busy or any(stage.state == "loading" for stage in cluster.record.stages):
             await trio.sleep(BUSY_PAUSE_S)
         # An open file would keep its space on the disk.
-        if not cluster.record.offers(model.name):
+        if not cluster.record.can_send_model(model.name):
             raise ModelError("it is no longer here")

@@ -22,14 +22,14 @@ from pathlib import Path
 
 import trio
 
-from pxd.cluster.model_choice import served
+from pxd.cluster.model_choice import served_models
 from pxd.cluster.model_names import (
     is_gguf_source,
-    may_be_gguf,
+    join_adapter,
+    looks_like_gguf,
+    normalize_model_name,
     resolve_model_name,
     split_adapter,
-    with_adapter,
-    without_affixes,
 )
 from pxd.cluster.model_spec import Revision
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -233,11 +233,11 @@ class ModelSource:
                 model = await self.locate(model, notes=notes)
             if means_gguf(self._cluster, model):
                 raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
-            return with_adapter(model, adapter)
+            return join_adapter(model, adapter)
         known = resolve_model_name(asked, known_sources(self._cluster))
         # In order of precedence: a path, a model that the cluster knows, another program's model on
         # this machine, the catalog, and the hub.
-        may_be_file = may_be_gguf(asked) or entry_called(asked) is not None
+        may_be_file = looks_like_gguf(asked) or entry_called(asked) is not None
         if os.path.isabs(asked) or (known and not may_be_file):
             return asked
         # Users delete GGUF files, and may want the model again.
@@ -261,7 +261,7 @@ class ModelSource:
 
     async def _resolve_on_hub(self, asked: str, notes: list[str]) -> str:
         """Return the source of the GGUF file that `asked` means on the hub, or else `asked`."""
-        name = with_repository(without_affixes(asked))
+        name = with_repository(normalize_model_name(asked))
         if not hugging_face.is_hub_id(name.partition(":")[0]):
             if "/blob/" in name or "/resolve/" in name:
                 raise ModelError(
@@ -271,7 +271,7 @@ class ModelSource:
         try:
             source = await in_thread(resolve_source, name)
         except ModelError:
-            if may_be_gguf(name):
+            if looks_like_gguf(name):
                 raise
             return name  # It probably has safetensors, whose download reports the error.
         if source.lower() != asked.lower():
@@ -287,7 +287,7 @@ class ModelSource:
 
     async def _source_for_entry(self, entry: CatalogEntry, notes: list[str]) -> str:
         """Return the source for a short name. A name keeps its files, though nodes come and go."""
-        chosen = served(self._cluster.choice)
+        chosen = served_models(self._cluster.choice)
         known = known_sources(self._cluster)
         if name := asked_for(entry.name, chosen):
             return chosen[name]
@@ -310,7 +310,10 @@ class ModelSource:
             other = fallback.id
             notes.append(f"Using {other} because {repository.id} is unavailable: {error}.")
             return other
-        if choice.kv_bits == 8 and self._cluster.model_settings.of(entry.name).kv_bits is None:
+        if (
+            choice.kv_bits == 8
+            and self._cluster.model_settings.for_model(entry.name).kv_bits is None
+        ):
             self.wants_8_bit_kv.add(entry.name)
             notes.append(
                 "To save memory, its KV cache gets 8 bits if the engine supports that; "

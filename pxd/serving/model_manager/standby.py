@@ -48,7 +48,7 @@ def _wanted(cluster: Cluster) -> set[_Layers]:
         for model in (cluster.plan.models if cluster.plan else ())
         for standby in model.standby
         # Until the model serves, its stages need the network and the disks.
-        if standby.node == cluster.me and model_status(model, cluster.members).ready
+        if standby.node == cluster.me and model_status(model, cluster.members).ready_pipeline_ids
     }
 
 

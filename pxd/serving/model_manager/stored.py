@@ -1,6 +1,6 @@
 """Joins what the nodes' records say about the models on their disks.
 
-Each node publishes a `HeldModel` for every model that it has files of, perhaps only some layers.
+Each node publishes a `ModelOnDisk` for every model that it has files of, perhaps only some layers.
 Its `fingerprint` is the files digest, which identifies the revision. A copy is whole if it has all
 layers; a model is complete if its copies have them together.
 """
@@ -11,11 +11,11 @@ from itertools import permutations
 
 from msgspec.structs import replace
 
-from pxd.cluster.held_models import is_complete, lack_vision
+from pxd.cluster.held_models import has_all_layers, is_complete_without_vision
 from pxd.cluster.model_names import is_same_source
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import Revision
-from pxd.cluster.records import HeldModel, NodeRecord
+from pxd.cluster.records import ModelOnDisk, NodeRecord
 from pxd.views.status_types import StoredCopy, StoredModel
 
 
@@ -25,14 +25,14 @@ def stored_models(
     """List the models that the live nodes in `records` have files of, sorted by name. `settings`
     say which revision counts, and may switch off vision."""
     table = settings or SettingsTable()
-    by_name: defaultdict[str, dict[str, HeldModel]] = defaultdict(dict)
+    by_name: defaultdict[str, dict[str, ModelOnDisk]] = defaultdict(dict)
     for record in sorted(records, key=lambda record: (record.name, record.id)):
         for held in record.models:
             by_name[held.name][record.id] = held
     names = sorted(by_name, key=lambda name: name.lower())
     return [
         _summarize_copies(
-            by_name[name], table.revision_of(name), vision=table.of(name).vision != "off"
+            by_name[name], table.revision_of(name), vision=table.for_model(name).vision != "off"
         )
         for name in names
     ]
@@ -58,20 +58,22 @@ def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
 
 
 def _summarize_copies(
-    copies: dict[str, HeldModel], revision: Revision, *, vision: bool
+    copies: dict[str, ModelOnDisk], revision: Revision, *, vision: bool
 ) -> StoredModel:
     """Summarize the copies of one model, which are given by node id."""
     # Describe the model by its best copy: of the cluster's revision (any, if it has none), and
     # complete if possible.
     current = [held for held in copies.values() if revision.files_digest in ("", held.fingerprint)]
-    complete = [held for held in current if is_complete(held, current)]
-    best = max(complete or current or copies.values(), key=lambda held: (held.readable, held.whole))
+    complete = [held for held in current if has_all_layers(held, current)]
+    best = max(
+        complete or current or copies.values(), key=lambda held: (held.readable, held.is_complete)
+    )
     # Nodes that fetch it later have not modified it.
     identical = [held for held in copies.values() if held.fingerprint == best.fingerprint]
     modified = min(
         (held.details.modified for held in identical if held.details.modified), default=0
     )
-    unavailable = set() if vision and not lack_vision(identical) else {"vision"}
+    unavailable = set() if vision and not is_complete_without_vision(identical) else {"vision"}
     if any(held.capabilities and "tools" not in held.capabilities for held in identical):
         unavailable.add("tools")  # Only the node that described the model knows.
     return StoredModel(
@@ -84,7 +86,10 @@ def _summarize_copies(
         is_outdated=not current and best.readable,
         copies=[
             StoredCopy(
-                node=node, size=held.own + held.external, whole=held.whole, external=held.external
+                node=node,
+                size=held.managed_bytes + held.external_bytes,
+                whole=held.is_complete,
+                external=held.external_bytes,
             )
             for node, held in copies.items()
         ],

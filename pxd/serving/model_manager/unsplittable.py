@@ -3,9 +3,9 @@
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
-from pxd.control.inputs import inputs_of
+from pxd.control.inputs import inputs_from_members
 from pxd.models.errors import ModelError
-from pxd.planning.context import holds_model
+from pxd.planning.context import can_hold_model
 from pxd.planning.shortage import find_shortage
 from pxd.views.causes import missing_memory
 from pxd.views.shortage import in_gib
@@ -15,7 +15,9 @@ def split_note(name: str, spec: ModelSpec, context: int, members: Members) -> st
     """Return sentences on why a model stays whole, and the memory for that; empty if it splits."""
     if not spec.cost.is_unsplittable_gguf:
         return ""
-    [needed] = in_gib(find_shortage(inputs_of(name, spec.cost, members, context)).needed_bytes)
+    [needed] = in_gib(
+        find_shortage(inputs_from_members(name, spec.cost, members, context)).needed_bytes
+    )
     return f"{spec.why_unsplit}. It needs at least {needed} of memory on one machine."
 
 
@@ -23,7 +25,7 @@ def check_fits_unsplit(name: str, spec: ModelSpec, context: int, members: Member
     """Raise `ModelError` if a model cannot be split, and none of the `members` holds all of it."""
     if not spec.cost.is_unsplittable_gguf:
         return
-    inputs = inputs_of(name, spec.cost, members, context)
-    if inputs.offers and not holds_model(inputs):
+    inputs = inputs_from_members(name, spec.cost, members, context)
+    if inputs.offers and not can_hold_model(inputs):
         shortage = missing_memory(Cause("no-memory", shortage=find_shortage(inputs)), members)
         raise ModelError(f"{spec.why_unsplit}; {shortage}. `pxd search` lists models that fit")

@@ -167,7 +167,7 @@ class AccessControl:
                 raise AccessError("storage", nothing_changed(error)) from error
             if self.ring.cluster != before:
                 # In a new cluster, its settings win over those that this node brings along.
-                await self._adopt_settings(self._cluster.model_settings.as_newcomer())
+                await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
 
     async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
         """Ban the node that `wanted` names. Raises `AccessError`."""
@@ -188,7 +188,7 @@ class AccessControl:
     def banned(self) -> list[Ban]:
         """Return the bans in force, the latest first."""
         bans = (ban for ban in self.bans.entries if ban.banned)
-        return sorted(bans, key=lambda ban: ban.order, reverse=True)
+        return sorted(bans, key=lambda ban: ban.precedence, reverse=True)
 
     async def unban(self, wanted: str) -> KickResult:
         """Let a banned node in again. Raises `AccessError`."""
@@ -330,7 +330,7 @@ class AccessControl:
         )
 
     async def _set_banned(self, node: NodeRef, *, banned: bool) -> Confirmations:
-        ban = self.bans.next(node.id, banned=banned, by=self._network.peer_id, name=node.name)
+        ban = self.bans.make_entry(node.id, banned=banned, by=self._network.peer_id, name=node.name)
         async with self._state_lock:
             if not banned:
                 merged = self.bans.merge((ban,), MAX_COUNT)
@@ -348,7 +348,7 @@ class AccessControl:
                 node = NodeRef(id=peer, name=member.record.name)
                 if peer == self._network.peer_id or member.state == "left":
                     continue
-                if member.live:
+                if member.is_live:
                     nursery.start_soon(self._push, node, state, confirmations)
                 else:
                     confirmations.unconfirmed.append(node)
@@ -522,7 +522,7 @@ class AccessControl:
         differing = [
             (self._last_attempt.get(peer, 0), peer, member.record.access_digest)
             for peer, member in members.items()
-            if member.live
+            if member.is_live
             and member.record.access_digest not in ("", our_digest)
             and self._compared.get(peer) != (member.record.access_digest, our_digest)
         ]

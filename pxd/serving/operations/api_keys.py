@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 import trio
 
-from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, hash_of
+from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, hash_secret
 from pxd.cluster.replicated import next_stamp
 from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
@@ -73,7 +73,7 @@ class ApiKeys:
     def on_change(self) -> None:
         """Cancel the `until_revoked` blocks of keys that are no longer valid."""
         if self._scopes:
-            valid = {key.hash for key in self._access.api_keys.valid(self._cluster.now())}
+            valid = {key.hash for key in self._access.api_keys.valid_keys(self._cluster.now())}
             for scope, key_hash in self._scopes.items():
                 if key_hash not in valid:
                     scope.cancel()
@@ -105,19 +105,19 @@ class ApiKeys:
         """
         now = self._cluster.now()
         table = self._access.api_keys
-        if any(key.name == name for key in table.valid(now)):
+        if any(key.name == name for key in table.valid_keys(now)):
             raise AccessError(
                 "exists", f"a key named {name!r} already exists; revoke it, or choose another name"
             )
         # A full table drops its oldest entry, which must not be a valid key.
-        if would_be_evicted := table.ends_with_next(now):
+        if would_be_evicted := table.key_evicted_next(now):
             message = f"the cluster is at its limit of {MAX_API_KEYS} keys"
             raise AccessError("full", f"{message}: revoke {would_be_evicted.name!r} first")
         secret = f"pxd-{secrets.token_urlsafe(32)}"
         key = ApiKey(
             revoked=False,
             created=next_stamp(now, table.entries),
-            hash=hash_of(secret),
+            hash=hash_secret(secret),
             name=name,
             by=self._cluster.me,
             expires=0 if expires_in is None else int(now + expires_in),
@@ -139,7 +139,7 @@ class ApiKeys:
                     if self.find(secret):
                         return secret
                 name = f"launch@{self._cluster.record.name[:48]}"
-                valid = self._access.api_keys.valid(self._cluster.now())
+                valid = self._access.api_keys.valid_keys(self._cluster.now())
                 if any(key.name == name for key in valid):
                     name += f"-{secrets.token_hex(2)}"
                 created = await self.create(
@@ -153,7 +153,7 @@ class ApiKeys:
 
     async def revoke(self, name: str) -> RevokedApiKey:
         """Revoke the key with this name for good. Raises `AccessError`."""
-        valid = self._access.api_keys.valid(self._cluster.now())
+        valid = self._access.api_keys.valid_keys(self._cluster.now())
         # Two members may have used a name at the same time.
         matching = [key for key in valid if key.name == name]
         if not matching:
@@ -180,7 +180,7 @@ class ApiKeys:
 
         async with trio.open_nursery() as nursery:
             for peer, member in self._cluster.members.items():
-                if member.live and peer != self._cluster.me:
+                if member.is_live and peer != self._cluster.me:
                     nursery.start_soon(ask, peer)
         return [
             ApiKeyView(
@@ -194,11 +194,11 @@ class ApiKeys:
                 requests=requests[key.hash],
                 tokens=tokens[key.hash],
             )
-            for key in self._access.api_keys.valid(self._cluster.now())
+            for key in self._access.api_keys.valid_keys(self._cluster.now())
         ]
 
     async def _serve_used(self, _peer: str, _request: None) -> KeyUsageList:
-        valid = self._access.api_keys.valid(self._cluster.now())
+        valid = self._access.api_keys.valid_keys(self._cluster.now())
         return tuple(
             KeyUsage(key.hash, self._requests[key.hash], self._tokens[key.hash]) for key in valid
         )

@@ -77,7 +77,7 @@ class Drains:
             done = await self._network.call(node.id, DRAIN, request, timeout=ASK_TIMEOUT_S)
         except NetworkError as error:
             member = cluster.members.get(node.id)
-            is_live = member is not None and member.live
+            is_live = member is not None and member.is_live
             reason = f"refused: {error}" if is_live else "is offline"
             message = f"{node.name or node.id} {reason}"
             is_storage_error = isinstance(error, CallFailed) and error.code == "storage"

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.cluster.former_members import forgotten, former_member, merge
+from pxd.cluster.former_members import make_former_member, make_tombstone, merge
 from pxd.cluster.records import FormerMember
 from pxd.identity import write_private
 from pxd.serving.cluster import Cluster
@@ -84,7 +84,7 @@ class FormerMembers:
         # A reinstalled machine may be live under the same name. Prefer the former member.
         if wanted not in names.values():
             members = self._cluster.members.items()
-            names |= {peer: member.record.name for peer, member in members if member.live}
+            names |= {peer: member.record.name for peer, member in members if member.is_live}
         try:
             node = resolve(wanted, names, known_only=True)
         except LookupError as error:
@@ -92,7 +92,7 @@ class FormerMembers:
         if node.id not in gone:
             message = f"{node.name} is not offline: `pxd stop` there stops it, `pxd kick` bans it"
             raise AccessError("in_use", message)
-        self._former = (forgotten(gone[node.id], self._cluster.now()), *self._former)
+        self._former = (make_tombstone(gone[node.id], self._cluster.now()), *self._former)
         self._update()
         try:
             await self._save()
@@ -112,7 +112,7 @@ class FormerMembers:
             self._awaited = ()
         others = [member for peer, member in cluster.members.items() if peer != cluster.me]
         observed = [
-            former_member(
+            make_former_member(
                 member.record,
                 "left" if member.state == "left" else "dead",
                 member.incarnation,
@@ -120,10 +120,10 @@ class FormerMembers:
                 now - (trio.current_time() - member.since),
             )
             for member in others
-            if not member.live
+            if not member.is_live
         ]
         reported = [entry for member in others for entry in member.record.former_members]
-        live = [cluster.record, *(member.record for member in others if member.live)]
+        live = [cluster.record, *(member.record for member in others if member.is_live)]
         self._former = merge(
             (*self._former, *observed, *reported), live, self._access.bans.banned, now
         )
@@ -135,9 +135,9 @@ class FormerMembers:
         async with self._saving:
             present = [
                 # The time 0 is a placeholder, which `run` replaces after a restart.
-                former_member(member.record, "unseen", member.record.incarnation, 0.0)
+                make_former_member(member.record, "unseen", member.record.incarnation, 0.0)
                 for peer, member in sorted(self._cluster.members.items())
-                if member.live and peer != self._cluster.me
+                if member.is_live and peer != self._cluster.me
             ]
             stored = _Stored(self._cluster_id, self._former, (*self._awaited, *present))
             # A node that has always been alone needs no file.

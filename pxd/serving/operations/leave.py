@@ -158,7 +158,9 @@ def _serves(me: str, pipelines: tuple[PipelinePlan, ...], members: Members) -> b
 def _another_node_stays(me: str, members: Members) -> bool:
     """Whether there is another node that is not about to leave as well."""
     return any(
-        member.live and not member.record.leaving for peer, member in members.items() if peer != me
+        member.is_live and not member.record.leaving
+        for peer, member in members.items()
+        if peer != me
     )
 
 

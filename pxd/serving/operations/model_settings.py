@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, checked_values
+from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, validate_settings
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalog import asked_for, catalog, unknown_model_advice
 from pxd.models.errors import ModelError
@@ -67,7 +67,12 @@ class SettingsManager:
                 problem = str(error)
         tools = self._model_manager.specs.tool_support(name)
         return SettingsView(
-            name, self.table.of(name), self.aliases_of(name), file_settings, problem, tools.summary
+            name,
+            self.table.for_model(name),
+            self.aliases_of(name),
+            file_settings,
+            problem,
+            tools.summary,
         )
 
     async def show_with_split_note(self, asked: str) -> SettingsView:
@@ -83,7 +88,7 @@ class SettingsManager:
 
     async def _split_note(self, name: str) -> str:
         """Say if a GGUF model cannot be split. It is described now, unless it has been before."""
-        options = self.table.of(name).options
+        options = self.table.for_model(name).options
         members = self._cluster.members
         planned = self._cluster.planned(name)
         if planned and planned.spec.is_known:
@@ -118,7 +123,7 @@ class SettingsManager:
         targets |= {self._check_new_alias(alias): name for alias in aliases}
         # Not every model supports these options, so check them against its files.
         if values.get("context") or values.get("kv_bits") or values.get("vision") == "on":
-            options = msgspec.structs.replace(self.table.of(name), **values).options
+            options = msgspec.structs.replace(self.table.for_model(name), **values).options
             try:
                 await self._model_manager.check_options(name, options)
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
@@ -131,7 +136,7 @@ class SettingsManager:
                 moved[alias] = old_target
         confirmations = await self.store(name, values, targets)
         return SettingsChange(
-            name, self.table.of(name), self.aliases_of(name), moved, confirmations
+            name, self.table.for_model(name), self.aliases_of(name), moved, confirmations
         )
 
     async def store(
@@ -139,7 +144,7 @@ class SettingsManager:
     ) -> Confirmations:
         """Publish checked `values`. `targets` maps aliases to their models, or to "" to remove."""
         change = partial(
-            SettingsTable.changed,
+            SettingsTable.with_changes,
             now=self._cluster.now(),
             model=name,
             values=values,
@@ -156,7 +161,7 @@ class SettingsManager:
         """Return a model's exact name. A removed model keeps its settings, so it is found too."""
         table = self.table
         known = known_sources(self._cluster)
-        with_settings = {name: name for name in (*table.models, *table.targets.values())}
+        with_settings = {name: name for name in (*table.models, *table.alias_targets.values())}
         name = asked_for(self.resolve(asked), with_settings | known)
         if name is None:
             advice = unknown_model_advice(asked, known)
@@ -164,8 +169,8 @@ class SettingsManager:
         return name
 
     def _find_alias_of(self, name: str, asked: str) -> str:
-        alias = self.table.alias_called(asked)
-        if alias is None or self.table.targets[alias] != name:
+        alias = self.table.find_alias(asked)
+        if alias is None or self.table.alias_targets[alias] != name:
             aliases = ", ".join(self.table.aliases_of(name)) or "none"
             raise ChoiceError(
                 "bad_alias", f"{asked!r} is not an alias of {name}, which has {aliases}"
@@ -188,8 +193,8 @@ class SettingsManager:
 
 
 def checked_settings(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate settings with `checked_values`, and raise `ChoiceError` for a bad one."""
+    """Validate settings with `validate_settings`, and raise `ChoiceError` for a bad one."""
     try:
-        return checked_values(values)
+        return validate_settings(values)
     except ValueError as error:
         raise ChoiceError("bad_setting", str(error)) from error

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.cluster.model_choice import ChoiceError, served
+from pxd.cluster.model_choice import ChoiceError, served_models
 from pxd.cluster.model_names import suggest_names
 from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
 from pxd.cluster.model_spec import Revision
@@ -134,7 +134,7 @@ class ModelRemover:
 
     async def _check_removable(self, removal: Removal) -> list[str]:
         """Return the members that agree to a removal. Raise `ChoiceError` if one uses the model."""
-        live = [peer for peer, member in self._cluster.members.items() if member.live]
+        live = [peer for peer, member in self._cluster.members.items() if member.is_live]
         replies = await self._ask_all(live, CHECK, removal, CHECK_TIMEOUT_S)
         for peer, reply in replies.items():
             if isinstance(reply, CallFailed) and reply.code == "in_use":
@@ -153,7 +153,7 @@ class ModelRemover:
                 if download.model not in known
             }
             known |= {held.name: held.source or held.name for held in record.models}
-        known |= served(cluster.choice)
+        known |= served_models(cluster.choice)
         name = asked_for(asked, known)
         if name is None:
             # In Ollama, removing a second name leaves the model.

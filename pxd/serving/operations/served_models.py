@@ -20,12 +20,12 @@ import trio
 from pxd import identity
 from pxd.cluster.model_choice import (
     ChoiceError,
-    served,
-    stop,
-    use,
-    without_source,
+    forget_model,
+    pin_model,
+    served_models,
+    unpin_model,
 )
-from pxd.cluster.model_names import may_be_gguf, name_for, split_adapter
+from pxd.cluster.model_names import looks_like_gguf, shortest_unique_name, split_adapter
 from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalog import asked_for, entry_called
@@ -91,7 +91,12 @@ class ServedModels:
             name = known_name(self._cluster, asked)
             # Only a plain name is pinned at once. Other models need their revision settled first.
             is_plain = "/" not in asked and not _is_copied(asked)
-            if name is not None and is_plain and not may_be_gguf(asked) and not entry_called(asked):
+            if (
+                name is not None
+                and is_plain
+                and not looks_like_gguf(asked)
+                and not entry_called(asked)
+            ):
                 self._cluster.update(choice=self._choice_with_startup_model(name, asked))
                 self._forget_startup_model()
                 return
@@ -136,7 +141,7 @@ class ServedModels:
         # Restarting with the same option must not stop models chosen since.
         if name in choice.names and choice.by:
             return choice
-        return use(choice, self._cluster.me, name, self._source(name), only=True)
+        return pin_model(choice, self._cluster.me, name, self._source(name), only=True)
 
     def _source(self, name: str) -> str:
         return known_sources(self._cluster).get(name, "")
@@ -174,14 +179,14 @@ class ServedModels:
                     await manager.choose(name, cluster.options_of(name))
                     left_out = (await manager.models.config(name)).left_out
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-                message = f"{name_for(asked)} cannot be loaded: {error}"
+                message = f"{shortest_unique_name(asked)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
             # With an entry in the table, a node that joins cannot bring other settings along.
             if name not in cluster.model_settings.models:
                 # The choice must apply even if the disk is full. `_apply_choice` reports that.
                 with suppress(AccessError):
                     await self._store_settings(name, {})
-            choice = use(cluster.choice, cluster.me, name, self._source(name), only=only)
+            choice = pin_model(cluster.choice, cluster.me, name, self._source(name), only=only)
             if only:
                 self._forget_startup_model()
             result = await self._apply_choice(name, choice, left_out)
@@ -207,8 +212,8 @@ class ServedModels:
         await self._wait_until_settled()
         current = self._cluster.choice
         name = known_name(self._cluster, name) or name
-        name = asked_for(name, served(current)) or name
-        chosen = stop(current, self._cluster.record.id, name)
+        name = asked_for(name, served_models(current)) or name
+        chosen = unpin_model(current, self._cluster.record.id, name)
         return await self._apply_choice(name, chosen)
 
     def is_pinned(self, name: str) -> bool:
@@ -229,7 +234,7 @@ class ServedModels:
         """Free the name of a model that is removed, so that no node looks for its files."""
         choice = self._cluster.choice
         if name in dict(choice.sources) and name not in choice.names:
-            self._cluster.update(choice=without_source(choice, self._cluster.me, name))
+            self._cluster.update(choice=forget_model(choice, self._cluster.me, name))
 
     async def _wait_until_settled(self) -> None:
         """Wait until this node knows its cluster, whose choice it would miss otherwise."""
@@ -281,7 +286,7 @@ class ServedModels:
                         self._cluster.update(choice=self._choice_with_startup_model(name, source))
                     break
                 except (ModelError, ExecutorError, ExecutorDied, OSError, ChoiceError) as error:
-                    problem = f"{name_for(asked)} cannot be loaded: {error}"
+                    problem = f"{shortest_unique_name(asked)} cannot be loaded: {error}"
                 log.error("%s", problem)
                 self._cluster.report_problem("model", problem)
                 with trio.move_on_after(pause):

@@ -322,7 +322,7 @@ class _Rank(Stage, ABC):
                 for node, member in members.items()
                 if member is None or member.state != "alive"
             }
-            any_gone = any(member is None or not member.live for member in silent.values())
+            any_gone = any(member is None or not member.is_live for member in silent.values())
             suspected_polls = suspected_polls + 1 if silent else 0
             if any_gone or suspected_polls >= SUSPECTED_POLLS:
                 self._break(f"{', '.join(map(cluster.name_of, silent))} is not responding")

@@ -409,7 +409,7 @@ class Head:
         if scheduler is None:
             if self._pipeline_status is None:
                 raise CallFailed("not-ready", "the pipeline is being set up")
-            raise CallFailed("not-ready", explain_stages(self._pipeline_status.unready))
+            raise CallFailed("not-ready", explain_stages(self._pipeline_status.unready_stages))
         self._check_submission(ingress, submission)
 
         request_id = self._next_request_id
@@ -476,11 +476,13 @@ class Head:
         if self._pacer.is_leaving:
             self._wake.set()
         # Do not wait for the self-test, which needs a session itself.
-        self._pipeline_status = state = pipeline_status(self.pipeline, members, tested=False)
-        if state.ready and self._scheduler is None:
+        self._pipeline_status = state = pipeline_status(
+            self.pipeline, members, require_self_test=False
+        )
+        if state.is_ready and self._scheduler is None:
             self._open_session(state)
-        elif not state.ready and self._scheduler is not None:
-            reason = explain_stages(state.unready)
+        elif not state.is_ready and self._scheduler is not None:
+            reason = explain_stages(state.unready_stages)
             if "restarting" in state.states:
                 self.close_session(Failure.of("executor-died", reason))
             else:

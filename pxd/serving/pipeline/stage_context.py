@@ -72,7 +72,7 @@ class Assignment(msgspec.Struct, frozen=True):
     @property
     def index(self) -> int:
         """The stage's index in its pipeline."""
-        return self.pipeline.stage_on(self.stage.node, self.stage.device)
+        return self.pipeline.find_stage_index(self.stage.node, self.stage.device)
 
     @property
     def skipped(self) -> int:

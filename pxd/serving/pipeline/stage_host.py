@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spare_stages
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
@@ -136,7 +136,7 @@ class StageHost(StageContext):
         """Whether requests run in a pipeline that has a stage here."""
         for stage in self._stages.values():
             head = self.cluster.members.get(stage.assignment.pipeline.head)
-            if head is not None and head.live and head.record.running:
+            if head is not None and head.is_live and head.record.running:
                 return True
         return any(
             trio.current_time() - stage.supervisor.used_at < BUSY_S
@@ -191,7 +191,7 @@ class StageHost(StageContext):
         assignments = {}
         for model in plan.models:
             # Spares are layers that stay loaded although no pipeline uses them now.
-            for pipeline in (*model.all_pipelines, *spare_stages(model)):
+            for pipeline in (*model.all_pipelines, *spares_as_pipelines(model)):
                 for assignment in self._assignments_in(model, pipeline):
                     assignments[pipeline.id, assignment.stage.device] = assignment
         return assignments

@@ -36,7 +36,7 @@ import msgspec
 import trio
 
 from pxd.cluster.pipeline_status import head_report, pipeline_status
-from pxd.cluster.plan_memory import all_reservations, usable_bytes
+from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import (
     FETCH_SHARE,
@@ -66,7 +66,7 @@ from pxd.models.catalog import other_files
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.store.integrity import WeightStamps
-from pxd.planning.model import offer_id
+from pxd.planning.model import make_device_id
 from pxd.planning.working_memory import working_bytes_on
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.lost_gpus import mark_lost, mark_working
@@ -499,7 +499,9 @@ class Supervisor:
             return 0, 0
         device = record.devices[index]
         cost = basis.inputs.model
-        usable = device.offer - record.reserved_on(index) - device.overhead_of(cost.gguf)
+        usable = (
+            device.offer - record.reserved_bytes_on(index) - device.overhead_for_format(cost.gguf)
+        )
         return working_bytes_on(cost, device.kind), max(0, usable)
 
     def _cache_target(self, stage: StagePlan) -> CacheTarget:
@@ -522,14 +524,16 @@ class Supervisor:
         plan = self._host.cluster.plan
         record = self._host.cluster.record
         host_ids = [
-            offer_id(record.id, index)
+            make_device_id(record.id, index)
             for index, device in enumerate(record.devices)
             if not device.has_own_memory
         ]
         # Plans account for host memory only on devices that use it. With discrete GPUs alone, it is
         # what their offers leave of `--memory`.
         if host_ids:
-            unplanned = usable_bytes([record]) - all_reservations(plan.models if plan else ())
+            unplanned = usable_bytes([record]) - bytes_reserved_by_models(
+                plan.models if plan else ()
+            )
             return sum(unplanned[host_id] for host_id in host_ids)
         limit_gib = self._host.settings.memory
         if limit_gib is None:
@@ -689,7 +693,10 @@ class Supervisor:
                     await self._budget_changed.wait()
             pipeline = self.assignment.pipeline
             members = self._host.cluster.members
-            if shrinking and not pipeline_status(pipeline, members, tested=False).ready:
+            if (
+                shrinking
+                and not pipeline_status(pipeline, members, require_self_test=False).is_ready
+            ):
                 # The session is over, so no step will say that the memory is no longer used.
                 self._end_session()
             kv_bytes = self.assignment.stage.kv_bytes

@@ -101,7 +101,7 @@ def default_model(
         usable.add(DEMO_MODEL)
         on_disk = {name for name, model in stored.items() if model.complete}
 
-    names_by_preference = [cluster.model_settings.targets.get(DEFAULT_ALIAS, ""), *pinned]
+    names_by_preference = [cluster.model_settings.alias_targets.get(DEFAULT_ALIAS, ""), *pinned]
     # While the owner's model is being prepared, requests wait for it instead of taking another.
     if not _is_preparing(cluster):
         if capability == "completion" and may_load:

@@ -197,7 +197,7 @@ class ChatIngress:
         finally:
             hold.release()
         tokenizer = await self._get_tokenizer(planned)
-        settings = self.cluster.model_settings.of(planned.name)
+        settings = self.cluster.model_settings.for_model(planned.name)
         prompt, generation = with_settings(prompt, generation, settings)
         text = _text_of(self._omit_unsupported_images(planned, prompt))
         if text is None:
@@ -221,7 +221,7 @@ class ChatIngress:
         planned = self.cluster.planned(name)
         if planned and planned.spec.is_known:
             return self._image_refusal(planned)
-        if self.cluster.model_settings.of(name).options.vision == "off":
+        if self.cluster.model_settings.for_model(name).options.vision == "off":
             return cannot_see(name, explain(Cause("vision-off"), name, self.cluster.members))
         for model in stored_models(self.cluster.live_records()):
             if model.name == name and model.capabilities and "vision" not in model.capabilities:
@@ -252,7 +252,7 @@ class ChatIngress:
         tenant: str,
     ) -> PreparedRequest:
         """Fill in a request's defaults, validate it, and tokenize its prompt."""
-        settings = self.cluster.model_settings.of(model.name)
+        settings = self.cluster.model_settings.for_model(model.name)
         if generation.raw_for_base_model and not tokenizer.vocabulary.has_chat_template:
             prompt = _last_message_only(prompt)
         prompt, generation = with_settings(prompt, generation, settings)

@@ -385,7 +385,7 @@ class ModelLoader:
         requests = self._requests.pop(name, None) or _ModelRequests(stops=use.stops)
         self._requests[name] = requests
         if keep_alive is None:
-            if use.keep_alive and (use.busy or self._is_planned(name)):
+            if use.keep_alive and (use.is_busy or self._is_planned(name)):
                 keep_alive = use.keep_alive
             else:
                 keep_alive = self._settings.keep_alive_s

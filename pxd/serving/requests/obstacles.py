@@ -89,9 +89,9 @@ class Obstacles:
             is_interrupted = status.state == "interrupted" or lost_describer
             if status.state == "serving":
                 outages[name] = _Outage()
-            elif is_interrupted or (name in self._outages and not status.ready):
+            elif is_interrupted or (name in self._outages and not status.ready_pipeline_ids):
                 outages[name] = self._outages.get(name) or _Outage()
-                outages[name].update(now, runs=not status.is_coming)
+                outages[name].update(now, runs=not status.is_starting)
         self._outages = outages
         self._describing = {name for name, code in codes.items() if code == "describing"}
 
@@ -106,9 +106,13 @@ class Obstacles:
         status = cluster.status(name)
         revision = cluster.model_settings.revision_of(name)
         # First, the cases with a ready pipeline: its files may be outdated, or its cache too small.
-        if model and status.ready and not (has_begun or revision.matches(model.spec.revision)):
+        if (
+            model
+            and status.ready_pipeline_ids
+            and not (has_begun or revision.matches(model.spec.revision))
+        ):
             return _waiting(f"{name} is being updated", awaits_turn=False)
-        if model and status.ready and (status.state == "serving" or has_begun):
+        if model and status.ready_pipeline_ids and (status.state == "serving" or has_begun):
             if not tokens:
                 return None
             limits = context_limits(model, cluster.members)
@@ -123,7 +127,7 @@ class Obstacles:
         if missing := missing_machines(cluster, name):
             return self._missing_machines_obstacle(name, missing)
         why = explain(status.cause, name, cluster.members)
-        if status.is_coming:
+        if status.is_starting:
             awaits_turn = status.cause is not None and status.cause.code in ("turn", "unload")
             return _waiting(f"{name} is being loaded: {why}", awaits_turn=awaits_turn)
         # The model is not on its way either, so the request waits at most for an outage to end.

@@ -314,7 +314,7 @@ class RequestStream:
                 # A head has refused for the first time: try any other pipeline without a pause.
                 if self._pipeline_id and self._pipeline_id not in tried_ids:
                     tried_ids.add(self._pipeline_id)
-                    untried_ids = set(cluster.status(self.model).ready) - tried_ids
+                    untried_ids = set(cluster.status(self.model).ready_pipeline_ids) - tried_ids
                     if untried_ids:
                         continue
                 num_refusals += 1

@@ -123,7 +123,7 @@ class LinkProber:
                 self.all_reduces.path_to(peer),
             )
             for peer, member in self._cluster.members.items()
-            if member.live and member.rtt is not None and peer != self._cluster.me
+            if member.is_live and member.rtt is not None and peer != self._cluster.me
         ]
         top_links = sorted(links, key=rank)[:MAX_LINKS]
         # A fixed order lets `_have_changed` compare old and new links pairwise.

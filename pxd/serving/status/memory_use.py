@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from pxd.cluster.plan_memory import all_reservations, reserved_kv, sizes_of
+from pxd.cluster.plan_memory import bytes_reserved_by_models, get_stage_sizes, reserved_kv_bytes
 from pxd.cluster.plans import Plan
 
 
@@ -14,9 +14,9 @@ def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
     """
     if plan is None:
         return Counter()
-    used_bytes = all_reservations(plan.models)
+    used_bytes = bytes_reserved_by_models(plan.models)
     for model in plan.models:
-        sizes = sizes_of(model)
+        sizes = get_stage_sizes(model)
         if sizes is None:
             continue
         for pipeline in model.all_pipelines:
@@ -24,5 +24,7 @@ def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
                 # llama.cpp allocates its whole `context` at load, which may exceed the reservation.
                 if stage.context and stage.start < stage.end <= sizes.model.layers:
                     allocated = min(stage.kv_bytes, sizes.kv(stage.start, stage.end, stage.context))
-                    used_bytes[stage.offer] += max(0, allocated - reserved_kv(sizes, stage))
+                    used_bytes[stage.device_id] += max(
+                        0, allocated - reserved_kv_bytes(sizes, stage)
+                    )
     return used_bytes

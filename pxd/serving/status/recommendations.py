@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from pxd.cluster.model_names import name_for, resolve_model_name
+from pxd.cluster.model_names import resolve_model_name, shortest_unique_name
 from pxd.cluster.pipeline_status import Members
-from pxd.control.inputs import inputs_of, present_nodes
+from pxd.control.inputs import inputs_from_members, schedulable_nodes
 from pxd.models.catalog import CatalogEntry, catalog
 from pxd.models.file_choice import BEARABLE_SESSION_S, FileChoice, better_than, choose_files
 from pxd.planning.capacity import StageSizes
@@ -25,7 +25,7 @@ def recommend(members: Members) -> list[Recommendation]:
 
     This runs the planner, so call it in a thread.
     """
-    nodes = list(present_nodes(members))
+    nodes = list(schedulable_nodes(members))
     sort_keys = {}
     for index, entry in enumerate(catalog()):
         choice = choose_files(entry, nodes)
@@ -50,7 +50,7 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
 
     This runs the planner, so call it in a thread.
     """
-    nodes = list(present_nodes(members))
+    nodes = list(schedulable_nodes(members))
     sources = {model.name: model.source or model.name for model in stored}
     for entry in catalog() if nodes else ():
         repositories = (*entry.gguf, *entry.repositories)
@@ -73,7 +73,7 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
 
 def _over_measured_links(choice: FileChoice, members: Members) -> FileChoice:
     """Plan again with the measured links, if the choice has a pipeline of several stages."""
-    links = inputs_of("", choice.inputs.model, members).links
+    links = inputs_from_members("", choice.inputs.model, members).links
     if not links or not any(len(pipeline.stages) > 1 for pipeline in choice.plan.pipelines):
         return choice
     return choice._replace(plan=forecast(replace(choice.inputs, links=links)).plan)
@@ -87,11 +87,11 @@ def _recommendation(entry: CatalogEntry, choice: FileChoice, members: Members) -
     estimate = plan.fastest
     # Some executors dequantize weights when they load them.
     expansion = max((offer.expansion for offer in inputs.offers), default=1.0)
-    kv_bytes = StageSizes(cost, min(AGENT_CONTEXT, cost.context)).min_kv(0, cost.layers)
+    kv_bytes = StageSizes(cost, min(AGENT_CONTEXT, cost.context)).min_kv_bytes(0, cost.layers)
     stages = [stage for pipeline in plan.pipelines for stage in pipeline.stages]
     cpu_offer_ids = {offer.id for offer in inputs.offers if offer.fallback}
     reports = (report for member in members.values() for report in member.record.stages)
-    names = repository.id, name_for(repository.id), entry.name
+    names = repository.id, shortest_unique_name(repository.id), entry.name
     measured_tokens_per_s = [
         1 / report.token_s for report in reports if report.model in names and report.token_s
     ]

@@ -6,13 +6,18 @@ if the others lack either the memory or the files to serve the model without it.
 
 from collections.abc import Sequence
 
-from pxd.cluster.held_models import is_complete
+from pxd.cluster.held_models import has_all_layers
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import HeldModel
-from pxd.control.inputs import able_members, inputs_of, with_fixed_layers, without_machine
+from pxd.cluster.records import ModelOnDisk
+from pxd.control.inputs import (
+    inputs_from_members,
+    members_supporting,
+    with_fixed_layers,
+    without_machine,
+)
 from pxd.control.standby import takeover_inputs
-from pxd.planning.context import holds_model
+from pxd.planning.context import can_hold_model
 from pxd.views.status_types import EssentialNode, StandbyView
 
 
@@ -21,7 +26,7 @@ def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
     copies = _copies(model, members)
     views = []
     for standby in model.standby:
-        stored_layer_ranges = copies[standby.node].runs if standby.node in copies else ()
+        stored_layer_ranges = copies[standby.node].layer_ranges if standby.node in copies else ()
         on_disk = any(
             start <= standby.start and standby.end <= end for start, end in stored_layer_ranges
         )
@@ -36,29 +41,29 @@ def essential_nodes(
     if model.basis is None:
         return []
     # Build the planner's inputs for a takeover, from the nodes whose software runs the model.
-    able = able_members(model.support, members)
-    inputs = inputs_of(model.name, model.basis.inputs.model, able)
+    able = members_supporting(model.support, members)
+    inputs = inputs_from_members(model.name, model.basis.inputs.model, able)
     if not (model.on_demand or model.encoder):
         inputs = with_fixed_layers(inputs, members)
     inputs = takeover_inputs(inputs, model, models)
     copies = _copies(model, members)
     essential = []
-    for node_id in model.shared_nodes:
+    for node_id in model.critical_nodes:
         # Copies may be partial. All are of the same files, so any one can name the model to
         # `is_complete`, which checks that together they have all layers.
         other_copies = [held for holder, held in copies.items() if holder != node_id]
-        if not holds_model(without_machine(inputs, node_id)):
+        if not can_hold_model(without_machine(inputs, node_id)):
             essential.append(EssentialNode(node_id, "memory"))
-        elif not (other_copies and is_complete(other_copies[0], other_copies)):
+        elif not (other_copies and has_all_layers(other_copies[0], other_copies)):
             essential.append(EssentialNode(node_id, "files"))
     return essential
 
 
-def _copies(model: ModelPlan, members: Members) -> dict[str, HeldModel]:
+def _copies(model: ModelPlan, members: Members) -> dict[str, ModelOnDisk]:
     """Return the model's files on the machines that are online."""
     return {
         node: held
         for node, member in members.items()
         for held in member.record.models
-        if member.live and (held.name, held.fingerprint) == (model.name, model.spec.files_digest)
+        if member.is_live and (held.name, held.fingerprint) == (model.name, model.spec.files_digest)
     }

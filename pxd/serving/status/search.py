@@ -9,10 +9,10 @@ import re
 from contextlib import suppress
 from typing import Literal
 
-from pxd.cluster.model_names import nearest
+from pxd.cluster.model_names import find_similar_names
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import usable_bytes
-from pxd.control.inputs import inputs_of, nodes_by_software
+from pxd.control.inputs import inputs_from_members, nodes_by_software
 from pxd.models.errors import ModelError
 from pxd.models.hub.hub_search import HubModel, search_hub
 from pxd.models.read_cost import scaled_cost
@@ -62,7 +62,7 @@ def _matches(words: str, known: list[Recommendation]) -> list[Recommendation]:
         texts[model.name] = f"{model.name} {model.repository} {model.good_at}{tags}".lower()
     wanted = words.lower().split()
     names = [name for name, text in texts.items() if all(begins_a_word(w, text) for w in wanted)]
-    return [model for model in known if model.name in (names or nearest(words, texts))]
+    return [model for model in known if model.name in (names or find_similar_names(words, texts))]
 
 
 def _with_fit(model: HubModel, members: Members) -> FoundModel:
@@ -93,7 +93,7 @@ def _fit(model: HubModel, members: Members) -> tuple[int, int]:
     # An empty or unknown configuration raises, which leads to the rough estimate below.
     with suppress(ValueError):
         cost = scaled_cost(with_windows_as_state(cost_from_config(config)), model.size)
-        plan = forecast(inputs_of(model.name, cost, members)).plan
+        plan = forecast(inputs_from_members(model.name, cost, members)).plan
         missing = max(1, plan.shortage.missing_bytes) if plan.shortage else 0
         return missing, min(plan.context, cost.context)
     nodes = [record for alike in nodes_by_software(members).values() for record in alike]

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from pxd.cluster.pipeline_status import Members, head_report, stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan
-from pxd.control.inputs import inputs_of
+from pxd.control.inputs import inputs_from_members
 from pxd.planning.links import Links
 from pxd.views.status_types import PipelineMetrics, SpeedMetrics
 
@@ -18,7 +18,7 @@ def speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
     if model.basis is None:
         return [PipelineMetrics() for _ in model.pipelines]
     cost = model.basis.inputs.model
-    inputs = inputs_of(model.name, cost, members)
+    inputs = inputs_from_members(model.name, cost, members)
     links = Links(inputs.links, inputs.offers)
     token_bytes = cost.hidden_size * cost.activation_bytes
     return [
@@ -47,7 +47,9 @@ def _measured(
         if len(decode_seconds) == len(stages)
         else None
     )
-    hop_seconds = [links.transfer(a.offer, b.offer, token_bytes) for a, b in pairwise(stages)]
+    hop_seconds = [
+        links.transfer_seconds(a.device_id, b.device_id, token_bytes) for a, b in pairwise(stages)
+    ]
     return SpeedMetrics(
         prompt_tokens=head.ttft_tokens,
         ttft_ms=_ms(head.ttft_s) or None,
@@ -59,7 +61,9 @@ def _measured(
         bottleneck=slowest.node if slowest else None,
         bottleneck_device=slowest.device if slowest else 0,
         # The hop back to the head carries only a token id, which counts as 0 bytes.
-        network_ms=_ms(sum(hop_seconds) + links.transfer(stages[-1].offer, stages[0].offer, 0)),
+        network_ms=_ms(
+            sum(hop_seconds) + links.transfer_seconds(stages[-1].device_id, stages[0].device_id, 0)
+        ),
     )
 
 

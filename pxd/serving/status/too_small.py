@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 
 from pxd.cluster.plans import Plan
-from pxd.planning.capacity import StageSizes, fixed_bytes
+from pxd.planning.capacity import StageSizes, overhead_bytes
 from pxd.views.shortage import in_gib, rounded_like
 
 
@@ -18,7 +18,7 @@ def too_small(plan: Plan) -> dict[str, str]:
         inputs = model.basis.inputs
         sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
         layer_sizes = (
-            (sizes.weights(layer, layer + 1), sizes.min_kv(layer, layer + 1))
+            (sizes.weight_bytes(layer, layer + 1), sizes.min_kv_bytes(layer, layer + 1))
             for layer in range(inputs.model.layers)
         )
         # The smallest possible stage: the model's smallest layer, with a minimal KV cache.
@@ -26,7 +26,7 @@ def too_small(plan: Plan) -> dict[str, str]:
         for offer in inputs.offers:
             # `expansion` is the factor by which weights grow when the device's executor loads them.
             needed = (
-                fixed_bytes(offer, inputs.settings)
+                overhead_bytes(offer, inputs.settings)
                 + math.ceil(weight_bytes * offer.expansion)
                 + kv_bytes
             )

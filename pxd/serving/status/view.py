@@ -16,9 +16,9 @@ import msgspec
 
 from pxd.cluster.causes import Cause
 from pxd.cluster.demand import ModelUse
-from pxd.cluster.drained_nodes import blocking_drain
+from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.cluster.membership.member_list import Member
-from pxd.cluster.model_spec import NO_LAYERS, ModelSpec
+from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 from pxd.cluster.model_status import model_status
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status, stage_report
 from pxd.cluster.plans import (
@@ -31,17 +31,22 @@ from pxd.cluster.plans import (
 )
 from pxd.cluster.records import KvUsage, NodeRecord, device_labels
 from pxd.control.inputs import (
-    able_members,
-    inputs_of,
+    inputs_from_members,
+    members_supporting,
     nodes_by_software,
     offer_labels,
-    present_nodes,
+    schedulable_nodes,
     timed_all_reduce_s,
     with_fixed_layers,
 )
 from pxd.p2p.connect.host import Route
-from pxd.planning.fixed_layers import has_fixed
-from pxd.planning.model import AGENT_CONTEXT, Placement, encoder_of, offer_id
+from pxd.planning.fixed_layers import has_fixed_layers
+from pxd.planning.model import (
+    AGENT_CONTEXT,
+    Placement,
+    encoder_task_from_capabilities,
+    make_device_id,
+)
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -85,7 +90,7 @@ def _device_views(record: NodeRecord, used_bytes: Mapping[str, int]) -> list[Dev
             label=labels[index],
             name=device.name,
             memory_gib=round(device.offer / GIB, 6),
-            memory_used_gib=round(used_bytes.get(offer_id(record.id, index), 0) / GIB, 6),
+            memory_used_gib=round(used_bytes.get(make_device_id(record.id, index), 0) / GIB, 6),
             tflops=device.tflops,
             bandwidth_gbs=device.bandwidth,
         )
@@ -111,7 +116,7 @@ def node_views(
     for peer, member in members.items():
         record = member.record
         route = routes.get(peer)
-        gone = not member.live
+        gone = not member.is_live
         # Show one of these: the node's own problem, else its rejection, else that it is too small.
         problem = record.problem
         if not problem and peer == own_id:
@@ -143,7 +148,7 @@ def node_views(
             drained=record.drained,
             drain_forced=record.drain_forced,
             drained_until=record.drained_until or None,
-            drain_blocked_by=[] if gone else blocking_drain(peer, plan, members),
+            drain_blocked_by=[] if gone else find_models_blocking_drain(peer, plan, members),
             fixed_layers=record.fixed_layers,
             max_requests=record.max_requests or None,
             endpoint=not record.devices,
@@ -259,7 +264,7 @@ def model_views(
         earlier_context = (earlier or {}).get(model.name, 0)
         expires = model.on_demand and use.keep_alive < math.inf
         grouping = model.grouping or GroupingPlan()
-        idle_s = 0.0 if use.busy or state != "serving" else now - use.used_at
+        idle_s = 0.0 if use.is_busy or state != "serving" else now - use.used_at
         views.append(
             ModelView(
                 on_demand=model.on_demand,
@@ -321,7 +326,9 @@ def _capabilities(model: ModelPlan, members: Members, extra: list[str]) -> list[
     copies = (held for member in members.values() for held in member.record.models)
     files = model.name, model.spec.files_digest
     tasks = (
-        encoder_of(held.capabilities) for held in copies if (held.name, held.fingerprint) == files
+        encoder_task_from_capabilities(held.capabilities)
+        for held in copies
+        if (held.name, held.fingerprint) == files
     )
     task = model.encoder or next(filter(None, tasks), "")
     supports_images = model.spec.is_known and not why_no_images(model, members)
@@ -362,7 +369,7 @@ def _without_fixed_layers(plan: Plan | None, node: str) -> list[str]:
     notes = []
     for model in plan.models if plan else ():
         # A model without pipelines reports a shortage instead.
-        if not model.pipelines or model.basis is None or not has_fixed(model.basis.inputs):
+        if not model.pipelines or model.basis is None or not has_fixed_layers(model.basis.inputs):
             continue
         is_offered = any(offer.node == node for offer in model.basis.inputs.offers)
         if is_offered and not any(node in pipeline.nodes for pipeline in model.pipelines):
@@ -465,7 +472,7 @@ def _all_reduce_ms(stage: StagePlan, members: Members) -> float | None:
 def _kv_view(pipeline: PipelinePlan, members: Members) -> KvView:
     head = members.get(pipeline.head)
     kv = None
-    if head is not None and head.live:
+    if head is not None and head.is_live:
         report = head_report(pipeline, members)
         kv = report.kv if report is not None else None
     kv = kv or KvUsage(0, 0, 0)
@@ -500,9 +507,9 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
     model = next((model for model in models if model.basis), None)
     if model is None or model.basis is None:
         return _machines_alone(members) if plan else None
-    able = able_members(model.support, members)
-    inputs = inputs_of(model.name, model.basis.inputs.model, able, model.options.context)
-    if has_fixed(model.basis.inputs):
+    able = members_supporting(model.support, members)
+    inputs = inputs_from_members(model.name, model.basis.inputs.model, able, model.options.context)
+    if has_fixed_layers(model.basis.inputs):
         inputs = with_fixed_layers(inputs, members)
     with_metrics = zip(model.pipelines, speeds(model, members), strict=True)
     measured = [(pipeline.placement, metrics.measured) for pipeline, metrics in with_metrics]
@@ -521,7 +528,7 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
 
 
 def _machines_alone(members: Members) -> Planning:
-    inputs = inputs_of("", NO_LAYERS, members)
+    inputs = inputs_from_members("", UNKNOWN_COST, members)
     return Planning("", inputs, *_names_and_labels(members), nodes=_bare_records(members))
 
 
@@ -539,10 +546,10 @@ def _bare_records(members: Members) -> list[NodeRecord]:
             links=record.links,
             downgrades=record.downgrades,
         )
-        for record in present_nodes(members)
+        for record in schedulable_nodes(members)
     ]
 
 
 def _names_and_labels(members: Members) -> tuple[dict[str, str], dict[str, str]]:
-    records = list(present_nodes(members))
+    records = list(schedulable_nodes(members))
     return {record.id: record.name for record in records}, offer_labels(records)

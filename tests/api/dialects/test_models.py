@@ -96,7 +96,9 @@ def test_a_model_may_be_named_as_clients_do(server: LiveServer, name: str, statu
 def test_aliases_are_listed_and_show_tells_the_settings_that_count(server: LiveServer) -> None:
     view, client = server.daemon.access.view, ollama.Client(server.url)
     values = {"system": "Be brief.", "top_k": 5, "max_tokens": 9, "stop": ("\n", "END")}
-    view.model_settings = view.model_settings.changed(1, "demo", values, {"a": "demo", "b": "gone"})
+    view.model_settings = view.model_settings.with_changes(
+        1, "demo", values, {"a": "demo", "b": "gone"}
+    )
     assert [model.model for model in client.list().models] == ["demo", "a"]
     assert [model.model for model in client.ps().models] == ["demo"]
     listed = httpx.get(f"{server.url}/v1/models").json()["data"]

@@ -9,7 +9,7 @@ from starlette.requests import Request
 from pxd.api.access.control_token import require_control
 from pxd.api.app import create_app
 from pxd.api.errors import ApiError
-from pxd.cluster.model_names import with_adapter
+from pxd.cluster.model_names import join_adapter
 from pxd.doctor.findings import DoctorReport
 from pxd.page.routes import page_routes
 from pxd.views.status_types import ClusterStatus, ModelView
@@ -35,7 +35,7 @@ def test_a_model_with_an_adapter_names_its_parent(
     server: LiveServer, client: openai.OpenAI
 ) -> None:
     [demo] = server.daemon.cluster.models
-    sql = msgspec.structs.replace(demo, name="sql", source=with_adapter("demo", "acme/sql"))
+    sql = msgspec.structs.replace(demo, name="sql", source=join_adapter("demo", "acme/sql"))
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, models=[demo, sql])
     parents = {each.id: each.to_dict()["parent"] for each in client.models.list().data}
     assert parents == {"demo": None, "sql": "demo"}

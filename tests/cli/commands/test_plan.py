@@ -11,7 +11,7 @@ import pytest
 
 from pxd.cluster import plans
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.planning.model import CLASSIC_RATIOS, ModelCost, NodeOffer
+from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.view import Planning, planning
 from pxd.views.status_types import StoredModel
@@ -311,8 +311,8 @@ def live() -> Planning:
         hidden_size=1024,
     )
     offers = (
-        NodeOffer(ANNA, 5 << 30, 4.0, 100.0),
-        NodeOffer(BEN, 4 << 30, 2.0, 80.0, max_layers=2),
+        DeviceOffer(ANNA, 5 << 30, 4.0, 100.0),
+        DeviceOffer(BEN, 4 << 30, 2.0, 80.0, max_layers=2),
     )
     inputs = PlanInputs(model=model, offers=offers, settings=CLASSIC_RATIOS)
     return Planning(

@@ -79,7 +79,7 @@ def test_the_least_sent_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     queue.push_record(record("older", padding=28_000))
     assert [r.node for r in queue.take("peer0", others(9)).records] == ["older", "old"]
     queue.push_record(record("new", padding=28_000))
-    monkeypatch.setattr("pxd.cluster.membership.dissemination.UPDATES_BUDGET", 40_000)
+    monkeypatch.setattr("pxd.cluster.membership.dissemination.MAX_UPDATE_BYTES", 40_000)
     assert [r.node for r in queue.take("peer1", others(9)).records] == ["new"]
 
 

@@ -15,7 +15,7 @@ def test_an_expelled_member_is_gone_at_once_and_for_good() -> None:
     membership.receive(2.0, "b", updates(record("a", 9)))
     tell(membership, Claim("a", "suspect", 9, "b"), now=2.0, by="b")
     membership.receive(2.0, "a", Ping(seq=1, updates=updates(record("a", 9)).updates))
-    membership.connected("a")
+    membership.on_connected("a")
     assert set(membership.members) == {"me", "b"}
     assert kinds(membership) == []
     assert "a" not in {peer for peer, _ in membership.take_outbox()}

@@ -4,7 +4,7 @@ import random
 import pytest
 
 from pxd.cluster.membership.leadership import (
-    CALM_S,
+    INSTABILITY_WINDOW_S,
     ISOLATED_TIMEOUT_S,
     LEADER_TIMEOUT_S,
     UNSTABLE_TIMEOUT_S,
@@ -416,6 +416,6 @@ def test_the_long_timeout_ends_with_the_unrest() -> None:
     view.put("b", seniority=2, leads=2, term=2)
     drive(machine, view, 11.0, since=11.0)
     view.put("b", "dead", seniority=2, leads=2, term=2)
-    began = 10.0 + CALM_S
+    began = 10.0 + INSTABILITY_WINDOW_S
     events = drive(machine, view, 90.0, since=began)
     assert [(when, event.leader) for when, event in events] == [(began + LEADER_TIMEOUT_S, "c")]

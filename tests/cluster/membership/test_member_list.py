@@ -17,16 +17,16 @@ def test_the_live_are_listed_once_each(steps: list[tuple[str, str]]) -> None:
         member = table.members.get(node)
         if step == "learn":
             known = record(node, now)
-            table.learn(now, known, signed(known))
+            table.merge_record(now, known, signed(known))
         elif step == "expire":
-            table.expire(now + 50.0)
-        elif member is not None and member.live:
+            table.drop_expired(now + 50.0)
+        elif member is not None and member.is_live:
             if step == "expel":
                 table.expel(now, node)
             elif step != "suspect":
-                table.bury(now, node, "dead" if step == "die" else "left", member.incarnation)
+                table.mark_gone(now, node, "dead" if step == "die" else "left", member.incarnation)
             elif member.state == "alive":
-                table.suspect(now, node)
-        live = {node for node, member in table.members.items() if member.live}
-        assert sorted(table.live_others) == sorted(live - {"me"})
-        assert table.signed.keys() == table.members.keys()
+                table.mark_suspect(now, node)
+        live = {node for node, member in table.members.items() if member.is_live}
+        assert sorted(table.live_peers) == sorted(live - {"me"})
+        assert table.signed_records.keys() == table.members.keys()

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.cluster.membership.anti_entropy import compare, deltas, digests
+from pxd.cluster.membership.anti_entropy import build_deltas, build_digests, compare_digest
 from pxd.cluster.membership.member_list import DROP_AFTER_S
 from pxd.cluster.membership.membership import SYNC_EVERY_S, Membership
 from pxd.cluster.membership.messages import (
@@ -183,7 +183,7 @@ def test_a_tombstone_is_forgotten_in_the_end(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_an_ack_counts_only_from_the_one_asked() -> None:
     membership = member(record("a"), record("b"), record("c"))
-    membership.disconnected(0.0, "a")
+    membership.on_disconnected(0.0, "a")
     pings = sent(membership, Ping)
     assert [peer for peer, _ in pings] == ["a"]
     ping = pings[0][1]
@@ -196,7 +196,7 @@ def test_an_ack_counts_only_from_the_one_asked() -> None:
 @pytest.mark.parametrize("witness", ["a", "b"])
 def test_an_ack_from_the_target_or_through_a_helper_clears_it(witness: str) -> None:
     membership = member(record("a"), record("b"))
-    membership.disconnected(0.0, "a")
+    membership.on_disconnected(0.0, "a")
     (request,) = sent(membership, PingRequest)
     assert request[0] == "b"
     assert isinstance(request[1], PingRequest)
@@ -233,7 +233,7 @@ def test_whoever_is_not_alive_hears_so_with_every_message() -> None:
 def test_round_trip_times_are_smoothed_and_only_measured_on_connections() -> None:
     membership = member(record("a"))
     assert measured(membership, 1.0, 0.5) is None
-    membership.connected("a")
+    membership.on_connected("a")
     assert measured(membership, 3.0, 0.010) == pytest.approx(0.010)
     assert measured(membership, 5.0, 0.020) == pytest.approx(0.012)
 
@@ -249,8 +249,8 @@ def measured(membership: Membership, now: float, delay: float) -> float | None:
 
 def test_leaving_says_goodbye_to_the_connected_and_goes_silent() -> None:
     membership = member(record("a"), record("b"), record("c"))
-    membership.connected("a")
-    membership.connected("b")
+    membership.on_connected("a")
+    membership.on_connected("b")
     membership.take_outbox()
     membership.leave(1.0)
     goodbyes = membership.take_outbox()
@@ -270,7 +270,7 @@ def test_leaving_says_goodbye_to_the_connected_and_goes_silent() -> None:
 def test_the_accused_hears_of_it_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.membership.membership.GOSSIP_EVERY_S", 100.0)
     membership = member(record("a"))
-    membership.disconnected(0.0, "a")
+    membership.on_disconnected(0.0, "a")
     membership.take_outbox()
     membership.tick(LOST_TIMEOUT_S)
     told = [
@@ -312,24 +312,24 @@ def digests_to(membership: Membership, peer: str) -> int:
 
 def test_a_new_connection_synchronises_unless_gossip_has_kept_both_in_touch() -> None:
     membership = member(record("a"), record("b"))
-    membership.connected("a")
+    membership.on_connected("a")
     assert digests_to(membership, "a") == 1
     membership.receive(0.0, "a", GossipDelta(updates=Updates()))
     assert not membership.synced
     membership.receive(0.0, "a", GossipDelta(updates=Updates(), is_reply=True))
     assert membership.synced
-    membership.connected("b")
+    membership.on_connected("b")
     assert digests_to(membership, "b") == 0
-    membership.connected("stranger")
+    membership.on_connected("stranger")
     assert digests_to(membership, "stranger") == 1
-    membership.disconnected(0.1, "b")
-    membership.connected("b")
+    membership.on_disconnected(0.1, "b")
+    membership.on_connected("b")
     assert digests_to(membership, "b") == 1
 
 
 def test_a_connected_stranger_is_asked_again_until_it_answers() -> None:
     membership = member()
-    membership.connected("stranger")
+    membership.on_connected("stranger")
     membership.take_outbox()
     membership.tick(1.0)
     assert digests_to(membership, "stranger") == 1
@@ -374,18 +374,18 @@ def test_large_views_travel_in_bounded_messages() -> None:
     table = table_of(record("me"))
     for name in names:
         known = record(name, stages=stages)
-        table.learn(0.0, known, signed(known))
-        table.suspect(0.0, name)
+        table.merge_record(0.0, known, signed(known))
+        table.mark_suspect(0.0, name)
     empty = table_of(record("other"))
-    parts = digests(table)
+    parts = build_digests(table)
     wants: list[str] = []
     for part in parts:
         assert len(msgspec.msgpack.encode(part)) <= MAX_MESSAGE
-        wants += compare(empty, "me", part).wants
+        wants += compare_digest(empty, "me", part).nodes_to_request
     assert sorted(wants) == sorted(["me", *names])
-    (digest,) = digests(empty)
-    difference = compare(table, "other", digest)
-    answers = list(deltas(difference.records, difference.claims, wants))
+    (digest,) = build_digests(empty)
+    difference = compare_digest(table, "other", digest)
+    answers = list(build_deltas(difference.records_to_send, difference.claims_to_send, wants))
     assert all(len(msgspec.msgpack.encode(answer)) <= MAX_MESSAGE for answer in answers)
     assert {r.node for answer in answers for r in answer.updates.records} == {"me", *names}
     assert {c.node for answer in answers for c in answer.updates.claims} == set(names)
@@ -403,7 +403,7 @@ def test_tables_that_heard_the_same_records_agree(
         table = table_of(record("me"))
         for node, incarnation, version in order:
             known = record(node, incarnation, version)
-            table.learn(0.0, known, signed(known))
+            table.merge_record(0.0, known, signed(known))
         return {n: (m.record, m.state, m.incarnation) for n, m in table.members.items()}
 
     shuffled = list(heard)

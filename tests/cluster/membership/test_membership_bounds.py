@@ -104,14 +104,14 @@ def test_all_records_together_have_an_end_and_everybody_a_share_of_it(
 
 def held(membership: Membership) -> int:
     """Bytes of all records that are kept."""
-    return sum(len(envelope.content) for envelope in membership._table.signed.values())
+    return sum(len(envelope.content) for envelope in membership._table.signed_records.values())
 
 
 def test_no_record_outlasts_its_node() -> None:
     membership = member(large("a"), record("b"))
     tell(membership, left("a"))
     run(membership, DROP_AFTER_S + 20)
-    assert membership._table.signed.keys() == membership.members.keys()
+    assert membership._table.signed_records.keys() == membership.members.keys()
     assert held(membership) < 2000
 
 
@@ -257,13 +257,13 @@ def test_ping_requests_of_one_peer_do_not_use_up_all_relays() -> None:
 def test_what_is_kept_about_peers_has_an_end() -> None:
     membership = member(record("a"))
     for index in range(6000):
-        membership.connected(f"peer{index}")
+        membership.on_connected(f"peer{index}")
         membership.receive(0.1, f"peer{index}", updates(record("b", index + 1)))
-        membership.disconnected(0.1, f"peer{index}")
+        membership.on_disconnected(0.1, f"peer{index}")
         membership.take_outbox()
     for _ in range(100):
-        membership.connected("a")
-        membership.disconnected(0.2, "a")
+        membership.on_connected("a")
+        membership.on_disconnected(0.2, "a")
     membership.take_outbox()
     assert len(membership._awaiting_sync) <= 4096
     assert len(membership._needs_resync) == 1
@@ -308,14 +308,18 @@ def test_a_record_that_is_too_large_is_cut_short_for_others() -> None:
     membership = membership_of(own)
     assert membership.record == own
     seen = member(node="other")
-    seen.receive(0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed["me"],))))
+    seen.receive(
+        0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed_records["me"],)))
+    )
     record_seen = seen.members["me"].record
     assert len(record_seen.stages) == 64
     assert all(len(stage.reason) == 100 for stage in record_seen.stages)
     wide = StageReport(model="m" * 512, pipeline="p" * 128, start=0, end=1, state="ready")
     membership.update(stages=(wide,) * 64)
-    assert len(membership._table.signed["me"].content) <= MAX_RECORD
-    seen.receive(0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed["me"],))))
+    assert len(membership._table.signed_records["me"].content) <= MAX_RECORD
+    seen.receive(
+        0.0, "me", GossipDelta(updates=Updates(records=(membership._table.signed_records["me"],)))
+    )
     assert 16 <= len(seen.members["me"].record.stages) < 64
 
 

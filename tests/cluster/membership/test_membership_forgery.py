@@ -16,7 +16,7 @@ from pxd.cluster.membership.messages import (
     SignedRecord,
     Updates,
 )
-from pxd.cluster.membership.signing import seal
+from pxd.cluster.membership.signing import sign_record
 from pxd.cluster.records import NodeRecord
 from pxd.wire import MAX_COUNT
 from tests.cluster.single import (
@@ -40,7 +40,7 @@ class LaterRecord(NodeRecord, frozen=True, kw_only=True):
 
 
 def forge(content: NodeRecord, by: str) -> SignedRecord:
-    return seal(content, FakeSigner(by))
+    return sign_record(content, FakeSigner(by))
 
 
 def hear(membership: Membership, *records: SignedRecord, by: str = "bad") -> None:
@@ -82,7 +82,7 @@ def test_a_record_cannot_go_by_another_name() -> None:
     membership = member(record("a", reserved=1))
     content = msgspec.msgpack.encode(record("a", 7, reserved=666))
     own = signed(record("bad", 7))
-    relabelled = seal(record("bad", 7), Relabelling("bad", content))
+    relabelled = sign_record(record("bad", 7), Relabelling("bad", content))
     hear(membership, msgspec.structs.replace(relabelled, content=content), own)
     assert membership.members["a"].record.reserved == 1
     assert membership.members["bad"].record == record("bad", 7)
@@ -111,7 +111,7 @@ def test_an_old_record_does_not_come_back() -> None:
 def test_signed_nonsense_is_refused() -> None:
     membership = member()
     content = b"\x93nonsense"
-    nonsense = seal(record("bad"), Relabelling("bad", content))
+    nonsense = sign_record(record("bad"), Relabelling("bad", content))
     hear(membership, msgspec.structs.replace(nonsense, content=content))
     assert set(membership.members) == {"me"}
     assert membership.take_ignored() == [IgnoredUpdate("forged", "bad", "bad")]

@@ -19,7 +19,7 @@ def worst_health(
     while membership.next_wakeup <= until:
         now = membership.next_wakeup
         membership.tick(now)
-        worst = max(worst, membership._prober.health)
+        worst = max(worst, membership._prober.health_penalty)
         for peer, message in membership.take_outbox():
             if isinstance(message, Ping) and peer != silent:
                 membership.receive(now, peer, Ack(seq=message.seq, updates=EMPTY))
@@ -32,7 +32,7 @@ def of_four() -> Membership:
     """`me`, `a`, `b` and `c`, all connected."""
     membership = member(record("a"), record("b"), record("c"))
     for peer in "abc":
-        membership.connected(peer)
+        membership.on_connected(peer)
     membership.take_outbox()
     return membership
 
@@ -50,59 +50,59 @@ def test_every_missing_nack_counts() -> None:
 
 def test_helpers_that_cannot_be_reached_prove_nothing() -> None:
     membership = of_four()
-    membership.disconnected(0.0, "b")
+    membership.on_disconnected(0.0, "b")
     membership.receive(0.0, "b", Ack(seq=1, updates=EMPTY))
-    membership.disconnected(0.0, "c")
+    membership.on_disconnected(0.0, "c")
     membership.receive(0.0, "c", Ack(seq=2, updates=EMPTY))
     assert worst_health(membership, "a", nacking="") == 0
 
 
 def test_without_helpers_a_failed_probe_itself_counts() -> None:
     membership = member(record("a"))
-    membership.connected("a")
+    membership.on_connected("a")
     assert worst_health(membership, "a", nacking="") >= 1
 
 
 def test_a_lost_connection_says_nothing_about_this_node() -> None:
     membership = of_four()
-    membership.disconnected(0.0, "a")
+    membership.on_disconnected(0.0, "a")
     membership.tick(LOST_TIMEOUT_S)
     assert membership.members["a"].state == "suspect"
-    assert membership._prober.health == 0
+    assert membership._prober.health_penalty == 0
 
 
 def test_being_suspected_is_a_bad_sign_and_answers_are_good_ones() -> None:
     membership = of_four()
     for incarnation in (1, 2):
         tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.1)
-    assert membership._prober.health == 2
+    assert membership._prober.health_penalty == 2
     worst_health(membership, "nobody", "", 10.0)
-    assert membership._prober.health == 0
+    assert membership._prober.health_penalty == 0
 
 
 def test_it_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.membership.probing.MAX_ILL_HEALTH", 3)
+    monkeypatch.setattr("pxd.cluster.membership.probing.MAX_HEALTH_PENALTY", 3)
     monkeypatch.setattr("pxd.cluster.membership.member_list.DROP_AFTER_S", 1e9)
     membership = member(record("a"), record("b"))
     for incarnation in range(1, 4):
         tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.1)
-    assert membership._prober.health == 3
+    assert membership._prober.health_penalty == 3
     tell(membership, Claim("me", "suspect", 4, "a"), now=5.1)
     assert membership.record.incarnation == 5
-    assert membership._prober.health == 3
+    assert membership._prober.health_penalty == 3
 
 
 def test_ill_health_ends_when_there_is_nobody_left_to_judge() -> None:
     membership = member(record("a"))
-    membership.connected("a")
+    membership.on_connected("a")
     run(membership, 30.0)
     assert membership.members["a"].state == "dead"
-    assert membership._prober.health == 0
+    assert membership._prober.health_penalty == 0
 
 
 @pytest.mark.parametrize("health", [0, 1, 3])
 def test_ill_health_stretches_the_probes(health: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.cluster.membership.dissemination._DENIAL_BURST", 9.0)
+    monkeypatch.setattr("pxd.cluster.membership.dissemination._REFUTATION_BURST", 9.0)
     membership = of_four()
     for incarnation in range(1, health + 1):
         tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.0)
@@ -151,20 +151,20 @@ def test_those_who_can_be_reached_are_asked_first() -> None:
     membership = member(*(record(name) for name in "abcdefgh"))
     near = set("bdf")
     for peer in near:
-        membership.connected(peer)
-    membership.disconnected(0.0, "a")
+        membership.on_connected(peer)
+    membership.on_disconnected(0.0, "a")
     assert {peer for peer, _ in sent(membership, PingRequest)} == near
 
 
 def test_many_who_are_not_there_are_found_out_many_at_a_time() -> None:
     ghosts = [record(f"ghost{i}") for i in range(200)]
     membership = member(record("real"), *ghosts)
-    membership.connected("real")
+    membership.on_connected("real")
     run_answered(membership, 30.0, lambda node: node == "real")
     suspected = [m for m in membership.members.values() if m.state in ("suspect", "dead")]
     assert len(suspected) == 200
     run_answered(membership, 90.0, lambda node: node == "real")
-    assert {node for node, m in membership.members.items() if m.live} == {"me", "real"}
+    assert {node for node, m in membership.members.items() if m.is_live} == {"me", "real"}
 
 
 def test_a_helper_that_does_not_know_the_target_says_so_at_once() -> None:

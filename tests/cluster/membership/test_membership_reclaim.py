@@ -17,7 +17,7 @@ def at(node: str, *places: str, incarnation: int = 1) -> NodeRecord:
 def kill(membership: Membership, node: str) -> None:
     incarnation = membership.members[node].record.incarnation
     tell(membership, Claim(node, "suspect", incarnation, "b"))
-    while membership.members.get(node) and membership.members[node].live:
+    while membership.members.get(node) and membership.members[node].is_live:
         membership.tick(membership.next_wakeup)
 
 

@@ -8,7 +8,7 @@ from tests.cluster.single import member, record, run_answered
 @pytest.fixture(autouse=True)
 def spread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Twice as long if nobody shares it, so that the difference shows."""
-    monkeypatch.setattr("pxd.cluster.membership.suspicion.SPREAD", 2.0)
+    monkeypatch.setattr("pxd.cluster.membership.suspicion.MAX_TIMEOUT_FACTOR", 2.0)
 
 
 def length(members: int, *accusers: str) -> float:
@@ -58,12 +58,12 @@ def others(node: str) -> bool:
 def test_a_closed_port_and_a_failed_probe_make_a_death_certain(refused_at: float) -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
     run_answered(membership, 1.0)
-    membership.connected("a")
-    membership.disconnected(1.0, "a")
+    membership.on_connected("a")
+    membership.on_disconnected(1.0, "a")
     run_answered(membership, refused_at, others)
-    assert membership.members["a"].live
-    membership.vanished(refused_at, "a")
-    assert membership.members["a"].live == (refused_at < 1.5)
+    assert membership.members["a"].is_live
+    membership.on_connection_refused(refused_at, "a")
+    assert membership.members["a"].is_live == (refused_at < 1.5)
     run_answered(membership, max(refused_at, 1.51), others)
     assert membership.members["a"].state == "dead"
     assert membership.members["a"].vanished
@@ -71,8 +71,8 @@ def test_a_closed_port_and_a_failed_probe_make_a_death_certain(refused_at: float
 
 def test_silence_alone_takes_longer_and_leaves_it_uncertain() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
-    membership.connected("a")
-    membership.disconnected(1.0, "a")
+    membership.on_connected("a")
+    membership.on_disconnected(1.0, "a")
     run_answered(membership, 3.4, others)
     assert membership.members["a"].state == "suspect"
     run_answered(membership, 8.0, others)
@@ -82,15 +82,15 @@ def test_silence_alone_takes_longer_and_leaves_it_uncertain() -> None:
 
 def test_one_that_others_reach_elsewhere_is_not_suspected_for_a_closed_port() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
-    membership.disconnected(0.0, "a")
-    membership.vanished(0.0, "a")
+    membership.on_disconnected(0.0, "a")
+    membership.on_connection_refused(0.0, "a")
     helper, request = next(e for e in membership.take_outbox() if isinstance(e[1], PingRequest))
     membership.receive(0.0, helper, Ack(seq=request.seq, updates=Updates()))
     run_answered(membership, 10.0)
     assert membership.members["a"].state == "alive"
     # Once it has answered, that is no evidence any more: neither with a member's word, nor with
     # a later silence.
-    membership.vanished(10.0, "a")
+    membership.on_connection_refused(10.0, "a")
     accusation = Updates(claims=(Claim("a", "dead", membership.members["a"].incarnation, "n0"),))
     membership.receive(10.0, "n0", GossipDelta(updates=accusation))
     run_answered(membership, 12.9, others)
@@ -99,10 +99,10 @@ def test_one_that_others_reach_elsewhere_is_not_suspected_for_a_closed_port() ->
 
 def test_what_is_asked_after_a_freeze_is_not_put_off() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
-    membership.connected("a")
+    membership.on_connected("a")
     run_answered(membership, 3.0)
     # Frozen for a minute; the first thing that it hears is that a connection is gone.
-    membership.disconnected(63.0, "a")
+    membership.on_disconnected(63.0, "a")
     membership.tick(63.0)
     run_answered(membership, 65.0, others)
     assert membership.members["a"].state == "suspect"

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from pxd.cluster.membership.anti_entropy import Difference, compare, digests
-from pxd.cluster.membership.dissemination import FLAT_MEMBERS
+from pxd.cluster.membership.anti_entropy import Difference, build_digests, compare_digest
+from pxd.cluster.membership.dissemination import SMALL_CLUSTER_SIZE
 from pxd.cluster.membership.member_list import DROP_AFTER_S, MemberTable
 from pxd.cluster.membership.membership import GOSSIP_FANOUT, Membership
 from pxd.cluster.membership.messages import Claim, Digest, GossipDelta, Updates
@@ -28,14 +28,14 @@ def filled(own: str, skip: str = "") -> MemberTable:
     table = table_of(record(own))
     for other in CROWD:
         if other.id not in (own, skip):
-            table.learn(0.0, other, signed(other))
+            table.merge_record(0.0, other, signed(other))
     return table
 
 
 def difference(here: MemberTable, there: MemberTable) -> Difference:
     """What `here` has to say and to ask after a digest from `there`."""
-    [digest] = digests(there)
-    return compare(here, there.own_id, digest)
+    [digest] = build_digests(there)
+    return compare_digest(here, there.local_id, digest)
 
 
 def exchange(one: Membership, other: Membership) -> None:
@@ -52,7 +52,7 @@ def test_who_holds_the_same_has_nothing_to_say() -> None:
 
 
 def test_a_digest_costs_few_bytes_per_node() -> None:
-    [digest] = digests(filled("n000"))
+    [digest] = build_digests(filled("n000"))
     assert len(msgspec.msgpack.encode(digest)) < 20 * len(CROWD)
 
 
@@ -60,27 +60,27 @@ def test_a_digest_costs_few_bytes_per_node() -> None:
 def test_one_difference_is_found_and_nothing_else_is_said(node: str) -> None:
     mine, yours = filled("n050"), filled("n051")
     newer = record(node, version=5)
-    mine.learn(1.0, newer, signed(newer))
-    assert difference(mine, yours) == Difference(records=[signed(newer)])
-    assert difference(yours, mine) == Difference(wants=[node])
+    mine.merge_record(1.0, newer, signed(newer))
+    assert difference(mine, yours) == Difference(records_to_send=[signed(newer)])
+    assert difference(yours, mine) == Difference(nodes_to_request=[node])
 
 
 def test_a_node_that_one_side_lacks_makes_a_difference() -> None:
     mine, yours = filled("n050"), filled("n051", skip="n070")
-    assert difference(mine, yours) == Difference(records=[mine.signed["n070"]])
-    assert difference(yours, mine) == Difference(wants=["n070"])
+    assert difference(mine, yours) == Difference(records_to_send=[mine.signed_records["n070"]])
+    assert difference(yours, mine) == Difference(nodes_to_request=["n070"])
 
 
 def test_who_is_gone_on_both_sides_makes_none_and_on_one_side_does() -> None:
     mine, yours = filled("n050"), filled("n051")
-    mine.bury(1.0, "n010", "dead", 1)
+    mine.mark_gone(1.0, "n010", "dead", 1)
     death = Claim("n010", "dead", 1, "n050")
-    assert difference(mine, yours) == Difference(claims=[death])
-    assert difference(yours, mine) == Difference(heard=[death])
-    yours.bury(2.0, "n010", "dead", 1)
-    assert difference(mine, yours) == Difference(heard=[Claim("n010", "dead", 1, "n051")])
+    assert difference(mine, yours) == Difference(claims_to_send=[death])
+    assert difference(yours, mine) == Difference(received_claims=[death])
+    yours.mark_gone(2.0, "n010", "dead", 1)
+    assert difference(mine, yours) == Difference(received_claims=[Claim("n010", "dead", 1, "n051")])
     # One side forgets sooner than the other.
-    mine.expire(1.0 + DROP_AFTER_S)
+    mine.drop_expired(1.0 + DROP_AFTER_S)
     assert "n010" not in mine.members
     assert difference(mine, yours) == difference(yours, mine) == Difference()
 
@@ -89,13 +89,15 @@ def test_who_is_gone_on_both_sides_makes_none_and_on_one_side_does() -> None:
 def test_a_digest_of_no_nodes_is_told_of_none(bounds: tuple[str, str | None]) -> None:
     after, until = bounds
     made_up = Digest(after=after, until=until, entries=())
-    assert compare(filled("n050"), "n051", made_up) == Difference()
+    assert compare_digest(filled("n050"), "n051", made_up) == Difference()
 
 
 def test_two_that_differ_are_one_after_a_digest() -> None:
     one, other = (member(*CROWD, node=node) for node in ("me", "you"))
     for here, there in ((one, other), (other, one)):
-        here.receive(0.0, "teller", GossipDelta(updates=Updates((there._table.signed[there.id],))))
+        here.receive(
+            0.0, "teller", GossipDelta(updates=Updates((there._table.signed_records[there.id],)))
+        )
     changed, lost = record("n003", version=9), record("n090")
     one.receive(0.0, "teller", updates(changed))
     one.take_outbox()
@@ -156,7 +158,7 @@ def test_later_versions_in_replies_are_not_passed_on_and_new_incarnations_are() 
 
 def test_a_newcomer_to_a_crowd_tells_nobody_who_is_in_it() -> None:
     newcomer = membership_of(record("new"))
-    newcomer.connected("n000")
+    newcomer.on_connected("n000")
     everybody = tuple(signed(each) for each in CROWD)
     newcomer.receive(0.1, "n000", GossipDelta(updates=Updates(everybody), is_reply=True))
     assert len(newcomer.members) == 1 + len(CROWD)
@@ -166,13 +168,13 @@ def test_a_newcomer_to_a_crowd_tells_nobody_who_is_in_it() -> None:
         if isinstance(message, GossipDelta)
         for signed_record in message.updates.records
     }
-    assert len(told) <= FLAT_MEMBERS + 1
+    assert len(told) <= SMALL_CLUSTER_SIZE + 1
 
 
 def test_a_newcomer_asks_a_few_of_those_it_meets_at_once() -> None:
     newcomer = membership_of(record("new"))
     for other in CROWD:
-        newcomer.connected(other.id)
+        newcomer.on_connected(other.id)
     assert len({peer for peer, _ in sent(newcomer, Digest)}) == GOSSIP_FANOUT
 
 

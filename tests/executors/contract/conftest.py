@@ -3,7 +3,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.client.executor_choice import installed_kinds
 from tests.executors import toy
 from tests.simulated_card.card import SimulatedCard, skip_without_card
@@ -17,7 +17,7 @@ LONG = ("are_the_same_on_any_pipeline", "after_reopening_in_the_middle")
 @pytest.fixture(scope="module", params=[*installed_kinds(), *CUDA, CARD, "toy"])
 def kind(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
-        patch.setitem(KINDS, "toy", toy.KIND)
+        patch.setitem(EXECUTOR_KINDS, "toy", toy.KIND)
         if request.param in CUDA:
             from tests.executors.torch.cuda_double import pretend_cuda
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker.engine import Engine
@@ -25,7 +25,7 @@ def model(tmp_path_factory: pytest.TempPathFactory, kind: str) -> Path:
 
 
 def test_checks_between_steps_find_nothing_and_change_nothing(kind: str, model: Path) -> None:
-    ranges = (0, 2), (1 if KINDS[kind].skips_layers else 2, 4), (4, LAYERS)
+    ranges = (0, 2), (1 if EXECUTOR_KINDS[kind].can_skip_layers else 2, 4), (4, LAYERS)
     pipeline = Pipeline([load(kind, model, *layers) for layers in ranges])
     checks = [
         HealthCheck(one, start) for one, (start, _) in zip(pipeline.engines, ranges, strict=True)

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo, StepRejected
 from pxd.executors.worker.engine import Engine
@@ -65,7 +65,7 @@ def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> Non
 
 @pytest.mark.extended("[mlx]", "[torch]", "[toy]")
 def test_overlapping_stages_skip_layers_and_give_the_same_tokens(kind: str, model: Path) -> None:
-    if not KINDS[kind].skips_layers:
+    if not EXECUTOR_KINDS[kind].can_skip_layers:
         pytest.skip(f"{kind} skips no layers")
     wanted = Pipeline.load(model, LAYERS, kinds=[kind]).generate(PROMPT, 10)
     short, long, middle, tail = (

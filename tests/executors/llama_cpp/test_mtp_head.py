@@ -155,5 +155,5 @@ def test_the_last_stage_gets_the_embeddings_and_memory_for_the_head(tmp_path: Pa
     head = {name for name in tensors if name.startswith(f"blk.{LAYERS}.")}
     assert describe_files(path).tensors_for(8, LAYERS) >= {"token_embd.weight", *head}
     cost = merged_cost(describe(path), None)
-    beside = cost.ends_bytes(embedding=False) - cost.lm_head_bytes
+    beside = cost.non_layer_bytes(embedding=False) - cost.lm_head_bytes
     assert beside > sum(tensors[name].nbytes for name in head)

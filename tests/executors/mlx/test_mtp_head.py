@@ -130,8 +130,8 @@ def test_plans_count_the_head_and_the_embeddings_on_the_last_stage(models: Model
     kv = MTP_CONTEXT * max(cost.kv_bytes_per_token)
     assert cost.mtp_bytes == sum(each.nbytes for each in head.values()) + kv
     both = cost.embedding_bytes + cost.lm_head_bytes + cost.mtp_bytes
-    assert cost.ends_bytes(embedding=False) == cost.ends_bytes() == both
-    assert cost.ends_bytes(lm_head=False) == cost.embedding_bytes
+    assert cost.non_layer_bytes(embedding=False) == cost.non_layer_bytes() == both
+    assert cost.non_layer_bytes(lm_head=False) == cost.embedding_bytes
 
 
 @pytest.mark.extended

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import BlockFormat, ForwardBatch
@@ -122,5 +122,5 @@ class _ToyBackend(Backend):
 
 
 if __name__ == "__main__":
-    KINDS["toy"] = toy.KIND
+    EXECUTOR_KINDS["toy"] = toy.KIND
     os._exit(worker.serve(int(sys.argv[1]), _ToyBackend("toy")))

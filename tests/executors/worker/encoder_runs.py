@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.worker.encoder_engine import EncoderEngine
 from pxd.wire import NewRequest, Row, SamplingParams, Step, Task, Tensor
@@ -21,7 +21,9 @@ TEXTS = [[2 + (7 * place + size) % 38 for place in range(size)] for size in (9, 
 def load(kind: str, path: Path) -> EncoderEngine:
     """With so little memory that MLX attends in pieces."""
     spec = LoadSpec(path=str(path), start=0, end=3, kv_bytes=1 << 20, working_bytes=20_000)
-    return EncoderEngine(import_module(f"{KINDS[kind].package}.encoder").load_encoder, spec, id)
+    return EncoderEngine(
+        import_module(f"{EXECUTOR_KINDS[kind].package}.encoder").load_encoder, spec, id
+    )
 
 
 def run(engine: EncoderEngine, task: Task, texts: list[list[int]] = TEXTS) -> np.ndarray:

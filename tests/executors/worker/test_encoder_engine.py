@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.cluster.executor_kinds import KINDS
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError, StepRejected
@@ -50,7 +50,7 @@ def write(path: Path, family: str, head: str = "", **settings: Any) -> Any:
 
 @pytest.mark.parametrize(
     ("kind", "family"),
-    [(kind, family) for kind in ("torch", "mlx") for family in KINDS[kind].encoders],
+    [(kind, family) for kind in ("torch", "mlx") for family in EXECUTOR_KINDS[kind].encoders],
 )
 @torch.no_grad()
 def test_embeddings_and_scores_are_those_of_transformers(

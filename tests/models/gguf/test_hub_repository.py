@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cluster.model_names import without_affixes
+from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import repositories_of
 from pxd.models.errors import NoSuchModel
 from pxd.models.gguf.directory import MMPROJ
@@ -41,7 +41,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
     ],
 )
 def test_a_name_means_a_model_and_its_projector(asked: str, file: str) -> None:
-    headers = read_headers(resolve_source(without_affixes(asked)))
+    headers = read_headers(resolve_source(normalize_model_name(asked)))
     assert Path(next(iter(headers.values())).file.path).stem == file
     assert headers[MMPROJ].file.path == "vision-F16.gguf"
 

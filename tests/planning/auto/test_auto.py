@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import REDUNDANCY_SHARE
+from pxd.planning.auto.redundancy import MAX_REDUNDANCY_COST
 from pxd.planning.links import Link
-from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
-from pxd.planning.planner import plan_cluster, plan_placement
+from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost
+from pxd.planning.planner import plan_cluster, plan_in_given_order
 from pxd.planning.result import ClusterPlan, PlanInputs, Workload
 from pxd.planning.session import Session
 from tests.planning.brute_force import best_objectives
@@ -31,7 +31,7 @@ from tests.planning.clusters import (
 )
 
 ROUNDING = 1 + 1e-6
-NEAR = 1 - REDUNDANCY_SHARE
+NEAR = 1 - MAX_REDUNDANCY_COST
 
 pytestmark = pytest.mark.slow
 
@@ -66,7 +66,7 @@ def test_and_where_every_pipeline_breaks_the_latency_bound(layers: int) -> None:
 
 @given(random_models(most_layers=10), random_offers(most=4), st.sampled_from((0.5, 0.02)))
 def test_within_two_percent_of_the_best_for_unequal_layers_and_any_machines(
-    model: ModelCost, offers: tuple[NodeOffer, ...], limit: float
+    model: ModelCost, offers: tuple[DeviceOffer, ...], limit: float
 ) -> None:
     near_best(inputs_of(model, offers, workload=Workload(token_limit_s=limit)))
 
@@ -74,8 +74,8 @@ def test_within_two_percent_of_the_best_for_unequal_layers_and_any_machines(
 def test_an_order_that_is_better_only_when_scored_exactly_is_found() -> None:
     model = model_of(4, 1.0, attention_flops=(16384,) * 4)
     offers = (
-        NodeOffer(id="small", memory=4 * GIB, tflops=30.0, bandwidth=1008.0),
-        NodeOffer(id="large", memory=6 * GIB, tflops=30.0, bandwidth=2039.0),
+        DeviceOffer(id="small", memory=4 * GIB, tflops=30.0, bandwidth=1008.0),
+        DeviceOffer(id="large", memory=6 * GIB, tflops=30.0, bandwidth=2039.0),
     )
     near_best(inputs_of(model, offers))
 
@@ -135,7 +135,7 @@ def test_one_more_node_lowers_the_objective_only_for_a_second_pipeline(
     assert more.objective * ROUNDING >= fewer.objective * share
 
 
-def sites(nodes: int, count: int) -> tuple[tuple[NodeOffer, ...], tuple[Link, ...]]:
+def sites(nodes: int, count: int) -> tuple[tuple[DeviceOffer, ...], tuple[Link, ...]]:
     """Equal nodes, of which every `count`-th is of one site: 1 ms within, 100 ms between."""
     offers = tuple(offer(f"n{place}", "rtx4090") for place in range(nodes))
     links = tuple(
@@ -160,9 +160,9 @@ def test_a_pipeline_across_sites_is_better_than_none() -> None:
 
 
 def test_the_latency_bound_decides_between_much_and_soon() -> None:
-    hub = NodeOffer("hub", 16 * GIB, 312.0, 2000.0)
-    slow = NodeOffer("slow-but-near", 16 * GIB, 312.0, 45.0)
-    fast = NodeOffer("fast-but-far", 16 * GIB, 312.0, 2000.0)
+    hub = DeviceOffer("hub", 16 * GIB, 312.0, 2000.0)
+    slow = DeviceOffer("slow-but-near", 16 * GIB, 312.0, 45.0)
+    fast = DeviceOffer("fast-but-far", 16 * GIB, 312.0, 2000.0)
     links = (
         Link("hub", "slow-but-near", 0.001, 1.0),
         Link("hub", "fast-but-far", 0.3, 1.0),
@@ -200,7 +200,7 @@ def test_measured_speeds_replace_rooflines() -> None:
 def test_who_has_not_measured_itself_is_as_far_off_as_the_others() -> None:
     model, (known, unknown) = model_of(5), offers_of(["a100-40g", "a100-40g"])
     plain = plan_cluster(inputs_of(model, (unknown,))).estimates[0].token_s
-    depth = round(Session.within(1024).mean_depth)
+    depth = round(Session.scaled_to(1024).mean_context)
     slow = msgspec.structs.replace(
         known, measured=MeasuredSpeed(0, 5, 3 * plain, decode_depth=depth)
     )
@@ -228,9 +228,9 @@ def test_two_offers_of_one_node_are_refused() -> None:
 def test_one_pipeline_in_a_given_order() -> None:
     inputs = inputs_of(model_of(8), offers_of(["a100-80g", "rtx4090", "rtx5090"]))
     order = ["rtx4090-1", "a100-80g-0"]
-    plan = plan_placement(inputs, order)
+    plan = plan_in_given_order(inputs, order)
     check_plan(inputs, plan)
     assert [[node for node, _, _ in placement] for placement in placements_of(plan)] == [order]
-    assert plan_placement(inputs, ["rtx4090-1"]).shortage is not None
+    assert plan_in_given_order(inputs, ["rtx4090-1"]).shortage is not None
     with pytest.raises(ValueError, match="no node 'x'"):
-        plan_placement(inputs, ["x"])
+        plan_in_given_order(inputs, ["x"])

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.planning.links import HOP_S, Link
-from pxd.planning.model import MeasuredSpeed, ModelCost, NodeOffer
+from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PipelineEstimate, PlanInputs, Workload
 from pxd.planning.speed import BANDWIDTH_EFFICIENCY, STAGE_OVERHEAD_S
@@ -24,13 +24,13 @@ OVER = STAGE_OVERHEAD_S
 READ = 2.25 * MS
 
 
-def node(name: str, **values: Any) -> NodeOffer:
+def node(name: str, **values: Any) -> DeviceOffer:
     plain: dict[str, Any] = {
         "memory": 10**11,
         "tflops": 1.0,
         "bandwidth": 1000 / BANDWIDTH_EFFICIENCY,
     }
-    return NodeOffer(id=name, **plain | values)
+    return DeviceOffer(id=name, **plain | values)
 
 
 def model(layers: int = 2, **values: Any) -> ModelCost:
@@ -48,7 +48,7 @@ def model(layers: int = 2, **values: Any) -> ModelCost:
 
 def estimated(
     model: ModelCost,
-    *stages: tuple[NodeOffer, int, int],
+    *stages: tuple[DeviceOffer, int, int],
     rtt: float = 0.0,
     prompt: int = 1000,
 ) -> PipelineEstimate:

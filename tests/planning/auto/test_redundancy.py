@@ -6,12 +6,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pxd.planning.auto.cutting import score_placement
-from pxd.planning.auto.exact_search import best_partitions
+from pxd.planning.auto.exact_search import find_best_partitions
 from pxd.planning.auto.local_search import LocalSearch
 from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import REDUNDANCY_SHARE, value_of
-from pxd.planning.model import NodeOffer, Placement
-from pxd.planning.planner import describe_plan, plan_cluster
+from pxd.planning.auto.redundancy import MAX_REDUNDANCY_COST, total_score
+from pxd.planning.model import DeviceOffer, Placement
+from pxd.planning.planner import build_cluster_plan, plan_cluster
 from pxd.planning.result import ClusterPlan, PlanInputs, Spare, Strategy, Workload
 from pxd.planning.speed import BANDWIDTH_EFFICIENCY
 from tests.planning.brute_force import best_objectives
@@ -26,11 +26,11 @@ from tests.planning.clusters import (
 )
 
 ROUNDING = 1 + 1e-6
-NEAR = 1 - REDUNDANCY_SHARE
+NEAR = 1 - MAX_REDUNDANCY_COST
 
 
-def machine(name: str, gib: int, bandwidth: float, **more: int) -> NodeOffer:
-    return NodeOffer(name, gib * GIB, 100.0, bandwidth / BANDWIDTH_EFFICIENCY, **more)
+def machine(name: str, gib: int, bandwidth: float, **more: int) -> DeviceOffer:
+    return DeviceOffer(name, gib * GIB, 100.0, bandwidth / BANDWIDTH_EFFICIENCY, **more)
 
 
 # Either holds all twelve layers, but together there is room for more requests.
@@ -58,7 +58,7 @@ HASTY = inputs_of(
 APART = ((("large", 0, 12),), (("small", 0, 12),))
 
 
-def machines_of(inputs: PlanInputs, *offers: NodeOffer) -> PlanInputs:
+def machines_of(inputs: PlanInputs, *offers: DeviceOffer) -> PlanInputs:
     return msgspec.structs.replace(inputs, offers=offers)
 
 
@@ -66,7 +66,8 @@ def best_plans(inputs: PlanInputs) -> list[tuple[Placement, ...]]:
     """The best plan, which must be one pipeline, and the best with more."""
     problem = Problem(inputs)
     plans = [
-        describe_plan(problem, cuts) for cuts in best_partitions(problem, range(len(problem.nodes)))
+        build_cluster_plan(problem, cuts)
+        for cuts in find_best_partitions(problem, range(len(problem.node_ids)))
     ]
     assert [len(plan.pipelines) for plan in plans] == [1, 2]
     return [placements_of(plan) for plan in plans]
@@ -110,7 +111,7 @@ def test_the_search_makes_the_last_two_one_only_for_much(
     apart = [score_placement(problem, placement) for placement in APART]
     improved = LocalSearch(problem, range(2)).improve(apart, 10_000_000)
     assert len(improved) == pipelines
-    assert pipelines == 2 or value_of(improved) * NEAR > value_of(apart)
+    assert pipelines == 2 or total_score(improved) * NEAR > total_score(apart)
 
 
 def grown(inputs: PlanInputs, previous: tuple[Placement, ...], *spares: Spare) -> ClusterPlan:

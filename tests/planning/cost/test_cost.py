@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pxd.planning.cost.config import cost_from_config
-from pxd.planning.cost.tensors import StoredTensor, with_tensors
+from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
 from pxd.planning.model import ModelCost
 from tests.planning.cost.model_configs import MODELS
 
@@ -21,7 +21,7 @@ def cost(name: str, **changes: Any) -> ModelCost:
 
 
 def total_bytes(model: ModelCost) -> int:
-    return sum(model.layer_bytes) + model.ends_bytes()
+    return sum(model.layer_bytes) + model.non_layer_bytes()
 
 
 UNUSUAL = (
@@ -147,7 +147,7 @@ def test_ends_are_tied_where_the_family_says_so() -> None:
     assert cost("gemma-3-27b").tied  # its configuration does not say
     assert not cost("llama-3.1-8b").tied
     tied = cost("llama-3.1-8b", tie_word_embeddings=True)
-    assert tied.embedding_bytes == tied.lm_head_bytes == tied.ends_bytes() == 128256 * 4096 * 2
+    assert tied.embedding_bytes == tied.lm_head_bytes == tied.non_layer_bytes() == 128256 * 4096 * 2
 
 
 def test_float32_doubles_everything() -> None:
@@ -179,7 +179,7 @@ TENSORS = {
 
 def counted(config: dict[str, Any], sizes: dict[str, int]) -> ModelCost:
     tensors = {name: StoredTensor("F8_E4M3", (size,), size) for name, size in sizes.items()}
-    return with_tensors(cost_from_config(config), config, tensors)
+    return refine_with_tensors(cost_from_config(config), config, tensors)
 
 
 def test_tensors_beat_every_formula() -> None:

@@ -116,7 +116,7 @@ class DecodeCost:
         return host.layers * host.layer_s + host.ends_s
 
     def hop(self, sender: Hosted, receiver: Hosted) -> float:
-        return self._links.transfer(sender.node, receiver.node, self._position_bytes)
+        return self._links.transfer_seconds(sender.node, receiver.node, self._position_bytes)
 
     def home(self, tail: Hosted, head: Hosted) -> float:
-        return self._links.transfer(tail.node, head.node, 0)
+        return self._links.transfer_seconds(tail.node, head.node, 0)

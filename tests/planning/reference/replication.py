@@ -8,8 +8,8 @@ number, in whole bytes, so that what a join adds a leave takes away exactly.
 import math
 from collections.abc import Sequence
 
-from pxd.planning.capacity import StageSizes, budget_of
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
+from pxd.planning.capacity import StageSizes, compute_budget
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
 from pxd.planning.strategies.input_order import SortedNodes
 from tests.planning.reference.chains import count_chains
 from tests.planning.reference.cost import Hosted
@@ -55,7 +55,7 @@ class LayerLoads:
     def needs_rebalance(self, threshold: float = 0.25) -> bool:
         return not self.covered or self.variation > threshold
 
-    def host(self, offer: NodeOffer, start: int, end: int) -> None:
+    def host(self, offer: DeviceOffer, start: int, end: int) -> None:
         """Count a node that holds layers [start, end).
 
         Raises ValueError for a node that is counted already and for an impossible range.
@@ -64,20 +64,20 @@ class LayerLoads:
             raise ValueError(f"node {offer.id} holds layers already")
         if not 0 <= start < end <= self._model.layers:
             raise ValueError(f"the model has no layers [{start}, {end})")
-        share = budget_of(offer, self._model, self._settings).kv // (end - start)
+        share = compute_budget(offer, self._model, self._settings).kv_bytes // (end - start)
         self._hosted[offer.id] = (start, end, share)
         self._add(start, end, share)
 
-    def join(self, offer: NodeOffer) -> Placed | None:
+    def join(self, offer: DeviceOffer) -> Placed | None:
         """Give a new node the lightest layer and as many after it as it can hold.
 
         Where it cannot hold the lightest at all it begins at the next lightest. None if there is
         nothing that it could hold. Raises ValueError for a node that is counted already.
         """
-        room = budget_of(offer, self._model, self._settings)
+        room = compute_budget(offer, self._model, self._settings)
         cuts = self._sizes.cuts
         for place in sorted(range(len(cuts) - 1), key=self._lightest_in):
-            end = cuts[self._sizes.reach(room, place)]
+            end = cuts[self._sizes.farthest_cut(room, place)]
             if end > cuts[place]:
                 self.host(offer, cuts[place], end)
                 return offer.id, cuts[place], end
@@ -102,7 +102,7 @@ class LayerLoads:
 
 def place_left_over(
     model: ModelCost,
-    offers: Sequence[NodeOffer],
+    offers: Sequence[DeviceOffer],
     chains: Sequence[Placement],
     settings: PlanSettings,
 ) -> tuple[Placed, ...]:

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.capacity import StageSizes, budget_of
-from pxd.planning.model import ModelCost, NodeOffer, Placement
-from pxd.planning.strategies.dynamic import dynamic
-from pxd.planning.strategies.greedy import greedy
+from pxd.planning.capacity import StageSizes, compute_budget
+from pxd.planning.model import DeviceOffer, ModelCost, Placement
+from pxd.planning.strategies.dynamic import allocate_dp
+from pxd.planning.strategies.greedy import allocate_greedy
 from tests.planning.allocations import SETTINGS, Allocator, models, offers
 from tests.planning.reference.replication import LayerLoads, place_left_over
 from tests.planning.vectors import SHARES, VECTORS, gpus_of, model, offer
@@ -18,7 +18,7 @@ from tests.planning.vectors import offers as vector_offers
 
 OTHER = VECTORS["allocators_other"]
 SCRIPTS = {script["test"]: script for script in VECTORS["scheduler_scripts"]}
-ALLOCATORS: dict[str, Allocator] = {"greedy": greedy, "dp": dynamic}
+ALLOCATORS: dict[str, Allocator] = {"greedy": allocate_greedy, "dp": allocate_dp}
 
 
 @pytest.mark.parametrize("case", OTHER, ids=lambda case: f"{case['test']}-{case['strategy']}")
@@ -46,10 +46,10 @@ class Cluster:
 
     def __init__(self, layers: int, strategy: str) -> None:
         self.model, self.allocate = model(layers), ALLOCATORS[strategy]
-        self.nodes: dict[str, NodeOffer] = {}
+        self.nodes: dict[str, DeviceOffer] = {}
         self.loads = LayerLoads(self.model, SHARES)
 
-    def bootstrap(self, *nodes: NodeOffer) -> bool:
+    def bootstrap(self, *nodes: DeviceOffer) -> bool:
         self.nodes |= {node.id: node for node in nodes}
         everybody = list(self.nodes.values())
         chains = self.allocate(self.model, everybody, SHARES)
@@ -60,7 +60,7 @@ class Cluster:
                 self.loads.host(self.nodes[node], start, end)
         return self.loads.covered
 
-    def join(self, node: NodeOffer) -> None:
+    def join(self, node: DeviceOffer) -> None:
         self.nodes[node.id] = node
         assert self.loads.join(node) is not None
 
@@ -139,34 +139,34 @@ def small_model(layers: int, head: int = 0) -> ModelCost:
 
 def test_a_joining_node_takes_the_lightest_layer_and_those_after_it() -> None:
     loads = LayerLoads(small_model(8, head=10), SETTINGS)
-    loads.host(NodeOffer("a", 1000), 0, 3)
-    loads.host(NodeOffer("b", 1000), 5, 8)
+    loads.host(DeviceOffer("a", 1000), 0, 3)
+    loads.host(DeviceOffer("b", 1000), 5, 8)
     assert loads.lightest_layer == 3
-    assert loads.join(NodeOffer("c", 60)) == ("c", 3, 6)
+    assert loads.join(DeviceOffer("c", 60)) == ("c", 3, 6)
 
 
 def test_who_reaches_the_end_pays_for_lm_head_and_who_begins_for_the_embedding() -> None:
     loads = LayerLoads(small_model(8, head=20), SETTINGS)
-    loads.host(NodeOffer("a", 1000), 0, 5)
-    assert loads.join(NodeOffer("b", 60)) == ("b", 5, 7)
-    assert loads.join(NodeOffer("c", 60)) == ("c", 7, 8)
-    assert LayerLoads(small_model(8), SETTINGS).join(NodeOffer("d", 60)) == ("d", 0, 2)
+    loads.host(DeviceOffer("a", 1000), 0, 5)
+    assert loads.join(DeviceOffer("b", 60)) == ("b", 5, 7)
+    assert loads.join(DeviceOffer("c", 60)) == ("c", 7, 8)
+    assert LayerLoads(small_model(8), SETTINGS).join(DeviceOffer("d", 60)) == ("d", 0, 2)
 
 
 def test_who_cannot_hold_the_lightest_layer_begins_at_the_next() -> None:
     loads = LayerLoads(small_model(4), SETTINGS)
-    assert loads.join(NodeOffer("a", 20)) == ("a", 1, 2)
-    assert loads.join(NodeOffer("b", 19)) is None
+    assert loads.join(DeviceOffer("a", 20)) == ("a", 1, 2)
+    assert loads.join(DeviceOffer("b", 19)) is None
 
 
 def test_rebalance_when_no_pipeline_is_left_or_loads_differ_too_much() -> None:
     loads = LayerLoads(small_model(4), SETTINGS)
     assert loads.variation == 0
     assert loads.needs_rebalance()
-    loads.host(NodeOffer("a", 1000), 0, 2)
-    loads.host(NodeOffer("b", 1000), 2, 4)
+    loads.host(DeviceOffer("a", 1000), 0, 2)
+    loads.host(DeviceOffer("b", 1000), 2, 4)
     assert not loads.needs_rebalance()
-    loads.host(NodeOffer("c", 1000), 0, 2)
+    loads.host(DeviceOffer("c", 1000), 0, 2)
     # Twice as much on one half: a third of the mean to either side.
     assert loads.variation == pytest.approx(1 / 3)
     assert loads.needs_rebalance()
@@ -177,26 +177,26 @@ def test_rebalance_when_no_pipeline_is_left_or_loads_differ_too_much() -> None:
 
 def test_ranges_that_overlap_without_meeting_are_no_cover() -> None:
     loads = LayerLoads(small_model(4), SETTINGS)
-    loads.host(NodeOffer("a", 1000), 0, 3)
-    loads.host(NodeOffer("b", 1000), 2, 4)
+    loads.host(DeviceOffer("a", 1000), 0, 3)
+    loads.host(DeviceOffer("b", 1000), 2, 4)
     assert not loads.covered
 
 
 def test_what_is_refused() -> None:
     loads = LayerLoads(small_model(4), SETTINGS)
-    loads.host(NodeOffer("a", 1000), 0, 4)
+    loads.host(DeviceOffer("a", 1000), 0, 4)
     with pytest.raises(ValueError, match="already"):
-        loads.join(NodeOffer("a", 1000))
+        loads.join(DeviceOffer("a", 1000))
     with pytest.raises(ValueError, match="holds no layers"):
         loads.leave("b")
     for start, end in ((-1, 2), (2, 2), (0, 5)):
         with pytest.raises(ValueError, match="no layers"):
-            loads.host(NodeOffer("b", 1000), start, end)
+            loads.host(DeviceOffer("b", 1000), start, end)
     with pytest.raises(ValueError, match="no offer"):
         place_left_over(small_model(4), [], [(("a", 0, 4),)], SETTINGS)
 
 
-def recount(cost: ModelCost, nodes: Sequence[NodeOffer], loads: LayerLoads) -> list[int]:
+def recount(cost: ModelCost, nodes: Sequence[DeviceOffer], loads: LayerLoads) -> list[int]:
     sums = [0] * cost.layers
     for node in nodes:
         if node.id in loads.ranges:
@@ -208,16 +208,16 @@ def recount(cost: ModelCost, nodes: Sequence[NodeOffer], loads: LayerLoads) -> l
 
 @given(models(), offers(), st.data())
 def test_sums_are_a_recount_and_leaving_undoes_joining(
-    cost: ModelCost, nodes: list[NodeOffer], data: st.DataObject
+    cost: ModelCost, nodes: list[DeviceOffer], data: st.DataObject
 ) -> None:
     loads, sizes = LayerLoads(cost, SETTINGS), StageSizes(cost, SETTINGS.min_kv_tokens)
     for node in nodes:
         before, ranges = list(loads.loads), loads.ranges
         if loads.join(node) is None:
             assert loads.loads == before
-            assert not sizes.holds_any(budget_of(node, cost, SETTINGS))
+            assert not sizes.can_hold_any_stage(compute_budget(node, cost, SETTINGS))
             continue
-        assert sizes.fits(budget_of(node, cost, SETTINGS), *loads.ranges[node.id])
+        assert sizes.fits(compute_budget(node, cost, SETTINGS), *loads.ranges[node.id])
         if data.draw(st.booleans()):
             loads.leave(node.id)
             assert (loads.loads, loads.ranges) == (before, ranges)
@@ -229,9 +229,9 @@ def test_sums_are_a_recount_and_leaving_undoes_joining(
 
 @given(models(), offers(), st.randoms(use_true_random=False))
 def test_left_overs_do_not_depend_on_order(
-    cost: ModelCost, nodes: list[NodeOffer], shuffler: Any
+    cost: ModelCost, nodes: list[DeviceOffer], shuffler: Any
 ) -> None:
-    chains: tuple[Placement, ...] = greedy(cost, nodes, SETTINGS)
+    chains: tuple[Placement, ...] = allocate_greedy(cost, nodes, SETTINGS)
     placed = place_left_over(cost, nodes, chains, SETTINGS)
     assert not {node for node, _, _ in placed} & {node for node, _, _ in joined(*chains)}
     shuffled = list(nodes)

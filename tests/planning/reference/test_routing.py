@@ -71,7 +71,7 @@ def test_the_decode_cost_counts_layers_ends_hops_bytes_and_the_way_home() -> Non
     links = Links([Link("a", "b", rtt=0.006, bandwidth=0.5), Link("b", "a", rtt=0.008)])
     path = shortest_path(hosts, 7, DecodeCost(links, position_bytes=500_000))
     stages = 3 * 0.01 + 0.002 + 4 * 0.02
-    onward, home = links.transfer("a", "b", 500_000), links.transfer("b", "a", 0)
+    onward, home = links.transfer_seconds("a", "b", 500_000), links.transfer_seconds("b", "a", 0)
     assert onward - home == pytest.approx((0.006 - 0.008) / 2 + 0.001)
     assert path.latency == pytest.approx(stages + onward + home)
 

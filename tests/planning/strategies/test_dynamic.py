@@ -5,17 +5,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.model import ModelCost, NodeOffer, PlanSettings
+from pxd.planning.model import DeviceOffer, ModelCost, PlanSettings
 from pxd.planning.strategies.dynamic import (
-    EXACT_NODES,
-    balance,
-    bounded_groups,
-    dynamic,
-    exact_groups,
+    MAX_EXHAUSTIVE_NODES,
+    allocate_dp,
+    score_partition,
+    search_bounded,
+    search_exhaustively,
 )
-from pxd.planning.strategies.greedy import greedy
+from pxd.planning.strategies.greedy import allocate_greedy
 from pxd.planning.strategies.input_order import Capacity, SortedNodes
-from pxd.planning.strategies.packing import fit
+from pxd.planning.strategies.packing import pack_best_fit
 from tests.planning.allocations import (
     SETTINGS,
     assert_order_does_not_matter,
@@ -33,7 +33,7 @@ CASES = [case for case in VECTORS["allocators"] if case["strategy"] == "dp"]
 
 @pytest.mark.parametrize("case", CASES)
 def test_vectors(case: dict[str, Any]) -> None:
-    placements = dynamic(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
+    placements = allocate_dp(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
     assert spans(placements) == sorted(case["expected_ranges_multiset"])
 
 
@@ -44,16 +44,16 @@ def test_every_cluster_of_the_vectors_by_definition(
 ) -> None:
     cost, nodes = model(case["num_layers"]), vector_offers(gpus_of(case))
     expected = Restated(cost, nodes, shares).dynamic()
-    assert by_kind(dynamic(cost, nodes, shares)) == by_kind(expected)
+    assert by_kind(allocate_dp(cost, nodes, shares)) == by_kind(expected)
 
 
 @given(with_small_ends())
 def test_small_clusters_by_definition_ties_and_all(
-    drawn: tuple[ModelCost, list[NodeOffer]],
+    drawn: tuple[ModelCost, list[DeviceOffer]],
 ) -> None:
     cost, nodes = drawn
     expected = Restated(cost, nodes, SETTINGS).dynamic()
-    found = dynamic(cost, nodes, SETTINGS)
+    found = allocate_dp(cost, nodes, SETTINGS)
     assert sorted([node for node, _, _ in placement] for placement in found) == sorted(
         [node for node, _, _ in placement] for placement in expected
     )
@@ -70,19 +70,19 @@ def test_what_greedy_misses() -> None:
         splits=tuple(range(1, 70)),
     )
     sizes = (40, 40, 20, 20, 10, 10)
-    nodes = [NodeOffer(f"n{place}", 2 * size) for place, size in enumerate(sizes)]
-    assert len(greedy(cost, nodes, SETTINGS)) == 1
-    assert [len(placement) for placement in dynamic(cost, nodes, SETTINGS)] == [3, 3]
+    nodes = [DeviceOffer(f"n{place}", 2 * size) for place, size in enumerate(sizes)]
+    assert len(allocate_greedy(cost, nodes, SETTINGS)) == 1
+    assert [len(placement) for placement in allocate_dp(cost, nodes, SETTINGS)] == [3, 3]
 
 
-@given(models(), offers(EXACT_NODES + 8), st.randoms(use_true_random=False))
+@given(models(), offers(MAX_EXHAUSTIVE_NODES + 8), st.randoms(use_true_random=False))
 def test_valid_independent_of_order_and_never_worse_than_greedy(
-    cost: ModelCost, nodes: list[NodeOffer], shuffler: random.Random
+    cost: ModelCost, nodes: list[DeviceOffer], shuffler: random.Random
 ) -> None:
-    found = dynamic(cost, nodes, SETTINGS)
+    found = allocate_dp(cost, nodes, SETTINGS)
     check(cost, nodes, found)
-    assert balance(found) >= balance(greedy(cost, nodes, SETTINGS))
-    assert_order_does_not_matter(dynamic, cost, nodes, shuffler)
+    assert score_partition(found) >= score_partition(allocate_greedy(cost, nodes, SETTINGS))
+    assert_order_does_not_matter(allocate_dp, cost, nodes, shuffler)
 
 
 def valid_groups(inputs: SortedNodes, groups: list[list[int]]) -> bool:
@@ -90,20 +90,20 @@ def valid_groups(inputs: SortedNodes, groups: list[list[int]]) -> bool:
     return all(inputs.place_layers(group) is not None for group in groups)
 
 
-@given(with_small_ends(most=EXACT_NODES))
+@given(with_small_ends(most=MAX_EXHAUSTIVE_NODES))
 def test_the_bounded_form_finds_real_pipelines_and_none_beyond_the_optimum(
-    drawn: tuple[ModelCost, list[NodeOffer]],
+    drawn: tuple[ModelCost, list[DeviceOffer]],
 ) -> None:
     inputs = SortedNodes(*drawn, SETTINGS)
-    best = exact_groups(inputs.capacities, inputs.pieces)
-    found = bounded_groups(inputs.capacities, inputs.pieces)
+    best = search_exhaustively(inputs.capacities, inputs.num_pieces)
+    found = search_bounded(inputs.capacities, inputs.num_pieces)
     assert valid_groups(inputs, best)
     assert valid_groups(inputs, found)
-    assert balance(found) <= balance(best)
+    assert score_partition(found) <= score_partition(best)
     for pairs in (False, True):
-        fitted = fit(inputs.capacities, inputs.pieces, pairs=pairs)
+        fitted = pack_best_fit(inputs.capacities, inputs.num_pieces, pairs=pairs)
         assert valid_groups(inputs, fitted)
-        assert balance(fitted) <= balance(found)
+        assert score_partition(fitted) <= score_partition(found)
 
 
 def random_capacities(rng: random.Random, nodes: int, pieces: int) -> list[Capacity]:
@@ -116,9 +116,9 @@ def test_the_bounded_form_is_mostly_the_optimum() -> None:
     ratios = []
     for _ in range(60):
         pieces = rng.choice([12, 24, 36, 61])
-        capacities = random_capacities(rng, EXACT_NODES, pieces)
-        best = balance(exact_groups(capacities, pieces))
-        ratios.append(balance(bounded_groups(capacities, pieces)) / best if best else 1)
+        capacities = random_capacities(rng, MAX_EXHAUSTIVE_NODES, pieces)
+        best = score_partition(search_exhaustively(capacities, pieces))
+        ratios.append(score_partition(search_bounded(capacities, pieces)) / best if best else 1)
     assert sum(ratio == 1 for ratio in ratios) >= 0.9 * len(ratios)
     assert min(ratios) > 0.8
 
@@ -128,15 +128,15 @@ def test_many_mixed_nodes(nodes: int) -> None:
     rng = random.Random(nodes)
     kinds = [8, 12, 16, 24, 32, 48, 64, 80, 96, 141, 192]
     cluster = [
-        NodeOffer(f"n{place}", int(rng.choice(kinds) * rng.uniform(0.8, 1) * 2**30), 10.0)
+        DeviceOffer(f"n{place}", int(rng.choice(kinds) * rng.uniform(0.8, 1) * 2**30), 10.0)
         for place in range(nodes)
     ]
     cost = model(36)
-    found = dynamic(cost, cluster, SHARES)
+    found = allocate_dp(cost, cluster, SHARES)
     check(cost, cluster, found)
-    assert balance(found) > balance(greedy(cost, cluster, SHARES))
+    assert score_partition(found) > score_partition(allocate_greedy(cost, cluster, SHARES))
 
 
 def test_two_offers_of_one_node_are_refused() -> None:
     with pytest.raises(ValueError, match="same node"):
-        dynamic(model(8), [NodeOffer("a", 10), NodeOffer("a", 20)], SHARES)
+        allocate_dp(model(8), [DeviceOffer("a", 10), DeviceOffer("a", 20)], SHARES)

@@ -4,9 +4,9 @@ from itertools import combinations, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.capacity import Budget, StageSizes, budget_of
-from pxd.planning.model import ModelCost, NodeOffer
-from pxd.planning.strategies.given_order import clamp, water_fill
+from pxd.planning.capacity import Budget, StageSizes, compute_budget
+from pxd.planning.model import DeviceOffer, ModelCost
+from pxd.planning.strategies.given_order import split_near_targets, water_fill
 from tests.planning.allocations import SETTINGS, models, offers
 
 
@@ -36,25 +36,25 @@ def rooms_of(*weights: int) -> list[Budget]:
 
 def test_targets_that_fit_stay() -> None:
     sizes, rooms = sizes_of(*[1] * 9), rooms_of(5, 5, 5)
-    assert clamp(sizes, rooms, [2, 5, 9]) == [(0, 2), (2, 5), (5, 9)]
+    assert split_near_targets(sizes, rooms, [2, 5, 9]) == [(0, 2), (2, 5), (5, 9)]
 
 
 def test_targets_move_no_farther_than_they_must() -> None:
     sizes = sizes_of(*[1] * 9)
-    assert clamp(sizes, rooms_of(2, 5, 5), [4, 6, 9]) == [(0, 2), (2, 6), (6, 9)]
-    assert clamp(sizes, rooms_of(9, 5, 2), [3, 6, 9]) == [(0, 3), (3, 7), (7, 9)]
-    assert clamp(sizes, rooms_of(9, 9, 9), [0, 0, 9]) == [(0, 1), (1, 2), (2, 9)]
+    assert split_near_targets(sizes, rooms_of(2, 5, 5), [4, 6, 9]) == [(0, 2), (2, 6), (6, 9)]
+    assert split_near_targets(sizes, rooms_of(9, 5, 2), [3, 6, 9]) == [(0, 3), (3, 7), (7, 9)]
+    assert split_near_targets(sizes, rooms_of(9, 9, 9), [0, 0, 9]) == [(0, 1), (1, 2), (2, 9)]
 
 
 @given(models(8), offers(4), st.data())
 def test_sound_and_complete_where_every_node_can_hold_every_piece(
-    cost: ModelCost, nodes: list[NodeOffer], data: st.DataObject
+    cost: ModelCost, nodes: list[DeviceOffer], data: st.DataObject
 ) -> None:
     sizes = StageSizes(cost, SETTINGS.min_kv_tokens)
-    rooms = [budget_of(node, cost, SETTINGS) for node in nodes] or rooms_of(0)
+    rooms = [compute_budget(node, cost, SETTINGS) for node in nodes] or rooms_of(0)
     goal = len(sizes.cuts) - 1
     targets = sorted(data.draw(st.integers(0, goal)) for _ in rooms)
-    ways, found = every_cut(sizes, rooms), clamp(sizes, rooms, targets)
+    ways, found = every_cut(sizes, rooms), split_near_targets(sizes, rooms, targets)
     assert found is None or found in ways
     if all(sizes.fits(room, *piece) for room in rooms for piece in pairwise(sizes.cuts)):
         assert (found is None) == (not ways)

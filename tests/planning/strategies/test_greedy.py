@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.planning.model import ModelCost, NodeOffer, PlanSettings
-from pxd.planning.strategies.greedy import greedy
+from pxd.planning.model import DeviceOffer, ModelCost, PlanSettings
+from pxd.planning.strategies.greedy import allocate_greedy
 from tests.planning.allocations import (
     SETTINGS,
     assert_order_does_not_matter,
@@ -24,7 +24,7 @@ CASES = [case for case in VECTORS["allocators"] if case["strategy"] == "greedy"]
 
 @pytest.mark.parametrize("case", CASES)
 def test_vectors(case: dict[str, Any]) -> None:
-    placements = greedy(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
+    placements = allocate_greedy(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
     assert spans(placements) == sorted(case["expected_ranges_multiset"])
 
 
@@ -35,14 +35,14 @@ def test_every_cluster_of_the_vectors_by_definition(
 ) -> None:
     cost, nodes = model(case["num_layers"]), vector_offers(gpus_of(case))
     expected = Restated(cost, nodes, shares).greedy()
-    assert by_kind(greedy(cost, nodes, shares)) == by_kind(expected)
+    assert by_kind(allocate_greedy(cost, nodes, shares)) == by_kind(expected)
 
 
 @given(with_small_ends(most=12))
-def test_random_clusters_by_definition(drawn: tuple[ModelCost, list[NodeOffer]]) -> None:
+def test_random_clusters_by_definition(drawn: tuple[ModelCost, list[DeviceOffer]]) -> None:
     cost, nodes = drawn
     expected = Restated(cost, nodes, SETTINGS).greedy()
-    found = greedy(cost, nodes, SETTINGS)
+    found = allocate_greedy(cost, nodes, SETTINGS)
     assert [[node for node, _, _ in placement] for placement in found] == [
         [node for node, _, _ in placement] for placement in expected
     ]
@@ -51,12 +51,14 @@ def test_random_clusters_by_definition(drawn: tuple[ModelCost, list[NodeOffer]])
 def test_a_node_that_holds_all_pays_for_both_ends() -> None:
     # Twelve layers fit beside both ends of an 80 GiB card, thirteen beside one of them.
     nodes = vector_offers(["a100-80g", "a100-80g"])
-    assert spans(greedy(model(12), nodes, SHARES)) == [[0, 12], [0, 12]]
-    assert spans(greedy(model(13), nodes, SHARES)) == [[0, 7], [7, 13]]
+    assert spans(allocate_greedy(model(12), nodes, SHARES)) == [[0, 12], [0, 12]]
+    assert spans(allocate_greedy(model(13), nodes, SHARES)) == [[0, 7], [7, 13]]
 
 
 def test_a_small_node_alone_spares_the_large_ones_for_models_that_are_left() -> None:
-    placements = greedy(model(5), vector_offers(["a100-80g", "a100-40g", "rtx4090"]), SHARES)
+    placements = allocate_greedy(
+        model(5), vector_offers(["a100-80g", "a100-40g", "rtx4090"]), SHARES
+    )
     assert by_kind(placements) == [[("a100-40g", 0, 5)], [("a100-80g", 0, 5)]]
 
 
@@ -69,8 +71,8 @@ def test_unequal_layers_get_one_more_node_where_the_mean_promised_too_much() -> 
         kv_bytes_per_token=(0,) * 4,
         splits=(1, 2, 3),
     )
-    nodes = [NodeOffer(name, 74) for name in "abc"]
-    assert [len(placement) for placement in greedy(cost, nodes, SETTINGS)] == [3]
+    nodes = [DeviceOffer(name, 74) for name in "abc"]
+    assert [len(placement) for placement in allocate_greedy(cost, nodes, SETTINGS)] == [3]
 
 
 def test_a_layer_that_no_node_can_hold() -> None:
@@ -82,17 +84,19 @@ def test_a_layer_that_no_node_can_hold() -> None:
         kv_bytes_per_token=(0,) * 4,
         splits=(1, 2, 3),
     )
-    assert greedy(cost, [NodeOffer(f"n{place}", 120) for place in range(9)], SETTINGS) == ()
+    assert (
+        allocate_greedy(cost, [DeviceOffer(f"n{place}", 120) for place in range(9)], SETTINGS) == ()
+    )
 
 
 @given(models(), offers(), st.randoms(use_true_random=False))
 def test_valid_and_independent_of_order(
-    cost: ModelCost, nodes: list[NodeOffer], shuffler: random.Random
+    cost: ModelCost, nodes: list[DeviceOffer], shuffler: random.Random
 ) -> None:
-    check(cost, nodes, greedy(cost, nodes, SETTINGS))
-    assert_order_does_not_matter(greedy, cost, nodes, shuffler)
+    check(cost, nodes, allocate_greedy(cost, nodes, SETTINGS))
+    assert_order_does_not_matter(allocate_greedy, cost, nodes, shuffler)
 
 
 def test_two_offers_of_one_node_are_refused() -> None:
     with pytest.raises(ValueError, match="same node"):
-        greedy(model(8), [NodeOffer("a", 10), NodeOffer("a", 20)], SHARES)
+        allocate_greedy(model(8), [DeviceOffer("a", 10), DeviceOffer("a", 20)], SHARES)

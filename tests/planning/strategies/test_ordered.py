@@ -3,8 +3,8 @@ from typing import Any
 
 import pytest
 
-from pxd.planning.model import ModelCost, NodeOffer, Placement, PlanSettings
-from pxd.planning.planner import plan_placement
+from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
+from pxd.planning.planner import plan_in_given_order
 from pxd.planning.result import PlanInputs
 from tests.planning.clusters import GIB, model_of
 from tests.planning.restated import Restated
@@ -15,10 +15,10 @@ HALVES = PlanSettings(weight_share=0.5, kv_share=0.5, min_kv_tokens=1)
 
 
 def in_order(
-    cost: ModelCost, nodes: Sequence[NodeOffer], settings: PlanSettings
+    cost: ModelCost, nodes: Sequence[DeviceOffer], settings: PlanSettings
 ) -> Placement | None:
     inputs = PlanInputs(model=cost, offers=tuple(nodes), settings=settings)
-    pipelines = plan_placement(inputs, [node.id for node in nodes]).pipelines
+    pipelines = plan_in_given_order(inputs, [node.id for node in nodes]).pipelines
     return pipelines[0].placement if pipelines else None
 
 
@@ -45,13 +45,17 @@ def test_water_filling_follows_its_definition(case: dict[str, Any], settings: Pl
 
 def test_the_first_node_pays_for_the_embedding_and_the_last_for_lm_head() -> None:
     cost = model_of(4, 1.0, embedding_bytes=2 * GIB, lm_head_bytes=GIB)
-    small, large = NodeOffer("small", 4 * GIB, 1.0), NodeOffer("large", 11 * GIB, 9.0)
+    small, large = DeviceOffer("small", 4 * GIB, 1.0), DeviceOffer("large", 11 * GIB, 9.0)
     assert in_order(cost, [large, small], HALVES) == (("large", 0, 3), ("small", 3, 4))
     assert in_order(cost, [small, large], HALVES) is None
 
 
 def test_compute_that_is_not_known_counts_as_the_mean() -> None:
-    nodes = [NodeOffer("a", 90 * GIB), NodeOffer("b", 90 * GIB, 30), NodeOffer("c", 90 * GIB, 10)]
+    nodes = [
+        DeviceOffer("a", 90 * GIB),
+        DeviceOffer("b", 90 * GIB, 30),
+        DeviceOffer("c", 90 * GIB, 10),
+    ]
     placement = in_order(model_of(12, 1.0), nodes, HALVES)
     assert placement == (("a", 0, 4), ("b", 4, 10), ("c", 10, 12))
 
@@ -60,7 +64,7 @@ def test_unequal_layers_are_cut_by_their_sizes() -> None:
     cost = model_of(
         5, layer_bytes=(5 * GIB, GIB, GIB, GIB, GIB), embedding_bytes=0, lm_head_bytes=0
     )
-    nodes = [NodeOffer("a", 10 * GIB, 1.0), NodeOffer("b", 8 * GIB, 1.0)]
+    nodes = [DeviceOffer("a", 10 * GIB, 1.0), DeviceOffer("b", 8 * GIB, 1.0)]
     assert in_order(cost, nodes, HALVES) == (("a", 0, 1), ("b", 1, 5))
 
 
@@ -72,4 +76,4 @@ def test_nodes_that_cannot_hold_the_model_in_this_order_or_have_no_layer_to_take
 
 def test_two_offers_of_one_node_are_refused() -> None:
     with pytest.raises(ValueError, match="same node"):
-        in_order(model(8), [NodeOffer("a", GIB), NodeOffer("a", GIB)], SHARES)
+        in_order(model(8), [DeviceOffer("a", GIB), DeviceOffer("a", GIB)], SHARES)

@@ -6,17 +6,17 @@ from itertools import combinations
 import pytest
 from msgspec.structs import replace
 
-from pxd.cluster.plan_acceptance import flaw
-from pxd.cluster.plan_memory import Reservations, all_reservations
+from pxd.cluster.plan_acceptance import find_plan_error
+from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.control.divide_kv import divide_kv
-from pxd.control.several_models import PlanRequest, plan_beside
-from pxd.planning.context import settings_for
+from pxd.control.several_models import PlanRequest, plan_models
+from pxd.planning.context import make_plan_settings
 from pxd.planning.forecast import forecast
 from pxd.planning.links import GroupPath, Link
-from pxd.planning.model import ModelCost, NodeOffer, Sharding, VisionCost, offer_id
-from pxd.planning.result import Basis, PlanInputs
-from pxd.planning.tensor_parallel.goal import GroupingGoal
+from pxd.planning.model import DeviceOffer, ModelCost, Sharding, VisionCost, make_device_id
+from pxd.planning.result import PlanInputs, ReplanInputs
+from pxd.planning.tensor_parallel.goal import TpConstraints
 from pxd.views.groups import explain_no_group
 from tests.specs import spec
 
@@ -34,14 +34,14 @@ MODEL = ModelCost(
 )
 
 
-def offer(id: str, gb: float, bandwidth: float = 100.0, **more: object) -> NodeOffer:
-    return replace(NodeOffer(id, int(gb * GB), 10.0, bandwidth), **more)
+def offer(id: str, gb: float, bandwidth: float = 100.0, **more: object) -> DeviceOffer:
+    return replace(DeviceOffer(id, int(gb * GB), 10.0, bandwidth), **more)
 
 
-def inputs_of(*offers: NodeOffer, model: ModelCost = MODEL, p90: float = 1e-4) -> PlanInputs:
+def inputs_of(*offers: DeviceOffer, model: ModelCost = MODEL, p90: float = 1e-4) -> PlanInputs:
     path, nodes = GroupPath(p90=p90, bandwidth=1.0), sorted({each.node for each in offers})
     links = tuple(Link(a, b, 2 * p90, 1.0, path) for a, b in combinations(nodes, 2))
-    return PlanInputs(model=model, offers=offers, settings=settings_for(model), links=links)
+    return PlanInputs(model=model, offers=offers, settings=make_plan_settings(model), links=links)
 
 
 def with_tp(inputs: PlanInputs, ranks: int) -> PlanInputs:
@@ -58,7 +58,7 @@ def test_the_gain_of_a_pair_follows_the_formula(p90: float) -> None:
 
 
 EQUAL = replace(MODEL, shardings=(("", Sharding(units=8, equal_only=True)),))
-GPUS = [offer(offer_id("box", n), 8, device=n) for n in range(4)]
+GPUS = [offer(make_device_id("box", n), 8, device=n) for n in range(4)]
 
 
 @pytest.mark.parametrize(
@@ -81,8 +81,8 @@ def test_who_holds_the_model(inputs: PlanInputs, expected: set[str]) -> None:
 
 def planned(inputs: PlanInputs) -> ModelPlan:
     empty = ModelPlan(name="m", spec=spec(layers=20, context=inputs.model.context))
-    request = PlanRequest(empty, Basis(inputs=inputs), grouping=GroupingGoal())
-    [made] = plan_beside([request], Reservations())
+    request = PlanRequest(empty, ReplanInputs(inputs=inputs), grouping=TpConstraints())
+    [made] = plan_models([request], BytesByDevice())
     return made
 
 
@@ -97,7 +97,7 @@ FIRST = {"ranks": 2, "fixed_layers": (0, 6)}
         ([offer("a", 9, **FIRST), offer("b", 1, ranks=2)], "a", "software and `--layers`"),
     ],
 )
-def test_tp_goes_with_fixed_layers(ranks: list[NodeOffer], first: str, why: str) -> None:
+def test_tp_goes_with_fixed_layers(ranks: list[DeviceOffer], first: str, why: str) -> None:
     made = planned(inputs_of(*ranks, offer("c", 17, fixed_layers=(6, 20))))
     assert [line.placement for line in made.pipelines] == [((first, 0, 6), ("c", 6, 20))]
     assert made.grouping
@@ -113,15 +113,15 @@ def test_plans_fit_their_devices_and_are_accepted(seed: int) -> None:
         offer(f"n{n}", draw.uniform(8, 22), draw.uniform(60, 120), ranks=2)
         for n in range(draw.randint(3, 5))
     ]
-    basis = Basis(inputs=inputs_of(*offers, model=model))
+    basis = ReplanInputs(inputs=inputs_of(*offers, model=model))
     empty = ModelPlan(name="m", spec=spec(layers=20, context=model.context))
-    [made] = plan_beside([PlanRequest(empty, basis, grouping=GroupingGoal())], Reservations())
-    usable = Reservations({each.id: each.memory for each in offers})
+    [made] = plan_models([PlanRequest(empty, basis, grouping=TpConstraints())], BytesByDevice())
+    usable = BytesByDevice({each.id: each.memory for each in offers})
     [made] = divide_kv([made], usable)
     assert any(stage.other_ranks for line in made.pipelines for stage in line.stages)
-    assert all_reservations([made], whole_cache=True) <= usable
-    assert flaw(Plan(Epoch(1, "n0", 1), (made,))) == ""
+    assert bytes_reserved_by_models([made], whole_cache=True) <= usable
+    assert find_plan_error(Plan(Epoch(1, "n0", 1), (made,))) == ""
     backwards = replace(basis.inputs, offers=tuple(reversed(offers)))
-    request = PlanRequest(empty, Basis(inputs=backwards), grouping=GroupingGoal())
-    [again] = plan_beside([request], Reservations())
+    request = PlanRequest(empty, ReplanInputs(inputs=backwards), grouping=TpConstraints())
+    [again] = plan_models([request], BytesByDevice())
     assert [line.id for line in again.pipelines] == [line.id for line in made.pipelines]

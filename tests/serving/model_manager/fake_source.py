@@ -8,7 +8,7 @@ import trio
 
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.cluster.records import HeldModel
+from pxd.cluster.records import ModelOnDisk
 from pxd.executors.protocol import ModelDescription
 from pxd.identity import NodeState
 from pxd.models.describe import describe_files
@@ -32,12 +32,12 @@ class FakeFetcher:
         self.directory = directory
         self.asked: list[tuple[Any, ...]] = []
         self.refuses: ModelError | None = None
-        self.own: dict[str, HeldModel] = {}
+        self.own: dict[str, ModelOnDisk] = {}
 
     def holders(self, name: str) -> list[str]:
         return ["anna"] if self.directory else []
 
-    def user_directories(self, name: str) -> dict[str, HeldModel]:
+    def user_directories(self, name: str) -> dict[str, ModelOnDisk]:
         return self.own
 
     async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:

@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.model_names import name_for
+from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import StageReport
 from pxd.identity import NodeState
@@ -64,7 +64,7 @@ class Models:
 class Node:
     def __init__(self, root: Path, *names: str) -> None:
         self.models = Models()
-        added = {name_for(source): source for source in names}
+        added = {shortest_unique_name(source): source for source in names}
         sources = {name: source for name, source in added.items() if name != source}
         state = NodeState(added=tuple(added), local_sources=sources)
         self.disk = Remembered(state)

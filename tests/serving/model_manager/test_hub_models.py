@@ -10,7 +10,7 @@ import trio
 
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.records import HeldModel, HubDownload, NodeRecord, StageReport
+from pxd.cluster.records import HubDownload, ModelOnDisk, NodeRecord, StageReport
 from pxd.executors.protocol import ModelRefused
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
@@ -129,7 +129,7 @@ async def test_a_download_waits_a_while_for_a_restarting_node(
     record = NodeRecord(
         id="ben",
         name="ben",
-        models=(HeldModel(NAME, layers=LAYERS, runs=((0, 2),)),),
+        models=(ModelOnDisk(NAME, layers=LAYERS, layer_ranges=((0, 2),)),),
         downloads=(HubDownload(NAME, "acme/tiny-GGUF", 1, 2, 1),),
     )
     members = {"ben": Member(record, "dead", trio.current_time(), 0)}

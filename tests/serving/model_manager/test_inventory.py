@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.records import HeldModel, ModelChoice, NodeRecord
+from pxd.cluster.records import ModelChoice, ModelOnDisk, NodeRecord
 from pxd.models.hub.hub_cache import RECEIPTS, repository_directory
 from pxd.models.store.files_digest import digest_files
 from pxd.models.store.library import ModelLibrary
@@ -29,10 +29,10 @@ class Record:
         nursery.start_soon(self.inventory.run)
 
     @property
-    def published(self) -> dict[str, HeldModel]:
+    def published(self) -> dict[str, ModelOnDisk]:
         return {model.name: model for model in self.view.record.models if model.name != "demo"}
 
-    async def now(self, *names: str) -> dict[str, HeldModel]:
+    async def now(self, *names: str) -> dict[str, ModelOnDisk]:
         sources = tuple((name, str(self.root / name)) for name in names)
         self.view.update(choice=ModelChoice(1, "a", names, sources=sources))
         self.view.changed.notify()
@@ -48,8 +48,8 @@ async def test_the_record_follows_what_is_here(
     tiny.with_name("broken").mkdir()
     [held] = (await record.now("tiny", "tiny", "broken", "absent")).values()
     assert (held.name, held.fingerprint, held.source) == ("tiny", digest_files(tiny), str(tiny))
-    assert (held.is_original, held.whole, held.own) == (True, True, 0)
-    assert held.external == du(*tiny.iterdir())
+    assert (held.is_original, held.is_complete, held.managed_bytes) == (True, True, 0)
+    assert held.external_bytes == du(*tiny.iterdir())
     write_model(tmp_path / "absent")
     await trio.sleep(RESCAN_S)
     assert "tools" in held.capabilities
@@ -99,15 +99,19 @@ async def test_what_came_from_other_nodes_is_a_copy(
     keep_part("tiny", source, tmp_path / "cache", frozenset())
     held = (await Record(tmp_path, nursery).now("tiny"))["tiny"]
     assert (held.fingerprint, held.is_original) == (digest_files(source), False)
-    assert (held.runs, held.external) == ((), 0)
-    assert held.own == du(*(path for path in tmp_path.glob("cache/**/*") if path.is_file()))
+    assert (held.layer_ranges, held.external_bytes) == ((), 0)
+    assert held.managed_bytes == du(
+        *(path for path in tmp_path.glob("cache/**/*") if path.is_file())
+    )
 
 
 def test_a_model_is_complete_if_copies_of_one_revision_have_all_layers_together() -> None:
     def complete(*copies: tuple[str, int, int]) -> bool:
         [model] = stored_models(
             NodeRecord(
-                id=f"{i}", name="n", models=(HeldModel("m", mark, layers=8, runs=((a, b),)),)
+                id=f"{i}",
+                name="n",
+                models=(ModelOnDisk("m", mark, layers=8, layer_ranges=((a, b),)),),
             )
             for i, (mark, a, b) in enumerate(copies)
         )

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from pxd.control.imagined_nodes import imagined_node
+from pxd.control.imagined_nodes import make_hypothetical_node
 from pxd.planning.machines import find_machine
 from pxd.serving.model_manager.converter import Converter
 from pxd.serving.model_manager.manager import ModelManager
@@ -31,7 +31,7 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
     monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
     monkeypatch.setattr("pxd.serving.model_manager.source.resolve_source", lambda name: name)
     cluster = view("a")
-    cluster.update(devices=imagined_node("a", find_machine(card)).devices)
+    cluster.update(devices=make_hypothetical_node("a", find_machine(card)).devices)
     configure(cluster, NAME, {"kv_bits": set_by_user})
     store_settings = AsyncMock()
     manager = ModelManager(

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from trio.testing import MockClock
 
-from pxd.cluster.model_choice import use
-from pxd.cluster.model_names import name_for, with_adapter
-from pxd.cluster.records import HeldModel
+from pxd.cluster.model_choice import pin_model
+from pxd.cluster.model_names import join_adapter, shortest_unique_name
+from pxd.cluster.records import ModelOnDisk
 from pxd.models.errors import ModelError
 from pxd.models.store.files_digest import digest_files
 from pxd.serving.cluster import Cluster
@@ -23,8 +23,8 @@ def anna(tmp_path: Path) -> Cluster:
     members: dict[str, object] = {}
     anna, ben = view("anna", members), view("ben", members)
     source = write_random(tmp_path / "anna" / "tiny")
-    choice = use(anna.choice, "anna", "tiny", str(source))
-    anna.update(choice=choice, models=(HeldModel("tiny", digest_files(source), True),))
+    choice = pin_model(anna.choice, "anna", "tiny", str(source))
+    anna.update(choice=choice, models=(ModelOnDisk("tiny", digest_files(source), True),))
     ben.update(choice=choice)
     return anna
 
@@ -66,19 +66,21 @@ async def test_other_files_and_other_owners_get_other_names(
 @pytest.mark.parametrize("typed", ["qwen3:8b", "unsloth/Qwen3-8B-GGUF:Q4_K_M"])
 async def test_a_model_is_called_as_it_was_first_pulled(anna: Cluster, typed: str) -> None:
     file = "/hub/models--unsloth--Qwen3-8B-GGUF/snapshots/abc/Qwen3-8B-Q4_K_M.gguf"
-    anna.local_sources[name_for(file)] = file  # as the inventory names a running download
+    anna.local_sources[shortest_unique_name(file)] = (
+        file  # as the inventory names a running download
+    )
     async with assign_name(anna, file, typed=typed) as name:
         assert (name, anna.local_sources) == (typed, {typed: file})
-    anna.update(choice=use(anna.choice, "anna", typed, file))
+    anna.update(choice=pin_model(anna.choice, "anna", typed, file))
     async with assign_name(anna, file, typed="unsloth/Qwen3-8B-GGUF") as name:
         assert name == typed
-    assert await name_of(anna, name_for(file)) == typed
+    assert await name_of(anna, shortest_unique_name(file)) == typed
 
 
 async def test_a_hub_model_that_another_node_has_keeps_its_name(
     anna: Cluster, ben: Cluster
 ) -> None:
-    anna.update(models=(HeldModel("Qwen3-8B", "m", source="Qwen/Qwen3-8B"),))
+    anna.update(models=(ModelOnDisk("Qwen3-8B", "m", source="Qwen/Qwen3-8B"),))
     assert await name_of(ben, "Qwen/Qwen3-8B") == "Qwen3-8B"
     assert await name_of(ben, "acme/Qwen3-8B") == "acme/Qwen3-8B"
 
@@ -91,16 +93,16 @@ async def test_what_cannot_be_served_leaves_no_name_behind(ben: Cluster) -> None
 
 
 async def test_a_model_with_an_adapter_is_called_as_the_adapter(ben: Cluster) -> None:
-    asked = with_adapter("Qwen/Qwen3-8B", "/home/ben/runs/sql")
+    asked = join_adapter("Qwen/Qwen3-8B", "/home/ben/runs/sql")
     assert await name_of(ben, asked) == "sql"
     assert ben.local_sources == {
         "Qwen3-8B": "Qwen/Qwen3-8B",
-        "sql": with_adapter("Qwen3-8B", "/home/ben/runs/sql"),
+        "sql": join_adapter("Qwen3-8B", "/home/ben/runs/sql"),
     }
     assert await name_of(ben, asked) == "sql"
     # The case of a path matters, and so does the model.
     assert await name_of(ben, asked.replace("runs", "RUNS")) == "RUNS/sql"
-    assert await name_of(ben, with_adapter("tiny", "/home/ben/runs/sql")) == "ben/runs/sql"
+    assert await name_of(ben, join_adapter("tiny", "/home/ben/runs/sql")) == "ben/runs/sql"
     async with assign_name(ben, asked, "sql.2") as name:
         assert name == "sql.2"
     with pytest.raises(ModelError, match="tiny is already the name of"):

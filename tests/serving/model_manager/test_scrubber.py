@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from pxd.cluster.records import HeldModel
+from pxd.cluster.records import ModelOnDisk
 from pxd.models.store.chunks import ChunkedFile
 from pxd.models.store.integrity import scrub_weights
 from pxd.models.store.library import ModelLibrary
@@ -46,7 +46,7 @@ async def test_silent_damage_is_named_and_repaired(
         events.append(name)
 
     cluster = view("a", clock=lambda: time.time() + scrubber.SCRUB_AFTER_S + 60)
-    cluster.update(models=(HeldModel("copy", layers=4, runs=((0, 4),)),))
+    cluster.update(models=(ModelOnDisk("copy", layers=4, layer_ranges=((0, 4),)),))
     peers: Any = Peers()
     models = ModelSource(cluster, library, peers, peers, peers)
     with trio.fail_after(30), trio.CancelScope() as scope:

@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from pxd.cluster.membership.member_list import Member
-from pxd.cluster.model_names import with_adapter
+from pxd.cluster.model_names import join_adapter
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.cluster.records import Device, HeldModel, ModelChoice, NodeRecord
+from pxd.cluster.records import Device, ModelChoice, ModelOnDisk, NodeRecord
 from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import describe_files
 from pxd.models.errors import CodeRefused, DiskFull, ModelError, NoSuchModel
@@ -338,7 +338,7 @@ async def test_the_directory_of_another_node_counts_more_than_what_came_from_it(
     fetcher = FakeFetcher(there)
     source = Source(nursery, tmp_path, fetcher)
     await source.specs.describe(name)
-    fetcher.own = {"anna": HeldModel(name, digest_files(there), True)}
+    fetcher.own = {"anna": ModelOnDisk(name, digest_files(there), True)}
     assert await source.models.choose(name) == source.library.identify(name, there)
     assert (source.described, fetcher.asked) == ([old], [(name, "", digest_files(there))])
 
@@ -379,7 +379,7 @@ async def test_a_model_that_only_other_nodes_may_run_gets_its_adapter(
     names = {f"model.layers.0.self_attn.q_proj.{part}": size for part, size in shapes.items()}
     write_peft(tmp_path / "sql", names)
     source = Source(nursery, tmp_path, FakeFetcher(None))
-    source.cluster.local_sources["sql"] = with_adapter("demo", str(tmp_path / "sql"))
+    source.cluster.local_sources["sql"] = join_adapter("demo", str(tmp_path / "sql"))
     with pytest.raises(ExecutorError, match="not with this executor"):
         await source.specs.check("sql")
     other = Member(NodeRecord(id="b", name="b", seniority=2, software="other"), "alive", 0, 0)
@@ -391,7 +391,7 @@ async def test_a_model_that_only_other_nodes_may_run_gets_its_adapter(
 async def test_a_gguf_model_takes_no_adapter(nursery: trio.Nursery, tmp_path: Path) -> None:
     models = Source(nursery, tmp_path, FakeFetcher(None)).models
     with pytest.raises(ModelError, match="--adapter needs the model's safetensors"):
-        await models.locate(with_adapter("acme/other-GGUF:Q4_K_M", str(tmp_path)))
+        await models.locate(join_adapter("acme/other-GGUF:Q4_K_M", str(tmp_path)))
 
 
 async def test_a_copy_with_an_adapter_outlives_its_original(
@@ -402,7 +402,7 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     names = {f"model.layers.0.self_attn.q_proj.{part}": size for part, size in shapes.items()}
     write_peft(adapter, names)
     source = Source(nursery, tmp_path, FakeFetcher(None))
-    source.cluster.local_sources["sql"] = with_adapter("demo", str(adapter))
+    source.cluster.local_sources["sql"] = join_adapter("demo", str(adapter))
     made = await source.models.choose("sql")
     await source.specs.describe("sql")
     [_, copy] = source.described
@@ -414,6 +414,6 @@ async def test_a_copy_with_an_adapter_outlives_its_original(
     assert (await source.specs.describe("sql")).revision == made
     shutil.rmtree(adapter)
     assert await source.models.choose("sql") == made
-    source.cluster.local_sources["own"] = with_adapter("own", str(adapter))
+    source.cluster.local_sources["own"] = join_adapter("own", str(adapter))
     with pytest.raises(ModelError, match="there is no model 'own'"):
         await source.models.choose("own")

@@ -46,7 +46,7 @@ class Seen:
     state: str = "alive"
 
     @property
-    def live(self) -> bool:
+    def is_live(self) -> bool:
         return self.state == "alive"
 
 
@@ -569,7 +569,9 @@ async def test_model_settings_from_both_sides_of_a_partition_reach_all_disks(
     house.hub.cut("c", "b")
     for node, model in (("a", "one"), ("b", "two")):
         values = {"system": model * 30_000}
-        change = partial(SettingsTable.changed, now=1e3, model=model, values=values, aliases={})
+        change = partial(
+            SettingsTable.with_changes, now=1e3, model=model, values=values, aliases={}
+        )
         await house.controls[node].change_model_settings(change)
     assert not house.agreed()
     house.hub.heal("a", "b")

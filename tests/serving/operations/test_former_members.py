@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.former_members import former_member, merge
+from pxd.cluster.former_members import make_former_member, merge
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import MAX_FORMER_MEMBERS, NodeRecord
 from pxd.serving.operations.access_control import AccessError
@@ -72,8 +72,10 @@ async def test_a_machine_that_went_while_this_node_was_off(
 
 
 def test_the_list_is_bounded_and_keeps_the_dead() -> None:
-    stopped = [former_member(NodeRecord(id=str(n), name="x"), "left", 0, 9 + n) for n in range(99)]
-    kept = merge([former_member(BEN, "dead", 3, 1), *stopped], [], (), 999)
+    stopped = [
+        make_former_member(NodeRecord(id=str(n), name="x"), "left", 0, 9 + n) for n in range(99)
+    ]
+    kept = merge([make_former_member(BEN, "dead", 3, 1), *stopped], [], (), 999)
     assert len(kept) == MAX_FORMER_MEMBERS
     assert {"B", "98"} <= {each.id for each in kept}
 
@@ -82,7 +84,7 @@ def test_a_machine_that_is_banned_or_set_up_anew_is_not_missed() -> None:
     def at(peer: str, host: int) -> NodeRecord:
         return NodeRecord(id=peer, name="ben", addresses=(f"/ip4/10.0.0.{host}/tcp/1/p2p/{peer}",))
 
-    dead = [former_member(at("old", 1), "dead", 0, 1)]
+    dead = [make_former_member(at("old", 1), "dead", 0, 1)]
     assert merge(dead, [], {"old"}, 2) == ()
     assert [each.state for each in merge(dead, [at("new", 1)], (), 2)] == ["forgotten"]
     assert [each.state for each in merge(dead, [at("namesake", 2)], (), 2)] == ["dead"]

@@ -77,7 +77,7 @@ class Nodes:
         self.handlers[self.serving, method.name] = handler
 
     async def call(self, peer: str, method: Any, request: Any, *, timeout: float) -> Any:
-        if not self.members[peer].live:
+        if not self.members[peer].is_live:
             raise NetworkError("it is gone")
         return await self.handlers[peer, method.name]("anna", request)
 

@@ -11,8 +11,8 @@ import trio
 import trio.testing
 
 from pxd import identity
-from pxd.cluster.model_choice import ChoiceError, latest_choice, stop, use
-from pxd.cluster.records import MAX_CHOSEN, HeldModel, ModelChoice, NodeRecord
+from pxd.cluster.model_choice import ChoiceError, latest_choice, pin_model, unpin_model
+from pxd.cluster.records import MAX_CHOSEN, ModelChoice, ModelOnDisk, NodeRecord
 from pxd.models.errors import ModelError
 from pxd.models.store.files_digest import digest_files
 from pxd.serving.operations.served_models import (
@@ -32,10 +32,10 @@ NOTHING = latest_choice([None], max_count(NOW))
 
 
 def test_the_latest_choice_counts() -> None:
-    first = use(NOTHING, "a", "one", only=True)
-    second = use(first, "b", "two", only=True)
+    first = pin_model(NOTHING, "a", "one", only=True)
+    second = pin_model(first, "b", "two", only=True)
     assert latest_choice([second, None, first], max_count(NOW)) == second
-    assert use(second, "c", "two", only=True) == second
+    assert pin_model(second, "c", "two", only=True) == second
 
 
 def test_a_member_cannot_make_the_last_choice_of_all() -> None:
@@ -44,39 +44,39 @@ def test_a_member_cannot_make_the_last_choice_of_all() -> None:
     absurd = ModelChoice(MAX_COUNT, "mallory", ("bad",))
     driven = ModelChoice(most, "mallory", ("bad",))
     assert latest_choice([absurd, driven], most) == driven
-    mine = use(driven, "a", "good", only=True)
+    mine = pin_model(driven, "a", "good", only=True)
     assert latest_choice([absurd, driven, mine], max_count(NOW + 0.001)) == mine
 
 
 def test_models_beside_each_other_and_in_place_of_each_other() -> None:
-    both = use(use(NOTHING, "a", "demo"), "a", "org/two")
+    both = pin_model(pin_model(NOTHING, "a", "demo"), "a", "org/two")
     assert (both.names, both.outgoing) == (("demo", "org/two"), ())
-    assert use(both, "b", "demo") == both
-    only = use(both, "a", "three", only=True)
+    assert pin_model(both, "b", "demo") == both
+    only = pin_model(both, "a", "three", only=True)
     assert (only.names, only.outgoing) == (("three",), ("demo", "org/two"))
-    back = use(only, "a", "demo")
+    back = pin_model(only, "a", "demo")
     assert (back.names, back.outgoing) == (("three", "demo"), ("org/two",))
-    left = stop(back, "a", "org/two")
+    left = unpin_model(back, "a", "org/two")
     assert (left.names, left.outgoing) == (("three", "demo"), ())
-    none = stop(stop(left, "a", "three"), "a", "demo")
+    none = unpin_model(unpin_model(left, "a", "three"), "a", "demo")
     assert (none.stamp, none.names) == (both.stamp + 5, ())
     with pytest.raises(ChoiceError, match="available: none"):
-        stop(none, "a", "demo")
+        unpin_model(none, "a", "demo")
 
 
 def test_whoever_stops_the_new_model_gets_no_old_one_instead() -> None:
-    only = use(NOTHING, "a", "one", only=True)
-    assert stop(only, "a", "one").outgoing == ()
+    only = pin_model(NOTHING, "a", "one", only=True)
+    assert unpin_model(only, "a", "one").outgoing == ()
 
 
 def test_there_is_an_end_to_how_many_are_chosen() -> None:
     choice = NOTHING
     for number in range(MAX_CHOSEN):
-        choice = use(choice, "a", f"m{number}")
+        choice = pin_model(choice, "a", f"m{number}")
     with pytest.raises(ChoiceError, match="at most"):
-        use(choice, "a", "one-more")
-    assert use(choice, "a", "one-more", only=True).names == ("one-more",)
-    record = NodeRecord(id="a", name="a", choice=use(choice, "a", "x", only=True))
+        pin_model(choice, "a", "one-more")
+    assert pin_model(choice, "a", "one-more", only=True).names == ("one-more",)
+    record = NodeRecord(id="a", name="a", choice=pin_model(choice, "a", "x", only=True))
     again = msgspec.msgpack.decode(msgspec.msgpack.encode(record), type=NodeRecord)
     assert again == record
 
@@ -171,7 +171,7 @@ async def test_the_option_names_a_directory_that_another_machine_has_elsewhere(
     here = write_random(tmp_path / "ben" / "tiny", seed=seed)
     choice = ModelChoice(3, "b", ("tiny",), (), (("tiny", str(there)),))
     node = Node(choice, asked=str(here))
-    node.records.update(models=(HeldModel("tiny", digest_files(there)),))
+    node.records.update(models=(ModelOnDisk("tiny", digest_files(there)),))
     node.served_models.on_change()
     assert node.chosen == choice
     nursery.start_soon(node.served_models.run)

@@ -60,7 +60,7 @@ class Groups(ServingCluster):
 
     async def serves(self) -> None:
         with trio.fail_after(60):
-            await self.until(lambda: pipeline_status(self.pipeline, self.members).ready)
+            await self.until(lambda: pipeline_status(self.pipeline, self.members).is_ready)
 
     def report(self, name: str) -> StageReport:
         return self.members[name].record.stages[0]
@@ -238,10 +238,10 @@ async def test_a_group_refuses_a_path_that_plans_must_not_use(
         assert context_limits(model, cluster.members).advertised == 128, "the least of all ranks"
         await cluster.until(lambda: "failed" in pipeline_status(pipeline, cluster.members).states)
         assert f"its group cannot be linked: {why}" in explain_stages(
-            pipeline_status(pipeline, cluster.members).unready
+            pipeline_status(pipeline, cluster.members).unready_stages
         )
         await cluster.kill("b")
-        assert pipeline_status(pipeline, cluster.members).lost
+        assert pipeline_status(pipeline, cluster.members).is_lost
 
 
 @pytest.mark.parametrize(
@@ -261,4 +261,4 @@ def test_a_group_has_the_state_of_the_rank_that_it_waits_for(
         report = StageReport(model="m", pipeline="p", start=0, end=LAYERS, state=own)
         member.record = replace(member.record, stages=(report,))
     found = pipeline_status(PipelinePlan("p", (pair("ab"),)), members)
-    assert (found.states, explain_stages(found.unready)[0]) == ((state,), named)
+    assert (found.states, explain_stages(found.unready_stages)[0]) == ((state,), named)

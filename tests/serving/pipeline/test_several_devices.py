@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.pipeline_status import pipeline_status
-from pxd.cluster.plan_acceptance import flaw
+from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.serving.requests.generation import Generation, Sampling
 from pxd.serving.requests.routing.candidates import candidates_of
 from pxd.wire import CopyDone
@@ -20,7 +20,7 @@ from tests.serving.prompts import ask, expected, prompt
 async def test_a_pipeline_goes_through_any_devices(devices: str, clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         plan = cluster.publish(*devices.split())
-        assert not flaw(plan)
+        assert not find_plan_error(plan)
         await cluster.ready(plan)
         [pipeline] = plan.models[0].pipelines
         for name, node in cluster.nodes.items():

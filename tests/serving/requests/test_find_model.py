@@ -17,7 +17,10 @@ async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
     await set_revision(cluster, "red", Revision("weights", "", "files"))
     with pytest.raises(UnknownModel):
         find_model(cluster, "red")
-    models = (FormerModel("red", "acme/red", whole=True), FormerModel("removed", "", whole=True))
+    models = (
+        FormerModel("red", "acme/red", is_complete=True),
+        FormerModel("removed", "", is_complete=True),
+    )
     cluster.update(former_members=(FormerMember("c", 0, "dead", 0.0, models=models),))
     assert find_model(cluster, "acme/red") == "red"
     with pytest.raises(UnknownModel):

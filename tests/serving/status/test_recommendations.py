@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from pxd.cluster.records import Device, NodeRecord
-from pxd.control.imagined_nodes import imagined_node
+from pxd.control.imagined_nodes import make_hypothetical_node
 from pxd.models.catalog import catalog
 from pxd.planning.machines import find_machine
 from pxd.serving.status import recommendations
@@ -54,7 +54,9 @@ def test_the_most_capable_that_fit_and_are_fast_come_first() -> None:
     ],
 )
 def test_the_first_choice_is_what_owners_run(hardware: str, expected: tuple[str, str, int]) -> None:
-    first, *_ = recommend({"a": Member(imagined_node("a", find_machine(hardware), ram_gib=64))})
+    first, *_ = recommend(
+        {"a": Member(make_hypothetical_node("a", find_machine(hardware), ram_gib=64))}
+    )
     assert (first.name, first.quantization, first.kv_bits) == expected
     assert first.context >= 65_536
 

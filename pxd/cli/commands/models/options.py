@@ -8,7 +8,7 @@ import typer
 
 from pxd.cli.commands.node.start import resolve_model
 from pxd.cli.options import UsageError
-from pxd.cluster.model_names import with_adapter, without_affixes
+from pxd.cluster.model_names import join_adapter, normalize_model_name
 from pxd.cluster.model_settings import MIN_CONTEXT
 from pxd.wire import MAX_CONTEXT
 
@@ -43,14 +43,14 @@ def resolved_model(name: str, adapter: str | None = None) -> str:
     try:
         model = resolve_model(name)
         # Ollama's users write hf.co/OWNER/NAME:latest.
-        model = model if model.startswith("/") else without_affixes(model)
+        model = model if model.startswith("/") else normalize_model_name(model)
         if adapter:
             adapter = resolve_model(adapter)
     except ValueError as error:
         raise UsageError(str(error)) from error
     if adapter and "/" not in adapter:
         raise UsageError(f"--adapter: {adapter!r} is neither a directory nor a Hugging Face id")
-    return with_adapter(model, adapter) if adapter else model
+    return join_adapter(model, adapter) if adapter else model
 
 
 def known_model(name: str) -> str:

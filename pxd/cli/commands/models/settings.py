@@ -29,7 +29,7 @@ from pxd.cli.options import (
     with_examples,
 )
 from pxd.cli.output import screen_width, show
-from pxd.cluster.model_settings import FIELDS, checked_values
+from pxd.cluster.model_settings import FIELDS, validate_settings
 from pxd.views.formats import clean, clean_output
 from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
 from pxd.views.operation_types import SettingsChange, SettingsView
@@ -108,7 +108,7 @@ def set_settings(
     if context is not None:
         values["context"] = context_tokens(context) or None
     try:
-        checked_values(values, lambda field: f"--{_option_name(field)}")
+        validate_settings(values, lambda field: f"--{_option_name(field)}")
     except ValueError as error:
         raise UsageError(str(error)) from error
     values = dict.fromkeys(_unset_fields(unset or [])) | values
@@ -145,7 +145,7 @@ def _build_signature() -> inspect.Signature:
         if all(name != parameter.name for parameter in declared):
             is_choice = isinstance(field.type, LiteralType)
             kind = type(field.type.values[0]) if is_choice else _NUMBERS[type(field.type)]  # type: ignore[attr-defined]
-            help = f"{field.setting.label}: {field.allowed}."
+            help = f"{field.setting.label}: {field.allowed_values_text}."
             flags = _FLAGS.get(name, ())
             option = typer.Option(*flags, metavar="VALUE" if is_choice else "N", help=help)
             hint = Annotated[kind | None, option]  # type: ignore[valid-type]

@@ -22,7 +22,7 @@ from pxd.cli.commands.node import welcome
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import data_dir_of_environment
 from pxd.cli.options import PlainHelp, UsageError, fail, with_examples
-from pxd.cluster.model_names import without_affixes
+from pxd.cluster.model_names import normalize_model_name
 from pxd.cluster.model_settings import ModelSettings
 from pxd.process import log_output, open_files, self_restart
 from pxd.settings import (
@@ -252,7 +252,7 @@ def resolve_model(value: str) -> str:
         return str(path.resolve())
     if value.endswith(GGUF) and path.is_file():
         return str(path.absolute())
-    is_file = value.endswith(GGUF) and ":" not in without_affixes(value)
+    is_file = value.endswith(GGUF) and ":" not in normalize_model_name(value)
     if not value or value.startswith((".", "~", "/")) or is_file:
         raise ValueError(f"no such directory or GGUF file: {value!r}")
     return value

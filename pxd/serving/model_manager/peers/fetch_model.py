@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import trio
 
-from pxd.cluster.records import HeldModel
+from pxd.cluster.records import ModelOnDisk
 from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.store import model_store
@@ -75,11 +75,13 @@ class PeerFetcher:
         peers = [
             peer
             for peer, member in self._cluster.members.items()
-            if member.live and peer != self._network.peer_id and member.record.offers(name)
+            if member.is_live
+            and peer != self._network.peer_id
+            and member.record.can_send_model(name)
         ]
         return sorted(peers, key=lambda peer: (peer != leader, peer))
 
-    def user_directories(self, name: str) -> dict[str, HeldModel]:
+    def user_directories(self, name: str) -> dict[str, ModelOnDisk]:
         """Return the other members on which a user keeps a directory of that name, with its
         contents."""
         return {

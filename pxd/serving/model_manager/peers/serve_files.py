@@ -62,7 +62,7 @@ class FileServer:
 
     async def _files(self, name: str) -> SharedFiles:
         """Return the model's current files. Raises `CallFailed`."""
-        if not self._cluster.record.offers(name):
+        if not self._cluster.record.can_send_model(name):
             raise CallFailed("not-here", "this node has no such model")
         async with self._opening:
             try:

@@ -13,7 +13,7 @@ from pxd.chat.embedding_inputs import InputTokens
 from pxd.chat.tokenization.tokenizer import MAX_TOKENS, PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from pxd.models.pooling import EmbeddingConfig
-from pxd.planning.model import EncoderTask, encoder_of
+from pxd.planning.model import EncoderTask, encoder_task_from_capabilities
 from pxd.serving.requests.generation import Generation, InvalidRequest, Prompt, TextPair
 from pxd.wire import Embed, EncoderPass, Task
 
@@ -53,7 +53,11 @@ def check_capability(model: str, capabilities: Collection[str], asked: str) -> N
     Empty `capabilities` are unknown, and pass.
     """
     if capabilities and asked:
-        check_task(model, encoder_of(capabilities), encoder_of([asked]))
+        check_task(
+            model,
+            encoder_task_from_capabilities(capabilities),
+            encoder_task_from_capabilities([asked]),
+        )
 
 
 def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generation) -> None:

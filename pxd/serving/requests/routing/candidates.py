@@ -28,7 +28,9 @@ def _check_images(model: ModelPlan, states: list[PipelineStatus], members: Membe
     if why := stages_without_images(model, members):
         raise InvalidRequest(cannot_see(model.name, why), param="messages")
     if not any(state.capabilities.takes_images for state in states):
-        reasons = " | ".join(explain_stages(state.unready) for state in states if not state.ready)
+        reasons = " | ".join(
+            explain_stages(state.unready_stages) for state in states if not state.is_ready
+        )
         raise NotReady(f"model {model.name} is not ready for images: {reasons}")
 
 
@@ -66,7 +68,7 @@ def candidates_of(
     if has_images:
         usable = [state for state in states if state.capabilities.takes_images]
     else:
-        usable = [state for state in states if state.ready]
+        usable = [state for state in states if state.is_ready]
     # Avoid a pipeline with a self-test warning if another that fits has none.
     avoid_warnings = any(not state.warning and _fits(state, tokens) for state in usable)
     candidates = []

@@ -8,7 +8,7 @@ import httpx
 import msgspec
 import pytest
 
-from pxd.cluster.records import HeldModel
+from pxd.cluster.records import ModelOnDisk
 from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file
 
@@ -16,7 +16,7 @@ from tests.cli.tools import pxd, write_daemon_file
 @pytest.fixture(autouse=True)
 def running(server: LiveServer, default_instance: Path) -> None:
     write_daemon_file(default_instance, server.url)
-    server.daemon.access.view.update(models=(HeldModel("other"),))
+    server.daemon.access.view.update(models=(ModelOnDisk("other"),))
 
 
 def shown(name: str) -> dict[str, list[str]]:
@@ -76,7 +76,7 @@ def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> 
     assert ask("Coder:latest") == 200
     assert "coder no longer refers to demo" in pxd("set", "other", "--alias", "coder").stdout
     assert (ask("coder"), ask("demo")) == (403, 200)
-    server.daemon.access.view.update(models=(HeldModel("coder"), HeldModel("other")))
+    server.daemon.access.view.update(models=(ModelOnDisk("coder"), ModelOnDisk("other")))
     assert server.daemon.model_settings.resolve("coder") == "coder"
     assert server.daemon.model_settings.aliases_of("other") == []
 

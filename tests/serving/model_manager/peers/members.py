@@ -7,7 +7,7 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from pxd.cluster.records import HeldModel, NodeRecord
+from pxd.cluster.records import ModelOnDisk, NodeRecord
 from pxd.models.store.library import ModelLibrary
 from pxd.serving.model_manager.peers.fetch_model import PeerFetcher
 from pxd.serving.model_manager.peers.serve_files import FileServer
@@ -73,7 +73,7 @@ class Members:
 
     def announce(self, name: str, model: str = MODEL) -> None:
         member = self.members[name]
-        member.record = replace(member.record, models=(HeldModel(model, "mark"),))
+        member.record = replace(member.record, models=(ModelOnDisk(model, "mark"),))
 
     def give(self, name: str, directory: Path) -> None:
         """`directory` is the model at this node, and nowhere else."""
