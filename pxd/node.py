@@ -32,14 +32,14 @@ from pxd.executors.client.devices import store_speeds
 from pxd.executors.client.executor_choice import software
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import UNUSED_GPU
-from pxd.p2p.address.address_book import has_met_others
+from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.address.announced import parse_announced
 from pxd.p2p.address.link_ends import parse_trusted_links
-from pxd.p2p.address.multiaddrs import for_tickets
+from pxd.p2p.address.multiaddrs import select_ticket_addresses
 from pxd.p2p.gossip import Gossip, GossipEvent
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
-from pxd.p2p.transport.tcp import endpoint
+from pxd.p2p.transport.listeners import choose_endpoint
 from pxd.page.routes import page_routes
 from pxd.process import log_output
 from pxd.process.notify import announced, notify
@@ -146,7 +146,7 @@ class Node:
             node_seed=who.node_seed,
             new_seed=who.new_seed,
             cluster_key=who.ring.key,
-            listen=endpoint(settings.listen, DEFAULT_LISTEN),
+            listen=choose_endpoint(settings.listen, DEFAULT_LISTEN),
             mdns=settings.mdns,
             peers_file=settings.files.peers,
             join=who.join,
@@ -311,7 +311,7 @@ class Node:
 
     async def _start_http(self, closing: trio.Event, done: trio.Event) -> None:
         """Start the HTTP server. It shuts down when `closing` is set, and then sets `done`."""
-        http = endpoint(self.settings.http, DEFAULT_HTTP)
+        http = choose_endpoint(self.settings.http, DEFAULT_HTTP)
         app = create_app(self, page_routes)
         tls = startup.tls_context(self.settings)
         server = partial(
@@ -398,7 +398,7 @@ class Node:
         """Return the text with which another machine can join; it contains the cluster key."""
         ring = self.access.ring
         network = self.network
-        addresses = (*for_tickets(network.addresses()), *network.circuit_addresses())
+        addresses = (*select_ticket_addresses(network.addresses()), *network.circuit_addresses())
         return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation))
 
     async def started(self) -> Started:
@@ -438,7 +438,7 @@ class Node:
 
     async def join(self, ticket: identity.Ticket) -> None:
         """Move this running node to the ticket's cluster."""
-        alone = not has_met_others(self.settings.files.peers)
+        alone = not has_saved_peers(self.settings.files.peers)
         await self.access.adopt_ticket(ticket, alone=alone and not self.network.peers())
         self.network.join(ticket.addresses)
 
@@ -579,7 +579,7 @@ class Node:
         """Publish new addresses when they change, as laptops move between networks."""
         while True:
             with trio.move_on_after(ADDRESSES_EVERY_S):
-                await self.network.wait_moved()
+                await self.network.wait_for_network_change()
             self._publish_addresses()
 
     def _publish_addresses(self) -> None:
@@ -593,7 +593,7 @@ class Node:
 
     async def _on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         if isinstance(frame, Filler):  # part of a bandwidth measurement
-            self._link_prober.meter.arrived(peer, frame)
+            self._link_prober.meter.on_filler_frame(peer, frame)
         elif isinstance(frame, Weights):
             self._model_manager.receiver.arrived(peer, frame, body)
         else:

@@ -17,7 +17,7 @@ from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import Device
-from pxd.p2p.address.address_book import has_met_others
+from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.transport.noise import peer_id_of
 from pxd.serving.operations.access_control import (
     read_api_keys,
@@ -166,7 +166,7 @@ def identify_anew(settings: Settings) -> StoredIdentity:
 def _identify(settings: Settings) -> StoredIdentity:
     files = settings.files
     ticket = identity.Ticket.parse(settings.join) if settings.join else None
-    alone = not has_met_others(files.peers)
+    alone = not has_saved_peers(files.peers)
     ring = identity.read_keyring(files.cluster_key, ticket, alone=alone)
     bans = read_bans(files.bans)
     api_keys = read_api_keys(files.api_keys)

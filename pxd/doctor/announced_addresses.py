@@ -11,7 +11,7 @@ from pxd.doctor import findings
 from pxd.doctor.facts import Facts
 from pxd.doctor.findings import Finding
 from pxd.doctor.reachability import OUTCOME_WORDS, DialBackReport
-from pxd.p2p.address.announced import AnnouncedAddress, data_port_at, parse_announced
+from pxd.p2p.address.announced import AnnouncedAddress, parse_announced, resolve_data_port
 from pxd.p2p.address.multiaddrs import Address
 from pxd.views.formats import listed
 
@@ -39,7 +39,7 @@ def _check_address(
         return findings.note("announce", f"it announces {address}; no other node has tested it")
     listen_port, data_port = facts.ports
     # The outside port at which peers will look for the data port.
-    public_data_port = data_port_at(address.port, listen_port, data_port)
+    public_data_port = resolve_data_port(address.port, listen_port, data_port)
     forward = f"forward TCP {public_data_port} of {address.host} to port {data_port} here"
     connected_names = [name for name, result in results.items() if result.listen == "ok"]
     if not connected_names:

@@ -52,7 +52,7 @@ from pxd.executors.client.devices import measure_first, measure_for_gguf
 from pxd.executors.client.executor_choice import with_preferred
 from pxd.executors.client.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.p2p.address.local_network_privacy import is_denied
+from pxd.p2p.address.local_network_privacy import is_local_network_denied
 from pxd.p2p.address.own_addresses import local_addresses
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.clock_offset import CLOCK, ClockProber
@@ -226,7 +226,7 @@ class Doctor:
 
 def _check_local_network() -> list[Finding]:
     """Report if macOS denies local network access, which explains any failure of multicast."""
-    return local_network.denied(interfaces()) if is_denied() else []
+    return local_network.denied(interfaces()) if is_local_network_denied() else []
 
 
 def _ports(listen: int, data: int) -> list[Port]:

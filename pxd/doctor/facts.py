@@ -15,7 +15,7 @@ from pxd.p2p.address.own_addresses import LocalAddress, Medium, local_addresses
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.nat.dial_back import direct
+from pxd.p2p.nat.dial_back import drop_relayed_addresses
 from pxd.planning.links import GroupPath
 from pxd.settings import Settings
 from pxd.views.formats import unique_names
@@ -85,7 +85,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
 def hosts_of(record: NodeRecord) -> set[str]:
     """Return the IP addresses of a node itself, without those of its relays."""
-    return {address.host for address in parse_peer_addresses(record.id, direct(record.addresses))}
+    return {
+        address.host
+        for address in parse_peer_addresses(record.id, drop_relayed_addresses(record.addresses))
+    }
 
 
 def interfaces() -> tuple[LocalAddress, ...]:
@@ -100,7 +103,7 @@ def interfaces() -> tuple[LocalAddress, ...]:
 
 def is_inner(interface: LocalAddress) -> bool:
     """Whether an interface is a tunnel, or on a network inside this machine."""
-    return interface.inside or interface.medium is Medium.TUNNEL
+    return interface.is_host_internal or interface.medium is Medium.TUNNEL
 
 
 def _group_path(record: NodeRecord, peer: str) -> GroupPath:

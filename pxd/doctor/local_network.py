@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pxd.doctor import findings
 from pxd.doctor.facts import is_inner
 from pxd.doctor.findings import Finding
-from pxd.p2p.address.local_network_privacy import DENIED, REMEDY
+from pxd.p2p.address.local_network_privacy import LOCAL_NETWORK_DENIED, LOCAL_NETWORK_REMEDY
 from pxd.p2p.address.own_addresses import LocalAddress, Medium
 
 _ALLOW = (
@@ -25,8 +25,11 @@ def denied(interfaces: Sequence[LocalAddress]) -> list[Finding]:
         _ALLOW.format(kind, " ".join(sorted(subnets))) for kind, subnets in networks.items()
     ]
     remedy = (
-        f"{REMEDY}. If that does not help, open your network to all programs (macOS 15.5 or "
+        f"{LOCAL_NETWORK_REMEDY}. If that does not help, open your network to all programs "
+        "(macOS 15.5 or "
         "later), and restart the Mac:"
     )
-    text = f"{DENIED}, so it can neither find other machines there nor connect to them"
+    text = (
+        f"{LOCAL_NETWORK_DENIED}, so it can neither find other machines there nor connect to them"
+    )
     return [findings.problem("local-network", text, "\n".join([remedy, *commands]))]

@@ -98,7 +98,7 @@ def _is_near(facts: Facts, peer: Peer) -> bool:
     if peer.here or peer.hosts & own_hosts:
         return False
     external = [interface for interface in facts.interfaces if not is_inner(interface)]
-    return any(interface.reaches(host) for interface in external for host in peer.hosts)
+    return any(interface.subnet_contains(host) for interface in external for host in peer.hosts)
 
 
 def _check_other_clusters(facts: Facts) -> list[Finding]:

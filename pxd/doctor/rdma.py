@@ -13,7 +13,7 @@ import msgspec
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
 from pxd.doctor.firewall import run
-from pxd.p2p.address.link_ends import is_declared, parse_trusted_links
+from pxd.p2p.address.link_ends import is_on_trusted_link, parse_trusted_links
 from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.p2p.address.rdma import active_rdma_devices
 from pxd.views import formats
@@ -93,7 +93,9 @@ def _check_enabled(
         return findings.note("rdma", text, remedy)
     links = parse_trusted_links(trusted or "")
     names = formats.listed(active)
-    if trusted is not None and not any(is_declared(links, address) for address in rdma_addresses):
+    if trusted is not None and not any(
+        is_on_trusted_link(links, address) for address in rdma_addresses
+    ):
         remedy = (
             "it is neither encrypted nor authenticated; to use it, run this here, and the "
             "equivalent on the other Macs:\n"

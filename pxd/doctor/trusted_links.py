@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.p2p.address.link_ends import is_declared, parse_trusted_links
+from pxd.p2p.address.link_ends import is_on_trusted_link, parse_trusted_links
 from pxd.p2p.address.own_addresses import LocalAddress, Medium
 from pxd.views import formats
 
@@ -13,9 +13,11 @@ def trusted_links(setting: str, addresses: Sequence[LocalAddress]) -> list[Findi
     """Check each link in `setting` against this machine's `addresses`."""
     results = []
     for link in parse_trusted_links(setting):
-        on_link = [address for address in addresses if is_declared((link,), address)]
+        on_link = [address for address in addresses if is_on_trusted_link((link,), address)]
         if not on_link:
-            names = sorted({address.interface for address in addresses if not address.inside})
+            names = sorted(
+                {address.interface for address in addresses if not address.is_host_internal}
+            )
             text = f"the trusted link {link} has no address here, so it is not used"
             remedy = "plug its cable in and give it an address, or change `pxd config trusted-link`"
             details = (f"this machine has {formats.listed(names)}",) if names else ()

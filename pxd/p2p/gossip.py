@@ -48,7 +48,7 @@ GOSSIP: Method[GossipMessage, None] = Method(
 
 HAND_OVER_S = 1.0
 """How long a leaving leader waits for its successor."""
-PERSIST_AGAIN_S = (1.0, 2.0, 5.0, 15.0, 60.0)
+PERSIST_RETRY_DELAYS_S = (1.0, 2.0, 5.0, 15.0, 60.0)
 """The delays before retrying to store the counters. The last one repeats."""
 
 
@@ -82,16 +82,16 @@ class Gossip:
         self._leadership = Leadership(record.id, term=term, expects_peers=expects_peers)
         self._persist = persist
         self._handlers: list[Callable[[GossipEvent], None]] = []
-        self._running = False
-        self._dispatching = False
+        self._is_running = False
+        self._is_dispatching = False
         self._synced = False
         """The value of `Membership.synced` that leadership has last seen."""
         self._usable_term = term
         """The greatest term that this node has stored, or has tried to store."""
         self._changed = trio.Event()
-        self._wake = trio.Event()
+        self._reschedule_timers = trio.Event()
         """Makes `_run_timers` compute its deadline again."""
-        self._to_persist = trio.Event()
+        self._persist_requested = trio.Event()
 
     @property
     def members(self) -> Mapping[str, Member]:
@@ -154,20 +154,20 @@ class Gossip:
         now = trio.current_time()
         self._membership.start(now)
         self._leadership.start(now)
-        self._running = True
+        self._is_running = True
         self._network.serve(GOSSIP, self._receive)
-        self._network.on_peer(self._peer_changed)
-        self._network.on_vanished(self._peer_vanished)
+        self._network.on_peer(self._on_peer_changed)
+        self._network.on_vanished(self._on_peer_vanished)
         for peer in self._network.peers():
             self._membership.on_connected(peer)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._keep_persisted)
+                nursery.start_soon(self._persist_loop)
                 self._dispatch()
                 task_status.started()
                 await self._run_timers()
         finally:
-            self._running = False
+            self._is_running = False
 
     async def leave(self, timeout: float) -> None:
         """Say goodbye to all connected members; return when they have received it.
@@ -208,14 +208,14 @@ class Gossip:
             log.debug("could not say goodbye to %s: %s", peer, error)
 
     async def _receive(self, peer: str, message: GossipMessage) -> None:
-        if self._running:
+        if self._is_running:
             self._membership.receive(trio.current_time(), peer, message)
             self._dispatch()
         # Let other tasks run, however much a peer has sent.
         await trio.lowlevel.checkpoint()
 
-    def _peer_changed(self, peer: str, up: bool) -> None:
-        if not self._running:
+    def _on_peer_changed(self, peer: str, up: bool) -> None:
+        if not self._is_running:
             return
         if up:
             self._membership.on_connected(peer)
@@ -223,36 +223,38 @@ class Gossip:
             self._membership.on_disconnected(trio.current_time(), peer)
         self._dispatch()
 
-    def _peer_vanished(self, peer: str) -> None:
-        if self._running:
+    def _on_peer_vanished(self, peer: str) -> None:
+        if self._is_running:
             self._membership.on_connection_refused(trio.current_time(), peer)
             self._dispatch()
 
     async def _run_timers(self) -> None:
         while True:
-            self._wake = trio.Event()
+            self._reschedule_timers = trio.Event()
             with trio.move_on_at(self._next_wakeup):
-                await self._wake.wait()
+                await self._reschedule_timers.wait()
             now = trio.current_time()
             if now >= self._membership.next_wakeup:
                 self._membership.tick(now)
             self._dispatch()
 
-    async def _keep_persisted(self) -> None:
+    async def _persist_loop(self) -> None:
         num_failures = 0
         retry_after_s = math.inf
         while True:
             with trio.move_on_after(retry_after_s):
-                await self._to_persist.wait()
-            self._to_persist = trio.Event()
-            if await self._store():
+                await self._persist_requested.wait()
+            self._persist_requested = trio.Event()
+            if await self._persist_counters():
                 num_failures = 0
                 retry_after_s = math.inf
             else:
-                retry_after_s = PERSIST_AGAIN_S[min(num_failures, len(PERSIST_AGAIN_S) - 1)]
+                retry_after_s = PERSIST_RETRY_DELAYS_S[
+                    min(num_failures, len(PERSIST_RETRY_DELAYS_S) - 1)
+                ]
                 num_failures += 1
 
-    async def _store(self) -> bool:
+    async def _persist_counters(self) -> bool:
         """Store the counters; return whether that worked."""
         term = self._leadership.term
         stored = True
@@ -275,21 +277,21 @@ class Gossip:
 
         Sending may change who is connected, and listeners may update the record.
         """
-        if self._dispatching or not self._running:
+        if self._is_dispatching or not self._is_running:
             return
-        self._dispatching = True
+        self._is_dispatching = True
         try:
-            while self._step():
+            while self._dispatch_once():
                 pass
         finally:
-            self._dispatching = False
-        self._wake.set()
+            self._is_dispatching = False
+        self._reschedule_timers.set()
 
     @property
     def _next_wakeup(self) -> float:
         return min(self._membership.next_wakeup, self._leadership.next_wakeup)
 
-    def _step(self) -> bool:
+    def _dispatch_once(self) -> bool:
         """Handle the pending events and send the pending messages; return whether there were
         any."""
         membership = self._membership
@@ -321,10 +323,10 @@ class Gossip:
             if is_peer and event.kind in ("joined", "updated", "recovered"):
                 self._network.learn(record.id, record.addresses)
             if event.kind == "refuted":
-                self._to_persist.set()
+                self._persist_requested.set()
         if isinstance(event, TookOffice):
-            # `_store` emits the event once the term is stored.
-            self._to_persist.set()
+            # `_persist_counters` emits the event once the term is stored.
+            self._persist_requested.set()
         else:
             self._emit(event)
 

@@ -63,25 +63,69 @@ async def open_link(
     private_key, certificate = _new_certificate()
     num_ranks = len(nodes)
     names = names or [f"rank {number}" for number in range(num_ranks)]
-    # The rank at the other end of each socket, and a label that both ends derive for the socket.
-    wanted: list[tuple[int, object]] = [
-        (other_rank, sorted((rank, other_rank)))
-        for other_rank in range(num_ranks)
-        if other_rank != rank
-    ]
+    plans = _plan_mesh_sockets(rank, num_ranks)
+    num_mesh_sockets = len(plans)
     if ring:
-        previous_rank = (rank - 1) % num_ranks
-        next_rank = (rank + 1) % num_ranks
-        # A ring socket is labeled with the rank that it leaves, so two ranks still get two sockets.
-        wanted += [(previous_rank, previous_rank), (next_rank, rank)]
+        plans += _plan_ring_sockets(rank, num_ranks)
+    sockets = await _open_sockets(network, link_id, nodes, names, plans, certificate)
+
+    peers = []
+    for plan, end in zip(plans, sockets, strict=True):
+        # Ranks on one node share a socket pair, and need no TLS.
+        is_same_node = nodes[plan.peer_rank] == nodes[rank]
+        peer_certificate = b"" if is_same_node else end.certificate
+        name = names[plan.peer_rank]
+        peers.append(
+            LinkPeer(plan.peer_rank, peer_certificate, end.dialled, end.here, end.there, name)
+        )
+    mesh_peers = tuple(peers[:num_mesh_sockets])
+    ring_peers = tuple(peers[num_mesh_sockets:])
+    spec = LinkSpec(rank, private_key, certificate, mesh_peers, ring_peers)
+    return OpenLink(spec, tuple(end.socket for end in sockets))
+
+
+class _SocketPlan(NamedTuple):
+    peer_rank: int
+    label: list[int] | int
+    """Identifies the socket within its link. Both ends derive the same label."""
+
+
+def _plan_mesh_sockets(rank: int, num_ranks: int) -> list[_SocketPlan]:
+    """Plan one socket to every other rank, labeled with the pair of ranks."""
+    return [
+        _SocketPlan(peer_rank, label=sorted((rank, peer_rank)))
+        for peer_rank in range(num_ranks)
+        if peer_rank != rank
+    ]
+
+
+def _plan_ring_sockets(rank: int, num_ranks: int) -> list[_SocketPlan]:
+    """Plan the sockets from the previous rank and to the next one.
+
+    Each is labeled with the rank where it starts, so that a ring of two still gets two sockets.
+    """
+    previous_rank = (rank - 1) % num_ranks
+    next_rank = (rank + 1) % num_ranks
+    return [_SocketPlan(previous_rank, label=previous_rank), _SocketPlan(next_rank, label=rank)]
+
+
+async def _open_sockets(
+    network: Network,
+    link_id: bytes,
+    nodes: Sequence[str],
+    names: Sequence[str],
+    plans: list[_SocketPlan],
+    certificate: bytes,
+) -> list[BareSocket]:
+    """Open a socket for each plan, in parallel. If any fails, close the others and raise."""
     opened: dict[int, BareSocket] = {}
     errors: list[NetworkError] = []
 
-    async def connect(index: int, other_rank: int, label: object) -> None:
-        # Both ends compute the same digest, by which `open_socket` pairs their calls.
-        digest = hashlib.sha256(msgspec.msgpack.encode((link_id, nodes, label))).digest()
+    async def connect(index: int, plan: _SocketPlan) -> None:
+        # Both ends compute the same key, by which `open_socket` pairs their calls.
+        key = hashlib.sha256(msgspec.msgpack.encode((link_id, nodes, plan.label))).digest()
         try:
-            opened[index] = await network.open_socket(nodes[other_rank], digest, certificate)
+            opened[index] = await network.open_socket(nodes[plan.peer_rank], key, certificate)
         except NetworkError as error:
             errors.append(error)
             nursery.cancel_scope.cancel()
@@ -89,36 +133,18 @@ async def open_link(
     try:
         with trio.move_on_after(LINK_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for index, (other_rank, label) in enumerate(wanted):
-                    nursery.start_soon(connect, index, other_rank, label)
-        missing = [
-            other_rank for index, (other_rank, _) in enumerate(wanted) if index not in opened
-        ]
-        if missing:
-            if errors:
-                raise errors[0]
-            raise CallTimeout(f"no link to {names[missing[0]]} within {LINK_TIMEOUT_S:g} s")
+                for index, plan in enumerate(plans):
+                    nursery.start_soon(connect, index, plan)
+        if errors:
+            raise errors[0]
+        for index, plan in enumerate(plans):
+            if index not in opened:
+                raise CallTimeout(f"no link to {names[plan.peer_rank]} within {LINK_TIMEOUT_S:g} s")
     except BaseException:
         for bare_socket in opened.values():
             bare_socket.socket.close()
         raise
-    ends = [opened[index] for index in range(len(wanted))]
-    peers = tuple(
-        LinkPeer(
-            other_rank,
-            # Ranks on one node share a socket pair, and need no TLS.
-            b"" if nodes[other_rank] == nodes[rank] else end.certificate,
-            end.dialled,
-            end.here,
-            end.there,
-            names[other_rank],
-        )
-        for (other_rank, _), end in zip(wanted, ends, strict=True)
-    )
-    mesh_peers = peers[: num_ranks - 1]
-    ring_peers = peers[num_ranks - 1 :]
-    spec = LinkSpec(rank, private_key, certificate, mesh_peers, ring_peers)
-    return OpenLink(spec, tuple(end.socket for end in ends))
+    return [opened[index] for index in range(len(plans))]
 
 
 def _new_certificate() -> tuple[bytes, bytes]:

@@ -1,10 +1,8 @@
 """Implements `Network` over libp2p connections and TLS data channels.
 
 This module only wires the parts together. `Host` makes connections and checks the cluster key,
-`Sessions` groups them by peer, and `Dialer` connects on demand. A *call* is an RPC, and a *cast* is
-one whose result nobody waits for; both use libp2p. *Frames*, such as activations, use the data
-channels. Methods without a docstring are documented in `pxd.p2p.network.Network`. Times are in
-seconds.
+`Sessions` groups them by peer, and `Dialer` connects on demand. Methods without a docstring are
+documented in `pxd.p2p.network.Network`.
 """
 
 import logging
@@ -23,12 +21,12 @@ from pxd.p2p.address.address_book import AddressBook
 from pxd.p2p.address.announced import MAX_ANNOUNCED, AnnouncedAddress
 from pxd.p2p.address.link_ends import LinkEnds, TrustedLink
 from pxd.p2p.address.multiaddrs import Address, parse_address, parse_peer_addresses
+from pxd.p2p.address.network_monitor import NetworkChange
 from pxd.p2p.address.own_addresses import OwnAddresses
-from pxd.p2p.address.sleep_and_moves import NetworkChange
 from pxd.p2p.connect import cloned_identity
 from pxd.p2p.connect.cloned_identity import CloneDetector
 from pxd.p2p.connect.dialer import Dialer
-from pxd.p2p.connect.host import CALLS_IN_FLIGHT, Connection, Host, Route
+from pxd.p2p.connect.host import MAX_CALLS_IN_FLIGHT, Connection, Host, Route
 from pxd.p2p.connect.invitation import Invitation
 from pxd.p2p.connect.key_proof import Admission, KeyProof
 from pxd.p2p.connect.refusals import Refusals
@@ -38,12 +36,19 @@ from pxd.p2p.data_channel.bare_sockets import BareSockets
 from pxd.p2p.data_channel.channels import DataChannels
 from pxd.p2p.data_channel.incoming_frames import FrameInbox
 from pxd.p2p.data_channel.socket_pairs import SocketPairs
-from pxd.p2p.discovery.keep_connected import KeepConnected
+from pxd.p2p.discovery.keep_connected import Reconnector
 from pxd.p2p.discovery.mdns import Announcement, LanDiscovery
 from pxd.p2p.discovery.rerouting import Rerouting
 from pxd.p2p.nat import hole_punching
 from pxd.p2p.nat.hole_punching import HolePuncher
-from pxd.p2p.nat.relay import HOP, SEPARATOR, STOP, RelayClient, RelayServer, split_circuit
+from pxd.p2p.nat.relay import (
+    CIRCUIT_SEPARATOR,
+    HOP_PROTOCOL,
+    STOP_PROTOCOL,
+    RelayClient,
+    RelayServer,
+    split_circuit,
+)
 from pxd.p2p.network import (
     BareSocket,
     CallTimeout,
@@ -54,16 +59,17 @@ from pxd.p2p.network import (
     ResponseT,
 )
 from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
+from pxd.p2p.transport.listeners import listen, listen_on_next_port
 from pxd.p2p.transport.noise import Libp2pIdentity
-from pxd.p2p.transport.tcp import COMMON, SMALLEST, limit_segments, listen, listen_beside
+from pxd.p2p.transport.tcp import CONTROL_MSS, DATA_MSS, clamp_mss
 from pxd.planning.links import GroupPath
 
 log = logging.getLogger("pxd.p2p")
 
-CAST_TIMEOUT = 3.0
-HANG_UP_TIMEOUT = 3.0
-SAVE_INTERVAL = 1.0
-CIRCUIT_ADDRESSES = 4
+CAST_TIMEOUT_S = 3.0
+DISCONNECT_TIMEOUT_S = 3.0
+SAVE_INTERVAL_S = 1.0
+MAX_CIRCUIT_ADDRESSES = 4
 """The maximum number of addresses through relays that this node gives out."""
 
 
@@ -102,18 +108,18 @@ class Libp2pNetwork:
         self.peer_id = self.identity.peer_id
         self._listen = listen
         self._mdns = mdns
-        self._join, relays = _parse_join_addresses(join)
+        self._bootstrap_peers, relays = _parse_join_addresses(join)
         self._nursery: trio.Nursery | None = None
         own_addresses = OwnAddresses(announced)
-        self._own = own_addresses
-        book = AddressBook(peers_file, pinned=self._join)
+        self._own_addresses = own_addresses
+        book = AddressBook(peers_file, pinned=self._bootstrap_peers)
         self._book = book
         self._admission = Admission(Keyring.first(cluster_key))
         proof = KeyProof(self._admission, self.peer_id)
         self._refusals = Refusals()
         sessions = Sessions(self.peer_id)
         self._sessions = sessions
-        self._clones = CloneDetector(sessions)
+        self._clone_detector = CloneDetector(sessions)
         self._lan = LanDiscovery(self.peer_id, proof.instance, self._admission, own_addresses)
         self._rpc_server = RpcServer()
         self._inbox = FrameInbox(self.peer_id)
@@ -127,13 +133,18 @@ class Libp2pNetwork:
         self.on_frame = self._inbox.on_frame
         self.serve = self._rpc_server.add
         self.refusals = self._refusals.latest
-        self.discovery = self._lan.discovered
-        self.copied = self._clones.found
+        self.discovery = self._lan.status
+        self.copied = self._clone_detector.clone_detected
         """Set when an earlier node has the same identity."""
 
         start_soon = self._start_soon
         self._host = Host(
-            start_soon, self.identity, proof, self._refusals, self._serve_peer, self._clones.found
+            start_soon,
+            self.identity,
+            proof,
+            self._refusals,
+            self._serve_peer,
+            self._clone_detector.clone_detected,
         )
         self._channels = DataChannels(
             start_soon, sessions, self._inbox, book, own_addresses, direct=direct_channels
@@ -147,43 +158,45 @@ class Libp2pNetwork:
         )
         self._hole_puncher = HolePuncher(start_soon, self._host, sessions, self._dialer)
         self._rerouting = Rerouting(self._host, sessions, book, own_addresses)
-        self._members = KeepConnected(start_soon, self._dialer, sessions)
+        self._reconnector = Reconnector(start_soon, self._dialer, sessions)
         self._register_handlers(relay=relay, new_seed=new_seed)
 
     def _register_handlers(self, *, relay: bool, new_seed: bool) -> None:
         self.serve(channels.OPEN, self._channels.on_open)
         self.serve(bare_sockets.OPEN, self._bare_sockets.on_open)
         self.serve(hole_punching.PUNCH, self._hole_puncher.serve)
-        self.serve(hole_punching.OBSERVED, self._hole_puncher.observed)
+        self.serve(hole_punching.OBSERVED, self._hole_puncher.serve_observed_address)
         self._host.handlers = {
             rpc_calls.PROTOCOL: self._rpc_server.serve,
             channels.PROTOCOL: self._channels.on_stream,
-            STOP: self._relay_client.serve,
+            STOP_PROTOCOL: self._relay_client.serve,
         }
         if relay:
-            self._host.handlers[HOP] = RelayServer(self._sessions, self._admission).serve
+            self._host.handlers[HOP_PROTOCOL] = RelayServer(self._sessions, self._admission).serve
         if not new_seed:
-            self._host.handlers[cloned_identity.PROTOCOL] = self._clones.serve
+            self._host.handlers[cloned_identity.PROTOCOL] = self._clone_detector.serve
 
     async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
         """Listen, then find and serve peers until cancelled. Raises OSError if a port is taken."""
         self._book.load()
         listeners = await listen(*self._listen)
         try:
-            self._own.bound = [listener.socket.getsockname()[0] for listener in listeners]
-            self._own.port = listeners[0].socket.getsockname()[1]
-            data_listeners = await listen_beside(self._listen[0], self._own.port)
-            self._own.data_port = data_listeners[0].socket.getsockname()[1]
+            self._own_addresses.bound_hosts = [
+                listener.socket.getsockname()[0] for listener in listeners
+            ]
+            self._own_addresses.port = listeners[0].socket.getsockname()[1]
+            data_listeners = await listen_on_next_port(self._listen[0], self._own_addresses.port)
+            self._own_addresses.data_port = data_listeners[0].socket.getsockname()[1]
             # Keep TCP segments small, since some paths silently drop large packets.
-            limit_segments((listener.socket for listener in listeners), SMALLEST)
-            limit_segments((listener.socket for listener in data_listeners), COMMON)
+            clamp_mss((listener.socket for listener in listeners), CONTROL_MSS)
+            clamp_mss((listener.socket for listener in data_listeners), DATA_MSS)
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._host.listen, listeners, nursery)
                 nursery.start_soon(self._channels.listen, data_listeners)
                 nursery.start_soon(self._inbox.run)
                 nursery.start_soon(self._save_regularly)
-                nursery.start_soon(self._own.run, self._on_moved)
+                nursery.start_soon(self._own_addresses.run, self._on_network_change)
                 self._find_peers()
                 task_status.started()
         finally:
@@ -191,7 +204,7 @@ class Libp2pNetwork:
             for listener in listeners:
                 listener.socket.close()
             with trio.CancelScope(shield=True):
-                await self._save()
+                await self._save_address_book()
 
     def _start_soon(self, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
         """Start a background task. Raises `PeerUnreachable` unless `run` is running."""
@@ -204,19 +217,21 @@ class Libp2pNetwork:
 
         There are none until `run` listens.
         """
-        endpoints: list[tuple[str, int]] = [*self._own.announced()]
-        endpoints += [(host, self._own.port) for host in self._own.hosts()]
+        endpoints: list[tuple[str, int]] = [*self._own_addresses.announced()]
+        endpoints += [
+            (host, self._own_addresses.port) for host in self._own_addresses.advertised_hosts()
+        ]
         return tuple(
             str(Address(host, port, self.peer_id)) for host, port in dict.fromkeys(endpoints)
         )
 
-    async def wait_moved(self) -> None:
-        """Return when this machine has moved, so that `addresses` may have changed."""
-        await self._own.moved.wait()
+    async def wait_for_network_change(self) -> None:
+        """Return when the network has changed, so that `addresses` may have changed."""
+        await self._own_addresses.network_changed.wait()
 
     def ports(self) -> tuple[int, int]:
         """Return the listen port and the data port; 0 before `run` listens."""
-        return self._own.port, self._own.data_port
+        return self._own_addresses.port, self._own_addresses.data_port
 
     def host_of(self, peer: str) -> str | None:
         """Return the IP address at the other end of the connection with `peer`.
@@ -229,12 +244,12 @@ class Libp2pNetwork:
     def route_of(self, peer: str) -> Route | None:
         """Return how this node is connected with `peer` now; None if it is not."""
         session = self._sessions.get(peer)
-        return session.connection.route if session and session.alive else None
+        return session.connection.route if session and session.is_alive else None
 
     def hosts_of(self, peer: str) -> tuple[str, str] | None:
         """Return the local and remote IP address of the connection with `peer`; see `host_of`."""
         session = self._sessions.get(peer)
-        if session is None or not session.alive:
+        if session is None or not session.is_alive:
             return None
         return session.connection.local_host, session.connection.host
 
@@ -253,38 +268,39 @@ class Libp2pNetwork:
 
     def use_relays(self, peers: frozenset[str]) -> None:
         """From now on ask exactly these members, and those named in a ticket, to relay traffic."""
-        self._relay_client.chosen = peers
+        self._relay_client.chosen_relays = peers
 
     def circuit_addresses(self) -> tuple[str, ...]:
         """Return the multiaddrs through this node's relays, with which others can join."""
-        return tuple(
-            f"{address}{SEPARATOR}{self.peer_id}"
-            for relay in self._relay_client.towards(self.peer_id)
-            # Only the relay's first address, which is the one that worked last.
-            for address in self._book.addresses(relay.peer)[:1]
-        )[:CIRCUIT_ADDRESSES]
+        circuits = []
+        for relay in self._relay_client.rank_relays(self.peer_id):
+            relay_addresses = self._book.addresses(relay.peer)
+            if relay_addresses:
+                # The first address is the one that worked most recently.
+                circuits.append(f"{relay_addresses[0]}{CIRCUIT_SEPARATOR}{self.peer_id}")
+        return tuple(circuits[:MAX_CIRCUIT_ADDRESSES])
 
     def invite(self, ticket: Callable[[], str]) -> InvitationStatus:
         """Create an invitation code that lets one machine join. It replaces any earlier code."""
         self._host.invitation = Invitation(ticket)
-        at = tuple(map(str, self._own.announced()))
-        return msgspec.structs.replace(self._host.invitation.view(), at=at)
+        at = tuple(map(str, self._own_addresses.announced()))
+        return msgspec.structs.replace(self._host.invitation.status(), at=at)
 
     def invited(self) -> InvitationStatus | None:
         """Return the status of the latest invitation."""
-        return self._host.invitation.view() if self._host.invitation else None
+        return self._host.invitation.status() if self._host.invitation else None
 
     def join(self, addresses: tuple[str, ...]) -> None:
         """Connect with the members at these multiaddrs, as if they had been given at the start."""
         members, relays = _parse_join_addresses(addresses)
-        self._relay_client.named |= relays
+        self._relay_client.ticket_relays |= relays
         # Somebody may type the code on the machine that made it.
         members.pop(self.peer_id, None)
         for peer, peer_addresses in members.items():
             self._learn(peer, peer_addresses)
-            self._members.seek(peer, wanted=True)
+            self._reconnector.add_peer(peer, is_user_requested=True)
         # They may have refused this node before it had their key.
-        self._members.try_again()
+        self._reconnector.retry_all()
 
     def set_keys(self, ring: Keyring) -> None:
         """Accept exactly these keys from now on. Existing connections stay as they are."""
@@ -295,27 +311,29 @@ class Libp2pNetwork:
         self._admission.banned = banned
         async with trio.open_nursery() as nursery:
             for peer in banned & self._sessions.peers():
-                nursery.start_soon(self._hang_up, peer)
+                nursery.start_soon(self._disconnect_banned, peer)
 
-    async def _hang_up(self, peer: str) -> None:
+    async def _disconnect_banned(self, peer: str) -> None:
         session = self._sessions.get(peer)
         if session is None:
             return
-        with trio.move_on_after(HANG_UP_TIMEOUT):
+        with trio.move_on_after(DISCONNECT_TIMEOUT_S):
             for connection in tuple(session.connections):
                 await connection.muxer.close("it was kicked out of the cluster")
             await session.ended.wait()
 
     def learn(self, peer: str, addresses: tuple[str, ...]) -> None:
         if peer != self.peer_id:
-            parsed = tuple(parse_peer_addresses(peer, addresses, names=MAX_ANNOUNCED))
-            reordered = self._rerouting.prefers(peer, tuple(address.host for address in parsed))
+            parsed = tuple(parse_peer_addresses(peer, addresses, max_dns_names=MAX_ANNOUNCED))
+            reordered = self._rerouting.update_preferred_hosts(
+                peer, tuple(address.host for address in parsed)
+            )
             self._learn(peer, parsed, reordered=reordered)
 
     def _learn(self, peer: str, addresses: tuple[Address, ...], *, reordered: bool = False) -> None:
         changed = self._book.learn(peer, addresses)
         if (changed or reordered) and self._nursery:
-            self._nursery.start_soon(self._rerouting.check, peer)
+            self._nursery.start_soon(self._rerouting.reroute, peer)
 
     async def call(
         self,
@@ -332,30 +350,31 @@ class Libp2pNetwork:
                     peer, method.name, encode_message(request)
                 )
                 return decode_response(method, response)
-            connection = (await self._dialer.reach(peer)).connection
-            async with connection.calls:
+            connection = (await self._dialer.ensure_session(peer)).connection
+            async with connection.call_slots:
                 remaining_s = deadline - trio.current_time()
                 return await rpc_calls.call(connection, method, request, remaining_s)
         raise CallTimeout(f"{method.name}: no answer from {peer} within {timeout:g} s")
 
     def cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
-        if self._nursery and self._casts_in_flight[peer] < CALLS_IN_FLIGHT:
+        if self._nursery and self._casts_in_flight[peer] < MAX_CALLS_IN_FLIGHT:
             self._casts_in_flight[peer] += 1
             self._nursery.start_soon(self._cast, peer, method, message)
 
     async def _cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
         try:
             if peer == self.peer_id:
-                await self.call(peer, method, message, timeout=CAST_TIMEOUT)
+                await self.call(peer, method, message, timeout=CAST_TIMEOUT_S)
             else:
-                with trio.move_on_after(CAST_TIMEOUT):
-                    connection = (await self._dialer.reach(peer)).connection
-                    await rpc_calls.call(connection, method, message, CAST_TIMEOUT)
+                with trio.move_on_after(CAST_TIMEOUT_S):
+                    connection = (await self._dialer.ensure_session(peer)).connection
+                    await rpc_calls.call(connection, method, message, CAST_TIMEOUT_S)
         except NetworkError as error:
             log.debug("a %s to %s failed: %s", method.name, peer, error)
         finally:
             self._casts_in_flight[peer] -= 1
-            self._casts_in_flight += Counter()  # Drops the zero counts.
+            if self._casts_in_flight[peer] == 0:
+                del self._casts_in_flight[peer]
 
     async def send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> None:
         if isinstance(body, memoryview):
@@ -364,13 +383,15 @@ class Libp2pNetwork:
         if peer == self.peer_id:
             await self._inbox.send_to_self(frame, body)
         else:
-            await self._channels.send(await self._dialer.reach(peer), header, body)
+            await self._channels.send(await self._dialer.ensure_session(peer), header, body)
 
     async def open_socket(self, peer: str, key: bytes, certificate: bytes) -> BareSocket:
         if peer == self.peer_id:
             end = wire.LinkEnd(host="127.0.0.1")
             return await self._socket_pairs.open(key, certificate, end)
-        return await self._bare_sockets.open(await self._dialer.reach(peer), key, certificate)
+        return await self._bare_sockets.open(
+            await self._dialer.ensure_session(peer), key, certificate
+        )
 
     async def _serve_peer(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""
@@ -381,19 +402,19 @@ class Libp2pNetwork:
             connection.muxer.abort("it was kicked out of the cluster")
             connection.admit()
             return
-        if await self._clones.is_copy(connection):
+        if await self._clone_detector.detect_clone(connection):
             await connection.muxer.close("an earlier node has the same identity")
             connection.admit()
             return
         session = self._sessions.add(connection)
         self._refusals.forget(connection.peer)
-        self._book.seen(connection.peer)
+        self._book.mark_seen(connection.peer)
         connection.admit()
         try:
             async with trio.open_nursery() as nursery:
                 if len(session.connections) > 1:
-                    nursery.start_soon(self._sessions.check, session, connection)
-                    nursery.start_soon(self._sessions.close_surplus, session)
+                    nursery.start_soon(self._sessions.ping_other_connections, session, connection)
+                    nursery.start_soon(self._sessions.close_redundant_connections, session)
                 if connection.relay:
                     nursery.start_soon(self._hole_puncher.run, session, connection)
                 await connection.muxer.closed.wait()
@@ -402,40 +423,42 @@ class Libp2pNetwork:
             self._sessions.remove(session, connection)
 
     def _find_peers(self) -> None:
-        for peer, addresses in self._join.items():
+        for peer, addresses in self._bootstrap_peers.items():
             if peer == self.peer_id:
                 # The address has this node's own id, so a copy of this node may run there.
-                self._start_soon(self._clones.check, self._host, addresses)
+                self._start_soon(self._clone_detector.probe_addresses, self._host, addresses)
             else:
-                self._members.seek(peer, wanted=True)
-        for peer in self._book.remembered():
-            self._members.seek(peer)
+                self._reconnector.add_peer(peer, is_user_requested=True)
+        for peer in self._book.known_peers():
+            self._reconnector.add_peer(peer)
         if self._mdns:
-            self._start_soon(self._lan.run, self._on_found)
+            self._start_soon(self._lan.run, self._on_announcement)
 
-    def _on_found(self, announcement: Announcement) -> None:
+    def _on_announcement(self, announcement: Announcement) -> None:
         if announcement.peer == self.peer_id:
-            self._start_soon(self._clones.check, self._host, announcement.addresses)
+            self._start_soon(
+                self._clone_detector.probe_addresses, self._host, announcement.addresses
+            )
         else:
             self._learn(announcement.peer, announcement.addresses)
-            self._members.seek(announcement.peer)
+            self._reconnector.add_peer(announcement.peer)
 
-    def _on_moved(self, change: NetworkChange) -> None:
+    def _on_network_change(self, change: NetworkChange) -> None:
         log.info("this machine %s; connecting with all members again", change)
         if change.slept or change.lost:
-            self._start_soon(self._sessions.check_all, change.lost)
-        self._members.try_again()
+            self._start_soon(self._sessions.drop_dead_connections, change.lost)
+        self._reconnector.retry_all()
         if change.gained:
             for peer in self._sessions.peers():
-                self._start_soon(self._rerouting.check, peer)
+                self._start_soon(self._rerouting.reroute, peer)
 
     async def _save_regularly(self) -> None:
         while True:
-            await trio.sleep(SAVE_INTERVAL)
-            await self._save()
+            await trio.sleep(SAVE_INTERVAL_S)
+            await self._save_address_book()
 
-    async def _save(self) -> None:
-        if not self._book.changed:
+    async def _save_address_book(self) -> None:
+        if not self._book.has_unsaved_changes:
             return
         try:
             await trio.to_thread.run_sync(self._book.save, self._book.snapshot())
@@ -454,7 +477,7 @@ def _parse_join_addresses(
     relays = set()
     for text in join:
         try:
-            if SEPARATOR in text:
+            if CIRCUIT_SEPARATOR in text:
                 address, relayed_peer = split_circuit(text)
                 relays.add(address.peer)
                 by_peer.setdefault(relayed_peer, ())

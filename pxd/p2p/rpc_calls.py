@@ -16,7 +16,7 @@ import trio
 
 from pxd.p2p.connect.host import Connection
 from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable, RequestT, ResponseT
-from pxd.p2p.transport.multistream import expect, protocol_request
+from pxd.p2p.transport.multistream import encode_protocol_request, expect_protocol
 from pxd.p2p.transport.yamux import INITIAL_WINDOW, StreamClosed, YamuxStream
 from pxd.wire import DECODE_ERRORS, Identifier, Reason
 
@@ -27,7 +27,7 @@ PROTOCOL = "/pxd/call/1"
 MESSAGE_LIMIT = 4 << 20
 """The maximum bytes of an encoded request or response."""
 
-BYTES_SERVED = 4 * MESSAGE_LIMIT
+MAX_BYTES_IN_FLIGHT = 4 * MESSAGE_LIMIT
 """The maximum bytes that the running requests of one peer may hold."""
 
 MAX_TIMEOUT = 3600.0
@@ -139,8 +139,8 @@ async def _exchange(stream: YamuxStream, message: bytes) -> RpcResponse | RpcFai
     try:
         # A busy peer may answer before it has read everything.
         with contextlib.suppress(StreamClosed):
-            await stream.write(protocol_request(PROTOCOL) + message)
-        await expect(PROTOCOL, stream)
+            await stream.write(encode_protocol_request(PROTOCOL) + message)
+        await expect_protocol(PROTOCOL, stream)
         return await read_message(stream, _response_decoder)
     finally:
         stream.reset()
@@ -153,7 +153,7 @@ class RpcServer:
         self._handlers: dict[
             str, tuple[Method[Any, Any], Callable[[str, Any], Awaitable[Any]]]
         ] = {}
-        self._held: Counter[str] = Counter()
+        self._bytes_in_flight: Counter[str] = Counter()
         """The bytes that running requests hold, by peer."""
 
     def add(
@@ -192,19 +192,19 @@ class RpcServer:
         stream.window = INITIAL_WINDOW
         peer = connection.peer
         size = await _read_size(stream)
-        if self._held[peer] + size > BYTES_SERVED:
-            message = f"running calls of this peer hold {self._held[peer]} bytes"
+        if self._bytes_in_flight[peer] + size > MAX_BYTES_IN_FLIGHT:
+            message = f"running calls of this peer hold {self._bytes_in_flight[peer]} bytes"
             await stream.write(pack(RpcFailure("busy", message)))
             return
-        self._held[peer] += size
+        self._bytes_in_flight[peer] += size
         try:
             request = await _read_body(stream, size, _request_decoder)
             with trio.move_on_after(request.timeout):
                 await stream.write(pack(await self._run_request(peer, request)))
         finally:
-            self._held[peer] -= size
-            if not self._held[peer]:
-                del self._held[peer]
+            self._bytes_in_flight[peer] -= size
+            if not self._bytes_in_flight[peer]:
+                del self._bytes_in_flight[peer]
 
     async def _run_request(self, peer: str, request: RpcRequest) -> RpcResponse | RpcFailure:
         try:

@@ -110,7 +110,7 @@ def test_mdns_does_not_run() -> None:
 
 def test_interfaces_of_this_machine() -> None:
     for interface in interfaces():
-        assert interface.reaches(interface.host)
+        assert interface.subnet_contains(interface.host)
         assert not interface.host.startswith("127.")
 
 

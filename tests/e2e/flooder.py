@@ -21,7 +21,7 @@ from pxd.p2p.gossip import GOSSIP
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.signatures import NodeSigner
-from pxd.p2p.transport.multistream import protocol_request
+from pxd.p2p.transport.multistream import encode_protocol_request
 from pxd.p2p.transport.noise import peer_id_of
 from pxd.p2p.transport.yamux import StreamClosed
 
@@ -66,7 +66,7 @@ async def flood(network: Libp2pNetwork, seed: bytes, victim: str) -> None:
             stream = session.connection.muxer.open_stream()
             # Too many at a time are refused.
             with contextlib.suppress(StreamClosed):
-                await stream.write(protocol_request(rpc_calls.PROTOCOL) + request)
+                await stream.write(encode_protocol_request(rpc_calls.PROTOCOL) + request)
 
 
 async def main(ticket: str, directory: Path) -> None:

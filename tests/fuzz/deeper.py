@@ -44,7 +44,7 @@ from pxd.identity import IdentityError, Keyring, NodeState
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Hello, KeyProof, ProofFailed, ProofTranscript, Role
-from pxd.p2p.transport.multistream import accept_protocol, select
+from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.access_control import AccessState, read_bans
 from pxd.serving.requests.generation import Message
@@ -111,7 +111,7 @@ def _handshakes() -> Iterator[Target]:
     )
     yield Target(
         "multistream, selecting",
-        lambda data: trio.run(select, "/a", Bytes(data)),
+        lambda data: trio.run(select_protocol, "/a", Bytes(data)),
         (StreamClosed,),
         [lines + b"\x03/a\n"],
     )

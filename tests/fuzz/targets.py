@@ -154,7 +154,7 @@ def _mux(data: bytes) -> None:
     muxer = Yamux(_Secured(), initiator=False)
     muxer._on_stream = lambda _stream: None
     muxer._buffer += data
-    muxer._parse()
+    muxer._parse_frames()
 
 
 _MUX = [
@@ -168,7 +168,10 @@ def _announcement(data: bytes) -> object:
     properties = {b"id": data[:60].rstrip(b"\0"), b"badge": data[60:76]}
     if data[:1] == b"+":
         peer = data[1:60].rstrip(b"\0").decode("utf-8", "ignore")
-        properties = {b"id": peer.encode(), b"badge": mdns.badge(KEY, peer).encode()}
+        properties = {
+            b"id": peer.encode(),
+            b"badge": mdns.compute_membership_tag(KEY, peer).encode(),
+        }
     info = ServiceInfo(
         mdns.SERVICE,
         f"x.{mdns.SERVICE}",

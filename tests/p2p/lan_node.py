@@ -56,7 +56,7 @@ class LanNode:
 
     async def _on_frame(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
         if isinstance(frame, wire.Filler):
-            self.meter.arrived(peer, frame)
+            self.meter.on_filler_frame(peer, frame)
 
     def _on_event(self, event: GossipEvent) -> None:
         if isinstance(event, MemberEvent) and event.kind == "died":
@@ -83,7 +83,7 @@ class LanNode:
 
     async def _follow(self) -> None:
         while True:
-            await self.network.wait_moved()
+            await self.network.wait_for_network_change()
             self.gossip.update(addresses=self.network.addresses())
 
     async def _tell(self) -> None:

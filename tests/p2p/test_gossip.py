@@ -13,7 +13,7 @@ from pxd.cluster.membership.leadership import LeaderChanged, TookOffice
 from pxd.cluster.membership.messages import MAX_RECORD, GossipDelta, GossipMessage, Updates
 from pxd.cluster.membership.signing import sign_record
 from pxd.cluster.records import NodeRecord
-from pxd.p2p.gossip import GOSSIP, HAND_OVER_S, PERSIST_AGAIN_S, GossipEvent
+from pxd.p2p.gossip import GOSSIP, HAND_OVER_S, PERSIST_RETRY_DELAYS_S, GossipEvent
 from pxd.p2p.network import CallFailed
 from tests.memory_network import MemoryHub
 from tests.p2p.gossip_nodes import LIMIT, Node, settle, start
@@ -192,10 +192,12 @@ async def test_what_a_full_disk_refused_is_stored_once_there_is_space(
     await node.until(lambda: node.gossip.leads == 1)
     await trio.sleep(600)
     pauses = [later - earlier for earlier, later in itertools.pairwise(tries)]
-    assert pauses[: len(PERSIST_AGAIN_S)] == pytest.approx(list(PERSIST_AGAIN_S))
-    assert max(pauses) == pytest.approx(PERSIST_AGAIN_S[-1]), "it is tried again, and not too often"
+    assert pauses[: len(PERSIST_RETRY_DELAYS_S)] == pytest.approx(list(PERSIST_RETRY_DELAYS_S))
+    assert max(pauses) == pytest.approx(PERSIST_RETRY_DELAYS_S[-1]), (
+        "it is tried again, and not too often"
+    )
     has_room.set()
-    await trio.sleep(PERSIST_AGAIN_S[-1])
+    await trio.sleep(PERSIST_RETRY_DELAYS_S[-1])
     assert node.persisted == [(1, 1)]
     count = len(tries)
     await trio.sleep(600)

@@ -50,9 +50,9 @@ async def test_ranks_get_tls_between_nodes_and_addresses_where_both_trust(nodes:
 async def test_a_closed_data_port_on_one_side_is_no_obstacle(nodes: Nodes) -> None:
     a = await nodes.start()
     first, second = sorted((a, await nodes.start(a)), key=lambda each: each.peer_id)
-    second._own.data_port = 1
+    second._own_addresses.data_port = 1
     assert (await run_group(first, second))[1].peers[0].dialled
-    first._own.data_port = 1
+    first._own_addresses.data_port = 1
     with pytest.raises(ExceptionGroup) as caught:
         await run_group(first, second)
     assert caught.group_contains(NetworkError, match="cannot connect to the data port")
@@ -68,7 +68,7 @@ async def test_strangers_and_other_members_take_no_place_in_a_link(
         nursery.start_soon(run_rank, pair, link_id, 1, specs)
         await eventually(lambda: bool(pair[1]._bare_sockets._pending_opens))
         ((_, key),) = pair[1]._bare_sockets._pending_opens
-        monkeypatch.setattr(bare_sockets, "WAIT_S", 0.01)
+        monkeypatch.setattr(bare_sockets, "RENDEZVOUS_TIMEOUT_S", 0.01)
         request = bare_sockets.SocketRequest(key)
         with pytest.raises(NetworkError, match="not expect"):
             await member.call(pair[1].peer_id, bare_sockets.OPEN, request, timeout=20)

@@ -8,11 +8,11 @@ import trio
 from pxd import wire
 from pxd.p2p import rpc_calls
 from pxd.p2p.connect import key_proof
-from pxd.p2p.connect.host import ADMISSION_TIMEOUT, STREAMS_PER_STRANGER
+from pxd.p2p.connect.host import ADMISSION_TIMEOUT_S, MAX_STREAMS_BEFORE_PROOF
 from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import CallFailed, Method
-from pxd.p2p.transport.multistream import select
+from pxd.p2p.transport.multistream import select_protocol
 from pxd.p2p.transport.yamux import ACK, PING
 from tests.p2p.data_channel.frames import Collector, step
 from tests.p2p.nodes import Nodes, eventually
@@ -29,7 +29,7 @@ async def test_streams_that_a_stranger_opens_and_resets_leave_nothing_behind(nod
     a = await nodes.start()
     async with trio.open_nursery() as nursery:
         muxer = await dial_as_stranger(nursery, a)
-        await select(key_proof.PROTOCOL, muxer.open_stream())
+        await select_protocol(key_proof.PROTOCOL, muxer.open_stream())
         before = tasks()
         for _ in range(20):
             for _ in range(50):
@@ -48,9 +48,9 @@ async def test_a_stranger_has_two_windows_to_fill(nodes: Nodes) -> None:
         muxer = await dial_as_stranger(nursery, a)
         for _ in range(5):
             muxer.open_stream()
-        await eventually(lambda: len(muxer._streams) == STREAMS_PER_STRANGER)
+        await eventually(lambda: len(muxer._streams) == MAX_STREAMS_BEFORE_PROOF)
         [inside] = a._host._connections
-        assert len(inside.muxer._streams) == STREAMS_PER_STRANGER
+        assert len(inside.muxer._streams) == MAX_STREAMS_BEFORE_PROOF
         nursery.cancel_scope.cancel()
 
 
@@ -61,10 +61,10 @@ async def test_a_stranger_may_send_so_much(nodes: Nodes) -> None:
         muxer = await dial_as_stranger(nursery, a)
         await eventually(lambda: bool(a._host._connections))
         [inside] = a._host._connections
-        with trio.fail_after(ADMISSION_TIMEOUT):
+        with trio.fail_after(ADMISSION_TIMEOUT_S):
             while not muxer.closed.is_set():
                 for _ in range(500):
-                    muxer.control(PING, ACK, 0)
+                    muxer.send_control_frame(PING, ACK, 0)
                 await trio.sleep(0.001)
         assert "more than it may send yet" in inside.muxer.reason
         nursery.cancel_scope.cancel()
@@ -92,7 +92,7 @@ async def test_the_calls_of_a_member_that_run_hold_so_many_bytes(nodes: Nodes) -
         else:
             codes.append("ok")
 
-    count = rpc_calls.BYTES_SERVED // len(blob) + 4
+    count = rpc_calls.MAX_BYTES_IN_FLIGHT // len(blob) + 4
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             for _ in range(count):
@@ -115,7 +115,7 @@ async def test_frames_wait_on_one_channel_only(nodes: Nodes) -> None:
     at_a.gate = trio.Event()
     frame, body = step(1, 1 << 20), bytes(2 << 20)
     await b.send(a.peer_id, frame, body)
-    await eventually(lambda: bool(a._inbox._streams))
+    await eventually(lambda: bool(a._inbox._latest_channels))
     before = tasks()
     for _ in range(20):
         stream = await data_stream(b, a)

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 import trio
 
-from pxd.p2p.connect.host import CALLS_IN_FLIGHT
+from pxd.p2p.connect.host import MAX_CALLS_IN_FLIGHT
 from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable
 from pxd.p2p.rpc_calls import MESSAGE_LIMIT
 from tests.p2p.nodes import ECHO, NOTE, Nodes, Text, eventually
@@ -85,7 +85,7 @@ async def test_cancelled_calls_leave_the_connection_usable(nodes: Nodes) -> None
         raise AssertionError
 
     a.serve(SLOW, slow)
-    for wanted in (1, 20, CALLS_IN_FLIGHT):
+    for wanted in (1, 20, MAX_CALLS_IN_FLIGHT):
         async with trio.open_nursery() as nursery:
             for _ in range(wanted):
                 nursery.start_soon(lambda: b.call(a.peer_id, SLOW, Text("x" * 9999), timeout=30))
@@ -111,14 +111,14 @@ async def test_slow_calls_do_not_hold_up_others_until_the_limit(nodes: Nodes) ->
         answers.append(await b.call(a.peer_id, SLOW, Text(str(number)), timeout=30))
 
     async with trio.open_nursery() as nursery:
-        for number in range(CALLS_IN_FLIGHT - 1):
+        for number in range(MAX_CALLS_IN_FLIGHT - 1):
             nursery.start_soon(ask, number)
         await trio.testing.wait_all_tasks_blocked()
         assert await b.call(a.peer_id, ECHO, Text("quick"), timeout=5) == Text("quick")
-        for number in range(CALLS_IN_FLIGHT - 1, 3 * CALLS_IN_FLIGHT):
+        for number in range(MAX_CALLS_IN_FLIGHT - 1, 3 * MAX_CALLS_IN_FLIGHT):
             nursery.start_soon(ask, number)
         gate.set()
-    assert {int(answer.text) for answer in answers} == set(range(3 * CALLS_IN_FLIGHT))
+    assert {int(answer.text) for answer in answers} == set(range(3 * MAX_CALLS_IN_FLIGHT))
 
 
 async def test_the_loss_of_the_peer_ends_waiting_calls(nodes: Nodes) -> None:

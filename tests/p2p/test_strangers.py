@@ -18,11 +18,11 @@ from multiaddr import Multiaddr
 from pxd.p2p import rpc_calls
 from pxd.p2p.connect import host, key_proof
 from pxd.p2p.connect.host import DialFailed
-from pxd.p2p.connect.stranger_limits import PER_ADDRESS
+from pxd.p2p.connect.stranger_limits import MAX_PENDING_PER_ADDRESS
 from pxd.p2p.data_channel import channels
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
-from pxd.p2p.transport.multistream import select
+from pxd.p2p.transport.multistream import select_protocol
 from pxd.p2p.transport.noise import handshake_hash
 from pxd.p2p.transport.yamux import StreamClosed
 from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
@@ -41,7 +41,7 @@ async def test_two_hundred_connects_and_half_open_sockets(nodes: Nodes) -> None:
     a = await nodes.start()
     member = await nodes.start(a)
     sockets = [await trio.open_tcp_stream("127.0.0.1", port_of(a)) for _ in range(200)]
-    await eventually(lambda: len(a._host._pending) == PER_ADDRESS)
+    await eventually(lambda: len(a._host._pending) == MAX_PENDING_PER_ADDRESS)
     await check_answering(nodes, a, member)
     for stream in sockets:
         await stream.aclose()
@@ -69,7 +69,7 @@ async def test_a_megabyte_of_random_bytes(nodes: Nodes, port: str) -> None:
 async def test_a_connection_without_proof_is_closed(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host, "ADMISSION_TIMEOUT", 1.0)
+    monkeypatch.setattr(host, "ADMISSION_TIMEOUT_S", 1.0)
     a = await nodes.start()
     async with trio.open_nursery() as nursery:
         muxer = await dial_as_stranger(nursery, a)
@@ -85,13 +85,13 @@ async def test_a_connection_without_proof_is_closed(
 async def test_a_stranger_is_offered_no_protocol_of_pxd(
     nodes: Nodes, protocol: str, proving: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host, "ADMISSION_TIMEOUT", 1.0)
+    monkeypatch.setattr(host, "ADMISSION_TIMEOUT_S", 1.0)
     a = await nodes.start()
     heard = bytearray()
     async with trio.open_nursery() as nursery:
         muxer = await dial_as_stranger(nursery, a)
         if proving:
-            await select(key_proof.PROTOCOL, muxer.open_stream())
+            await select_protocol(key_proof.PROTOCOL, muxer.open_stream())
         stream = muxer.open_stream()
         line = protocol.encode() + b"\n"
         await stream.write(b"\x13/multistream/1.0.0\n" + bytes([len(line)]) + line)

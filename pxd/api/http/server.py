@@ -20,7 +20,7 @@ from hypercorn.trio.worker_context import WorkerContext
 from starlette.types import ASGIApp
 
 from pxd.api.http.http_connection import MAX_CONNECTIONS, HttpConnection
-from pxd.p2p.transport.tcp import COMMON, limit_segments
+from pxd.p2p.transport.tcp import DATA_MSS, clamp_mss
 from pxd.process.open_files import connections_allowed
 
 log = logging.getLogger("pxd.api")
@@ -45,7 +45,7 @@ async def _bind(host: str, port: int) -> list[trio.SocketListener]:
             f"the API cannot listen on {endpoint} ({error.strerror or error}); "
             "choose another address with --http HOST:PORT"
         ) from error
-    limit_segments((listener.socket for listener in listeners), COMMON)
+    clamp_mss((listener.socket for listener in listeners), DATA_MSS)
     if port != 0:
         return list(listeners)
     # A name with several addresses got a different free port on each, but the daemon has one URL.
@@ -167,7 +167,7 @@ class NetworkListener:
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             await wildcard.bind(("0.0.0.0", self.port))
             wildcard.listen(BACKLOG)
-            limit_segments([wildcard], COMMON)
+            clamp_mss([wildcard], DATA_MSS)
             self._closed = trio.Event()
             try:
                 with trio.CancelScope() as self._scope:

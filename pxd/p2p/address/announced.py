@@ -28,31 +28,36 @@ class AnnouncedAddress(NamedTuple):
 
 def parse_announced(text: str) -> tuple[AnnouncedAddress, ...]:
     """Parse a list of HOST, HOST:PORT and multiaddrs. Raises ValueError with a helpful message."""
-    addresses = tuple(dict.fromkeys(map(_parse, text.replace(",", " ").split())))
+    parsed = [_parse_address(item) for item in text.replace(",", " ").split()]
+    addresses = tuple(dict.fromkeys(parsed))  # Removes duplicates.
     if len(addresses) > MAX_ANNOUNCED:
         raise ValueError(f"a node announces at most {MAX_ANNOUNCED} addresses")
     return addresses
 
 
-def data_port_at(port: int, listen_port: int, data_port: int) -> int:
+def resolve_data_port(port: int, listen_port: int, data_port: int) -> int:
     """Return the data port that goes with an address whose port is `port`.
 
     `listen_port` and `data_port` are the ports that the node has bound. Any other `port` is
     forwarded by a router, which is expected to forward the next port to the data port.
     """
-    return data_port if port == listen_port or not listen_port else min(port + 1, 65535)
+    is_forwarded = listen_port != 0 and port != listen_port
+    return min(port + 1, 65535) if is_forwarded else data_port
 
 
-def _parse(text: str) -> AnnouncedAddress:
-    endpoint = text
-    if text.startswith("/"):
-        match = _MULTIADDR.fullmatch(text)
-        if not match:
-            raise ValueError(f"{text!r} is not like /ip4/192.0.2.7/tcp/8471; pxd uses only TCP")
-        _, host, port_text = match.groups()
-        if ":" in host:
-            host = f"[{host}]"
-        endpoint = f"{host}:{port_text}" if port_text else host
+def _multiaddr_to_endpoint(text: str) -> str:
+    """Convert /ip6/::1/tcp/8471 to [::1]:8471, and /dns/example.org to example.org."""
+    match = _MULTIADDR.fullmatch(text)
+    if not match:
+        raise ValueError(f"{text!r} is not like /ip4/192.0.2.7/tcp/8471; pxd uses only TCP")
+    _, host, port = match.groups()
+    if ":" in host:
+        host = f"[{host}]"
+    return f"{host}:{port}" if port else host
+
+
+def _parse_address(text: str) -> AnnouncedAddress:
+    endpoint = _multiaddr_to_endpoint(text) if text.startswith("/") else text
     # A missing port becomes 0. A missing host becomes "*", which is refused below.
     host, port = parse_endpoint(complete_endpoint(endpoint, "*:0"))
     try:

@@ -21,10 +21,10 @@ TrustedLink = str | ipaddress.IPv4Network | ipaddress.IPv6Network
 
 def parse_trusted_links(text: str) -> tuple[TrustedLink, ...]:
     """Parse a list of interfaces and subnets. Raises ValueError with a helpful message."""
-    return tuple(map(_parse, text.replace(",", " ").split()))
+    return tuple(map(_parse_link, text.replace(",", " ").split()))
 
 
-def _parse(text: str) -> TrustedLink:
+def _parse_link(text: str) -> TrustedLink:
     if _INTERFACE.fullmatch(text):
         return text
     try:
@@ -40,19 +40,24 @@ def _parse(text: str) -> TrustedLink:
     )
 
 
-def is_declared(links: Sequence[TrustedLink], local: LocalAddress) -> bool:
-    """Return whether an address of this machine is on one of `links`, and needs no zone: the
-    engines cannot use such addresses."""
-    return not local.needs_zone and any(
-        link == local.interface if isinstance(link, str) else local.ip in link for link in links
-    )
+def is_on_trusted_link(links: Sequence[TrustedLink], local: LocalAddress) -> bool:
+    """Return whether an address of this machine is on one of the trusted interfaces or subnets."""
+    if local.needs_zone:  # The engines cannot use link-local IPv6 addresses.
+        return False
+    for link in links:
+        if isinstance(link, str):
+            if link == local.interface:
+                return True
+        elif local.ip in link:
+            return True
+    return False
 
 
 class LinkEnds:
     """Describes this machine's end of connections, given the links that its owner trusts."""
 
     def __init__(self, own_addresses: OwnAddresses, trusted: Sequence[TrustedLink] = ()) -> None:
-        self._own = own_addresses
+        self._own_addresses = own_addresses
         self._trusted = trusted
 
     def is_wireless(self, host: str, remote: str) -> bool:
@@ -67,20 +72,22 @@ class LinkEnds:
         # Assume that a tunnel runs over the fastest interface that leads to other networks.
         media = (
             address.medium
-            for address in self._own.locals
-            if not (address.inside or address.ip.is_link_local)
+            for address in self._own_addresses.interface_addresses
+            if not (address.is_host_internal or address.ip.is_link_local)
         )
         return min(media, default=None) is Medium.WIRELESS
 
     def is_trusted_peer(self, host: str) -> bool:
         """Return whether another machine's address is on a trusted link."""
-        return any(self._trusts(local, host) for local in self._own.locals)
+        return any(
+            self._is_trusted_path(local, host) for local in self._own_addresses.interface_addresses
+        )
 
     async def describe(self, host: str, remote: str) -> LinkEnd:
         """Return this end of a connection from the address `host` to `remote`."""
         local = self._find_local(host)
         wireless = self.is_wireless(host, remote)
-        if local is None or not self._trusts(local, remote):
+        if local is None or not self._is_trusted_path(local, remote):
             return LinkEnd(wireless)
         # JACCL finds a device's address only if its interface has one of IPv4.
         devices = await active_rdma_devices() if local.ip.version == 4 else {}
@@ -88,25 +95,33 @@ class LinkEnds:
         return LinkEnd(wireless, local.host, local.interface, rdma)
 
     @staticmethod
-    def agree(here: LinkEnd, there: LinkEnd, remote: str) -> tuple[LinkEnd, LinkEnd]:
-        """Keep the addresses only if both ends trust the link, and if nothing in between, such as a
-        proxy, makes the peer appear at another address, `remote`."""
-        if here.host and there.host == remote:
-            return here, there
-        return LinkEnd(here.wireless), LinkEnd(there.wireless)
+    def negotiate_trust(
+        local_end: LinkEnd, remote_end: LinkEnd, remote: str
+    ) -> tuple[LinkEnd, LinkEnd]:
+        """Return both ends unchanged if the link is trusted, and otherwise without addresses.
+
+        Both nodes must trust it. The peer must also be connected from the address that it reports:
+        if `remote` differs, there is a proxy or NAT in between.
+        """
+        is_trusted_locally = bool(local_end.host)
+        if is_trusted_locally and remote_end.host == remote:
+            return local_end, remote_end
+        return LinkEnd(local_end.wireless), LinkEnd(remote_end.wireless)
 
     def _find_local(self, host: str) -> LocalAddress | None:
         bare_host, _, zone = host.partition("%")
-        matches = (local for local in self._own.locals if local.host == bare_host)
-        return next((local for local in matches if zone in ("", local.interface)), None)
+        for local in self._own_addresses.interface_addresses:
+            if local.host == bare_host and (not zone or zone == local.interface):
+                return local
+        return None
 
-    def _trusts(self, local: LocalAddress, remote: str) -> bool:
+    def _is_trusted_path(self, local: LocalAddress, remote: str) -> bool:
         """Return whether the path from `local` to the IP address `remote` is declared as
         trusted."""
         try:
             ip = ipaddress.ip_address(remote)
         except ValueError:
-            return False  # A name may lead anywhere.
-        # Never beyond a router, nor beyond the declared subnet.
+            return False  # A DNS name could resolve to any address.
+        # The peer must be in the interface's own subnet, and in the trusted subnet if one is given.
         links = [link for link in self._trusted if isinstance(link, str) or ip in link]
-        return local.reaches(remote) and is_declared(links, local)
+        return local.subnet_contains(remote) and is_on_trusted_link(links, local)

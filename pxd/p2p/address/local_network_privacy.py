@@ -11,17 +11,17 @@ import sys
 
 from pxd.p2p.address.own_addresses import Medium, local_addresses
 
-DENIED = "macOS does not let pxd use the local network"
-REMEDY = (
+LOCAL_NETWORK_DENIED = "macOS does not let pxd use the local network"
+LOCAL_NETWORK_REMEDY = (
     "allow the app that started pxd in System Settings > Privacy & Security > Local Network, or "
     "run pxd in Terminal. A node from `pxd service install` needs no permission"
 )
 
-_DISCARD = ("224.0.0.251", 9)
-"""The group of mDNS, which no router forwards, and the port for packets that nobody wants."""
+_PROBE_DESTINATION = ("224.0.0.251", 9)
+"""The mDNS multicast group, which routers do not forward, and the discard port."""
 
 
-def is_denied() -> bool:
+def is_local_network_denied() -> bool:
     """Return whether macOS denies this process access to the local network.
 
     Multicast needs no route, so "no route" on every interface means a denial.
@@ -33,7 +33,9 @@ def is_denied() -> bool:
     hosts = [
         local.host
         for local in local_addresses()
-        if local.ip.version == 4 and not local.inside and local.medium is not Medium.TUNNEL
+        if local.ip.version == 4
+        and not local.is_host_internal
+        and local.medium is not Medium.TUNNEL
     ]
     return bool(hosts) and all(map(_has_no_route, hosts))
 
@@ -43,7 +45,7 @@ def _has_no_route(host: str) -> bool:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.setblocking(False)
             probe.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(host))
-            probe.sendto(b"\0", _DISCARD)
+            probe.sendto(b"\0", _PROBE_DESTINATION)
     except OSError as error:
         return error.errno == errno.EHOSTUNREACH
     return False

@@ -1,7 +1,4 @@
-"""Parses and writes node addresses as multiaddrs: ``/ip4/192.0.2.7/tcp/8471/p2p/12D3KooW...``.
-
-A *zone* is the `%en0` that ties a link-local IPv6 address to an interface of this machine.
-"""
+"""Parses and writes node addresses as multiaddrs: ``/ip4/192.0.2.7/tcp/8471/p2p/12D3KooW...``."""
 
 import ipaddress
 import re
@@ -25,7 +22,7 @@ class Address(NamedTuple):
     peer: str
 
     @property
-    def is_name(self) -> bool:
+    def is_dns_name(self) -> bool:
         """Whether the host is a DNS name rather than an IP address."""
         try:
             ipaddress.ip_address(self.host)
@@ -35,14 +32,19 @@ class Address(NamedTuple):
 
     def without_zone(self) -> "Address":
         """Return the form to store and advertise: a zone is valid only here and now."""
-        return self._replace(host=self.host.partition("%")[0])
+        return self._replace(host=strip_zone(self.host))
 
     def __str__(self) -> str:
-        protocol = "dns" if self.is_name else f"ip{ipaddress.ip_address(self.host).version}"
+        protocol = "dns" if self.is_dns_name else f"ip{ipaddress.ip_address(self.host).version}"
         return f"/{protocol}/{self.host}/tcp/{self.port}/p2p/{self.peer}"
 
 
-def for_tickets(addresses: tuple[str, ...]) -> tuple[str, ...]:
+def strip_zone(host: str) -> str:
+    """Remove the zone (the interface) from a link-local IPv6 address: fe80::1%en0 -> fe80::1."""
+    return host.partition("%")[0]
+
+
+def select_ticket_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Return the addresses to put into a ticket, the text with which a machine joins.
 
     To keep it short, link-local IPv6 addresses are left out unless there are no others. mDNS finds
@@ -52,16 +54,16 @@ def for_tickets(addresses: tuple[str, ...]) -> tuple[str, ...]:
     return short or addresses
 
 
-def host_in(name: tuple[Any, ...]) -> str:
+def host_from_sockaddr(sockaddr: tuple[Any, ...]) -> str:
     """Return the IP address in a result of `getpeername` or `getsockname`, with its zone if it has
     one."""
-    host = str(name[0])
+    host = str(sockaddr[0])
     # IPv4 gives (host, port), and IPv6 (host, port, flow info, interface index).
-    scope = name[3] if len(name) == 4 else 0
-    if not scope:
+    interface_index = sockaddr[3] if len(sockaddr) == 4 else 0
+    if not interface_index:
         return host
     try:
-        return f"{host.partition('%')[0]}%{socket.if_indextoname(scope)}"
+        return f"{strip_zone(host)}%{socket.if_indextoname(interface_index)}"
     except OSError:
         # The interface has gone away.
         return host
@@ -74,7 +76,7 @@ def parse_address(text: str) -> Address:
     if len(parts) != 7 or parts[0] or parts[3] != "tcp" or parts[5] != "p2p":
         raise ValueError(f"{text!r} is not a multiaddr like /ip4/192.0.2.7/tcp/8471/p2p/PEER")
     _, protocol, host, _, port, _, peer = parts
-    if protocol not in _HOST_PROTOCOLS or not _is_host(protocol, host):
+    if protocol not in _HOST_PROTOCOLS or not _is_valid_host(protocol, host):
         raise ValueError(f"{text!r} has no usable host")
     if not _PORT.fullmatch(port) or int(port) > 65535:
         raise ValueError(f"{text!r} has no usable port")
@@ -83,21 +85,27 @@ def parse_address(text: str) -> Address:
     return Address(host, int(port), peer)
 
 
-def parse_peer_addresses(peer: str, texts: tuple[str, ...], *, names: int = 0) -> list[Address]:
-    """Keep those of `texts` that are addresses of `peer`; any others come from a confused peer.
+def parse_peer_addresses(
+    peer: str, texts: tuple[str, ...], *, max_dns_names: int = 0
+) -> list[Address]:
+    """Parse the multiaddrs that `peer` advertises, skipping invalid ones and those of other peers.
 
-    Only the first `names` host names count: a peer must not make this node look up many.
+    `max_dns_names` keeps a peer from making this node run many DNS lookups.
     """
     addresses = []
+    num_dns_names = 0
     for text in texts:
         try:
             address = parse_address(text)
         except ValueError:
             continue
-        if address.peer == peer and (names > 0 or not address.is_name):
-            addresses.append(address)
-            if address.is_name:
-                names -= 1
+        if address.peer != peer:
+            continue
+        if address.is_dns_name:
+            num_dns_names += 1
+            if num_dns_names > max_dns_names:
+                continue
+        addresses.append(address)
     return addresses
 
 
@@ -105,13 +113,12 @@ def is_host_name(host: str) -> bool:
     return bool(_HOST_NAME.fullmatch(host))
 
 
-def _is_host(protocol: str, host: str) -> bool:
+def _is_valid_host(protocol: str, host: str) -> bool:
     if protocol.startswith("dns"):
         return is_host_name(host)
+    if "%" in host:  # A zone is valid only on the machine that wrote it.
+        return False
     try:
-        # `ip_address` accepts a zone, but it would be valid on one machine only.
-        return "%" not in host and ipaddress.ip_address(host).version == int(
-            protocol.removeprefix("ip")
-        )
+        return protocol == f"ip{ipaddress.ip_address(host).version}"
     except ValueError:
         return False

@@ -1,8 +1,4 @@
-"""Lists this machine's addresses, and chooses those to advertise.
-
-A *zone* is the `%en0` that ties a link-local IPv6 address to an interface. The machine has *moved*
-when its addresses have changed or it has woken from sleep.
-"""
+"""Lists this machine's IP addresses, chooses which to advertise, and watches for changes."""
 
 import fcntl
 import ipaddress
@@ -22,19 +18,19 @@ import psutil
 import trio
 
 from pxd.p2p.address.announced import AnnouncedAddress
-from pxd.p2p.address.sleep_and_moves import INTERVAL, NetworkChange, NetworkMonitor
+from pxd.p2p.address.multiaddrs import strip_zone
+from pxd.p2p.address.network_monitor import POLL_INTERVAL_S, NetworkChange, NetworkMonitor
 
 log = logging.getLogger("pxd.p2p")
 
-INSIDE = re.compile(
+HOST_INTERNAL_INTERFACE = re.compile(
     r"docker|br-[0-9a-f]{12}$|veth|virbr|vmnet|vmenet|vboxnet|lxcbr|lxdbr|podman|cni|flannel|cali|kube"
     r"|awdl|llw|anpi|ap\d|lo\d*$"
 )
-"""Interfaces whose networks end in this machine: those of containers and virtual machines, which
-have the same addresses on other machines, those that macOS keeps for itself, and loopback, which
-has a link-local address there."""
+"""Interfaces that other machines cannot reach: container and VM bridges, those that macOS uses
+internally, and loopback."""
 
-TUNNEL = re.compile(r"tun|tap|wg|utun|tailscale|zt|ipsec|ppp")
+TUNNEL_INTERFACE = re.compile(r"tun|tap|wg|utun|tailscale|zt|ipsec|ppp")
 _THUNDERBOLT = re.compile(r"thunderbolt|bridge0$")
 _WIRELESS = re.compile(r"wl|wifi|ath\d")
 # From macOS' sys/sockio.h and net/if.h.
@@ -60,7 +56,7 @@ class LocalAddress(msgspec.Struct, frozen=True):
     """An IP address of this machine on an interface that is up."""
 
     host: str
-    """The address without a zone."""
+    """The address without an IPv6 zone such as `%en0`."""
     interface: str
     network: str
     """The subnet, such as 192.0.2.0/24."""
@@ -69,7 +65,7 @@ class LocalAddress(msgspec.Struct, frozen=True):
     """Mbit/s; 0 if the system does not say."""
 
     @property
-    def zoned(self) -> str:
+    def host_with_zone(self) -> str:
         """The address in the form that the socket module uses."""
         return f"{self.host}%{self.interface}" if self.needs_zone else self.host
 
@@ -82,11 +78,11 @@ class LocalAddress(msgspec.Struct, frozen=True):
         return self.ip.version == 6 and self.ip.is_link_local
 
     @property
-    def inside(self) -> bool:
+    def is_host_internal(self) -> bool:
         """Whether its network exists only inside this machine, like loopback or a Docker bridge."""
-        return bool(INSIDE.match(self.interface))
+        return bool(HOST_INTERNAL_INTERFACE.match(self.interface))
 
-    def reaches(self, host: str) -> bool:
+    def subnet_contains(self, host: str) -> bool:
         """Return whether the IP address `host` lies in this interface's subnet."""
         ip = ipaddress.ip_address(host)
         network = ipaddress.ip_network(self.network)
@@ -107,41 +103,45 @@ def local_addresses() -> tuple[LocalAddress, ...]:
         medium = _detect_medium(name)
         for address in addresses:
             if address.family in (socket.AF_INET, socket.AF_INET6):
-                host = address.address.partition("%")[0]
+                host = strip_zone(address.address)
                 network = _subnet_of(host, address.netmask)
                 result.append(LocalAddress(host, name, network, medium, speed))
     return tuple(result)
 
 
-def reachable_hosts(listening: Iterable[str], among: Sequence[LocalAddress]) -> list[str]:
-    """Return the IP addresses to advertise for sockets that are bound to `listening`.
+def reachable_hosts(bound_hosts: Iterable[str], own_addresses: Sequence[LocalAddress]) -> list[str]:
+    """Return the IP addresses to advertise for sockets that are bound to `bound_hosts`.
 
-    `among` are this machine's addresses. A wildcard expands to those of its family that other
+    A wildcard such as 0.0.0.0 expands to the `own_addresses` of its IP version that other
     machines may reach, the likeliest first and without zones. Loopback is included only if a
     socket is bound to it or if there is nothing else.
     """
     explicit_hosts = []
     wildcard_versions = []
-    for text in listening:
-        bound = ipaddress.ip_address(text.partition("%")[0])
+    for text in bound_hosts:
+        bound = ipaddress.ip_address(strip_zone(text))
         if bound.is_unspecified:
             wildcard_versions.append(bound.version)
         else:
             explicit_hosts.append(str(bound))
-    useful = [
-        local for local in among if local.ip.version in wildcard_versions and _is_reachable(local)
+    candidates = [
+        local
+        for local in own_addresses
+        if local.ip.version in wildcard_versions and _is_reachable(local)
     ]
     # The sort is stable: equals stay in the order of interfaces.
-    hosts = [local.host for local in sorted(_limit_global_ipv6(useful), key=_reachability_order)]
+    hosts = [
+        local.host for local in sorted(_limit_global_ipv6(candidates), key=_reachability_order)
+    ]
     if wildcard_versions and not hosts:
         hosts = ["127.0.0.1" if 4 in wildcard_versions else "::1"]
     return list(dict.fromkeys(explicit_hosts + hosts))
 
 
-def _limit_global_ipv6(locals_: Sequence[LocalAddress]) -> list[LocalAddress]:
+def _limit_global_ipv6(addresses: Sequence[LocalAddress]) -> list[LocalAddress]:
     counts: Counter[str] = Counter()
     kept = []
-    for local in locals_:
+    for local in addresses:
         if local.ip.version == 6 and not local.ip.is_link_local:
             counts[local.interface] += 1
             if counts[local.interface] > GLOBAL_V6_PER_INTERFACE:
@@ -157,7 +157,7 @@ def _reachability_order(local: LocalAddress) -> tuple[bool, bool, int, int]:
 
 def _is_reachable(local: LocalAddress) -> bool:
     ip = local.ip
-    if ip.is_loopback or ip.is_unspecified or local.inside:
+    if ip.is_loopback or ip.is_unspecified or local.is_host_internal:
         return False
     # macOS gives every tunnel a link-local address that no other machine can use.
     return not (ip.is_link_local and local.medium is Medium.TUNNEL)
@@ -168,14 +168,14 @@ def _subnet_of(host: str, netmask: str | None) -> str:
     prefix: int = ip.max_prefixlen
     if netmask is not None:
         # psutil writes IPv6 netmasks as addresses, with a zone on some systems.
-        prefix = int(ipaddress.ip_address(netmask.partition("%")[0])).bit_count()
+        prefix = int(ipaddress.ip_address(strip_zone(netmask))).bit_count()
     return str(ipaddress.ip_network(f"{host}/{prefix}", strict=False))
 
 
 def _detect_medium(name: str) -> Medium:
     if _THUNDERBOLT.match(name):
         return Medium.THUNDERBOLT
-    if TUNNEL.match(name):
+    if TUNNEL_INTERFACE.match(name):
         return Medium.TUNNEL
     # On Linux, an interface may have any name.
     is_wifi = _WIRELESS.match(name) or os.path.exists(f"/sys/class/net/{name}/phy80211")
@@ -205,16 +205,16 @@ class OwnAddresses:
 
     def __init__(self, announced: Sequence[AnnouncedAddress] = ()) -> None:
         self._announced = announced
-        self.locals = local_addresses()
+        self.interface_addresses = local_addresses()
         """All addresses of this machine at the last poll."""
-        self.bound: list[str] = []
+        self.bound_hosts: list[str] = []
         """The IP addresses that the listening sockets are bound to."""
         self.port = 0
         """The listen port; 0 before this node listens."""
         self.data_port = 0
         """The port for data channels; 0 before this node listens."""
-        self.moved = trio.Event()
-        """Set, and replaced, once everything else has been notified of a move."""
+        self.network_changed = trio.Event()
+        """Set, and then replaced, after the addresses have changed or the machine has slept."""
 
     def announced(self) -> list[AnnouncedAddress]:
         """Return the addresses of `--announce`, each with its port.
@@ -225,26 +225,28 @@ class OwnAddresses:
             return []
         return [address._replace(port=address.port or self.port) for address in self._announced]
 
-    def hosts(self) -> list[str]:
+    def advertised_hosts(self) -> list[str]:
         """Return the IP addresses to advertise, the likeliest to be reachable first."""
-        return reachable_hosts(self.bound, self.locals)[:MAX_ADDRESSES]
+        return reachable_hosts(self.bound_hosts, self.interface_addresses)[:MAX_ADDRESSES]
 
     async def run(self, on_change: Callable[[NetworkChange], None]) -> None:
         """Poll the addresses, and call `on_change` when they change or the machine has slept."""
-        self.locals = local_addresses()
+        self.interface_addresses = local_addresses()
         monitor = NetworkMonitor(trio.current_time(), time.time(), self._external_hosts())
         while True:
-            await trio.sleep(INTERVAL)
+            await trio.sleep(POLL_INTERVAL_S)
             try:
-                self.locals = local_addresses()
+                self.interface_addresses = local_addresses()
             except OSError as error:
-                # There may be no free file descriptor, for example. That does not mean a move.
+                # There may be no free file descriptor, for example. Keep the last result.
                 log.debug("cannot look up this machine's addresses: %s", error)
             if change := monitor.poll(trio.current_time(), time.time(), self._external_hosts()):
                 on_change(change)
-                self.moved.set()
-                self.moved = trio.Event()
+                self.network_changed.set()
+                self.network_changed = trio.Event()
 
     def _external_hosts(self) -> frozenset[str]:
         # Containers may come and go while the machine stays in place.
-        return frozenset(local.zoned for local in self.locals if not local.inside)
+        return frozenset(
+            local.host_with_zone for local in self.interface_addresses if not local.is_host_internal
+        )

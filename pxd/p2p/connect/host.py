@@ -1,12 +1,12 @@
 """Accepts and dials libp2p connections, and admits only peers that prove the cluster key.
 
-A stranger can use a limited number of sockets for a limited time, and reaches no protocol but the
-key proof. Each connection is admitted separately, even if its peer is already connected.
+Every connection goes through three steps, even if its peer is already connected:
 
-A connection goes through the Noise handshake (`dial_over` or `accept`), then the key proof
-(`_run_key_proof`), and is then passed to the `attend` callback, which admits it.
+1. The Noise handshake authenticates the peer id (`dial_over` or `accept`).
+2. Both ends prove that they hold the cluster key (`_run_key_proof`).
+3. The `serve_peer` callback admits the connection, which opens all other protocols to it.
 
-A *stranger* is any peer that has not proved the key yet. All timeouts are in seconds.
+Before that, a peer can hold only a limited number of sockets, for a limited time.
 """
 
 import logging
@@ -17,33 +17,33 @@ from typing import Literal, NamedTuple
 import trio
 from libp2p.security.noise.exceptions import PeerIDMismatchesPubkey
 
-from pxd.p2p.address.multiaddrs import Address, host_in
+from pxd.p2p.address.multiaddrs import Address, host_from_sockaddr
 from pxd.p2p.connect import key_proof
 from pxd.p2p.connect.invitation import Invitation
 from pxd.p2p.connect.key_proof import KeyProof, ProofFailed
 from pxd.p2p.connect.refusals import Refusals
 from pxd.p2p.connect.stranger_limits import HandshakeLimiter, PendingConnections
 from pxd.p2p.network import StartSoon
-from pxd.p2p.transport.multistream import accept_protocol, select
+from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpStream, Transport
-from pxd.p2p.transport.tcp import cause_of
-from pxd.p2p.transport.yamux import WINDOW, StreamClosed, Yamux, YamuxStream
+from pxd.p2p.transport.tcp import find_root_cause
+from pxd.p2p.transport.yamux import MAX_WINDOW, StreamClosed, Yamux, YamuxStream
 from pxd.process.open_files import connections_allowed
 
 log = logging.getLogger("pxd.p2p")
 
-ADMISSION_TIMEOUT = 5.0
-RELAYED_ADMISSION_TIMEOUT = 15.0
+ADMISSION_TIMEOUT_S = 5.0
+RELAYED_ADMISSION_TIMEOUT_S = 15.0
 """Admission takes about 14 round trips, and each takes twice as long through a relay."""
 
-STREAM_TIMEOUT = 5.0
-CALLS_IN_FLIGHT = 32
+STREAM_TIMEOUT_S = 5.0
+MAX_CALLS_IN_FLIGHT = 32
 """The maximum number of calls to one peer at a time. One-way casts are counted separately."""
-STREAMS_PER_MEMBER = 4 * CALLS_IN_FLIGHT
+MAX_STREAMS_PER_MEMBER = 4 * MAX_CALLS_IN_FLIGHT
 """Enough for calls and casts, for those just ending, and for everything else that members do."""
 
-STREAMS_PER_STRANGER = 2
-BYTES_PER_STRANGER = 256 * 1024
+MAX_STREAMS_BEFORE_PROOF = 2
+MAX_BYTES_BEFORE_PROOF = 256 * 1024
 """A proof takes less than a thousand bytes, but the dialer may send more once it has the reply."""
 
 CONNECTION_LIMIT = 1024
@@ -57,13 +57,18 @@ _TOO_MANY_FAILURES = (
 class DialFailed(Exception):
     """No admitted connection could be made.
 
-    `reason` is one word: unreachable, nobody (nothing listens there), other-peer, not-pxd, or a
+    `reason` is one word: unreachable, connection-refused, other-peer, not-pxd, or a
     reason of `ProofFailed`.
     """
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
         self.reason = reason
+
+    @property
+    def is_rejection(self) -> bool:
+        """Whether one of the two nodes has rejected the other, so that a retry will not help."""
+        return self.reason in ("wrong-key", "old-key", "version", "banned")
 
 
 class Route(NamedTuple):
@@ -87,7 +92,7 @@ class Route(NamedTuple):
     @property
     def admission_timeout(self) -> float:
         """How many seconds admission may take."""
-        return RELAYED_ADMISSION_TIMEOUT if self.relay else ADMISSION_TIMEOUT
+        return RELAYED_ADMISSION_TIMEOUT_S if self.relay else ADMISSION_TIMEOUT_S
 
 
 class Connection:
@@ -107,29 +112,29 @@ class Connection:
         self.instance = b""
         """Identifies the peer's process; known after the key proof."""
         self.admitted = trio.Event()
-        self.decided = trio.Event()
+        self.handshake_done = trio.Event()
         """Set once the connection is admitted or has failed."""
         self.failure: ProofFailed | None = None
         self.muxer = Yamux(secured, initiator=dialled)
         if not dialled:
             # Each stream can hold a window of unread bytes. A dialer needs one for the proof, and
             # may open another before this end knows that the proof was accepted.
-            self.muxer.inbound_limit = STREAMS_PER_STRANGER
-            self.muxer.receive_limit = BYTES_PER_STRANGER
-        self.calls = trio.Semaphore(CALLS_IN_FLIGHT)
-        self._proof_offered = trio.Event()
+            self.muxer.inbound_limit = MAX_STREAMS_BEFORE_PROOF
+            self.muxer.receive_limit = MAX_BYTES_BEFORE_PROOF
+        self.call_slots = trio.Semaphore(MAX_CALLS_IN_FLIGHT)
+        self._proof_stream_ready = trio.Event()
         self._proof_stream: YamuxStream | None = None
 
-    def trust(self) -> None:
+    def lift_limits(self) -> None:
         """Lift the limits for strangers, before the peer can know that it has proved the key."""
-        self.muxer.window = WINDOW
-        self.muxer.inbound_limit = STREAMS_PER_MEMBER
+        self.muxer.window = MAX_WINDOW
+        self.muxer.inbound_limit = MAX_STREAMS_PER_MEMBER
         self.muxer.receive_limit = None
 
     def admit(self) -> None:
         """Let the peer use this connection, and the dialer continue."""
         self.admitted.set()
-        self.decided.set()
+        self.handshake_done.set()
 
     async def open_stream(self, protocol: str) -> YamuxStream:
         """Open a stream and negotiate `protocol` on it.
@@ -138,8 +143,8 @@ class Connection:
         """
         stream = self.muxer.open_stream()
         try:
-            with trio.fail_after(STREAM_TIMEOUT):
-                await select(protocol, stream)
+            with trio.fail_after(STREAM_TIMEOUT_S):
+                await select_protocol(protocol, stream)
         except BaseException as error:
             stream.reset()
             if isinstance(error, trio.TooSlowError):
@@ -148,22 +153,22 @@ class Connection:
         return stream
 
     @property
-    def in_use(self) -> bool:
+    def has_open_streams(self) -> bool:
         """Whether the connection has open streams."""
         return bool(self.muxer.open_streams)
 
     @property
-    def awaits_proof(self) -> bool:
+    def is_awaiting_proof(self) -> bool:
         """Whether the dialer still has to open the key proof. It is offered nothing else before."""
         return not self.dialled and self._proof_stream is None
 
-    async def offer_proof(self, stream: YamuxStream) -> None:
+    async def accept_proof_stream(self, stream: YamuxStream) -> None:
         """Accept the dialer's stream for the key proof. Raises `StreamClosed` for any other."""
         await accept_protocol([key_proof.PROTOCOL], stream)
-        if not self.awaits_proof:
+        if not self.is_awaiting_proof:
             raise StreamClosed("one key proof is enough")
         self._proof_stream = stream
-        self._proof_offered.set()
+        self._proof_stream_ready.set()
 
     async def prove(self, proof: KeyProof) -> bytes:
         """Run the key proof; returns the peer's instance. Raises `ProofFailed`."""
@@ -174,9 +179,9 @@ class Connection:
                     return await proof.dial(stream, self.peer, self.binding)
                 finally:
                     stream.reset()
-            await self._proof_offered.wait()
+            await self._proof_stream_ready.wait()
             assert self._proof_stream
-            return await proof.listen(self._proof_stream, self.peer, self.binding, self.trust)
+            return await proof.listen(self._proof_stream, self.peer, self.binding, self.lift_limits)
         except StreamClosed as error:
             raise ProofFailed("protocol", f"it did not prove the cluster key ({error})") from error
 
@@ -187,9 +192,10 @@ StreamHandler = Callable[[Connection, YamuxStream], Awaitable[None]]
 class Host:
     """Makes connections, and serves each until it ends.
 
-    `attend` runs for every peer that has proved the key. It calls `Connection.admit` once the
-    connection may be used, and returns when the connection has ended. `copied` is set when an
-    earlier node has the same identity.
+    Args:
+        serve_peer: Runs for every connection whose peer has proved the key. It must call
+            `Connection.admit`, and return when the connection has ended.
+        clone_detected: An event to set if a node that started earlier has this node's identity.
     """
 
     def __init__(
@@ -198,8 +204,8 @@ class Host:
         identity: Libp2pIdentity,
         proof: KeyProof,
         refusals: Refusals,
-        attend: Callable[[Connection], Awaitable[None]],
-        copied: trio.Event,
+        serve_peer: Callable[[Connection], Awaitable[None]],
+        clone_detected: trio.Event,
     ) -> None:
         self.handlers: dict[str, StreamHandler] = {}
         """Handlers by protocol name. They see only admitted connections."""
@@ -209,19 +215,19 @@ class Host:
         self._start_soon = start_soon
         self._identity = identity
         self._proof = proof
-        self._attend = attend
-        self._copied = copied
+        self._serve_peer = serve_peer
+        self._clone_detected = clone_detected
         self._pending = PendingConnections()
         self._handshake_limiter = HandshakeLimiter()
         self._connections: set[Connection] = set()
-        self._stopping = False
+        self._is_stopping = False
 
     async def listen(self, listeners: list[trio.SocketListener], nursery: trio.Nursery) -> None:
         """Serve `listeners` until cancelled; then say goodbye on every connection and close it."""
         try:
             await trio.serve_listeners(self._accept, listeners, handler_nursery=nursery)
         finally:
-            self._stopping = True
+            self._is_stopping = True
             with trio.CancelScope(shield=True):
                 await self._close_all()
 
@@ -233,20 +239,24 @@ class Host:
     async def dial(self, address: Address) -> Connection:
         """Return an admitted connection. Raises `DialFailed`."""
         try:
-            with trio.fail_after(ADMISSION_TIMEOUT):
+            with trio.fail_after(ADMISSION_TIMEOUT_S):
                 opened = await trio.open_tcp_stream(address.host, address.port)
-            host = host_in(opened.socket.getpeername()) if address.is_name else address.host
+            host = (
+                host_from_sockaddr(opened.socket.getpeername())
+                if address.is_dns_name
+                else address.host
+            )
             stream = TcpStream(opened)
         except trio.TooSlowError as error:
-            raise _no_answer(ADMISSION_TIMEOUT) from error
+            raise _timeout_error(ADMISSION_TIMEOUT_S) from error
         except OSError as error:
-            cause = cause_of(error)
+            cause = find_root_cause(error)
             if isinstance(cause, ConnectionRefusedError):
                 message = (
                     "nothing is listening there (connection refused); is pxd running on that "
                     "machine?"
                 )
-                raise DialFailed("nobody", message) from error
+                raise DialFailed("connection-refused", message) from error
             raise DialFailed("unreachable", str(cause)) from error
         except ValueError as error:
             # The name cannot be looked up, for example because a label is too long.
@@ -261,7 +271,7 @@ class Host:
             with trio.move_on_after(route.admission_timeout):
                 secured = await self._identity.secure_outbound(transport, peer)
                 connection = self._start_connection(secured, route, dialled=True)
-                await connection.decided.wait()
+                await connection.handshake_done.wait()
         except PeerIDMismatchesPubkey as error:
             raise DialFailed("other-peer", "a different node answers there") from error
         except Exception as error:
@@ -273,7 +283,7 @@ class Host:
             elif not connection.admitted.is_set():
                 connection.muxer.abort("not admitted")
         if connection is None:
-            raise _no_answer(route.admission_timeout)
+            raise _timeout_error(route.admission_timeout)
         if not connection.admitted.is_set():
             failure = connection.failure or ProofFailed("protocol", connection.muxer.reason)
             raise DialFailed(failure.reason, str(failure))
@@ -281,9 +291,9 @@ class Host:
 
     async def _accept(self, stream: trio.SocketStream) -> None:
         try:
-            name = stream.socket.getpeername()
-            host = host_in(name)
-            port = name[1]
+            sockaddr = stream.socket.getpeername()
+            host = host_from_sockaddr(sockaddr)
+            port = sockaddr[1]
             transport = TcpStream(stream)
         except OSError:
             # The client left before it was served.
@@ -299,11 +309,13 @@ class Host:
         # Limits apply per IP address, or per peer id for a relayed connection, which has none.
         caller = route.host or peer
         if not self._handshake_limiter.allows(caller, trio.current_time()):
-            self.refusals.warn(caller, "", "too-many-failures", _TOO_MANY_FAILURES.format(caller))
+            self.refusals.record_and_warn(
+                caller, "", "too-many-failures", _TOO_MANY_FAILURES.format(caller)
+            )
             transport.reset()
             return
         try:
-            with self._pending.admit(caller, within=route.admission_timeout):
+            with self._pending.hold_slot(caller, within=route.admission_timeout):
                 invitation = self.invitation
                 invitation_protocols = [invitation.protocol] if invitation else []
                 protocol = await accept_protocol([NOISE, *invitation_protocols], transport)
@@ -315,7 +327,7 @@ class Host:
                 if peer and secured.peer != peer:
                     raise DialFailed("other-peer", f"{secured.peer} where {peer} was announced")
                 connection = self._start_connection(secured, route, dialled=False)
-                await connection.decided.wait()
+                await connection.handshake_done.wait()
         except Exception:
             log.debug("an inbound handshake failed", exc_info=True)
         finally:
@@ -332,19 +344,19 @@ class Host:
     def _record_handshake(self, caller: str, connection: Connection | None) -> None:
         """Count inbound connections that were not admitted, whatever the reason: they cost work."""
         if connection and connection.admitted.is_set():
-            self._handshake_limiter.admitted(caller, trio.current_time())
+            self._handshake_limiter.record_success(caller, trio.current_time())
         else:
-            self._handshake_limiter.failed(caller, trio.current_time())
+            self._handshake_limiter.record_failure(caller, trio.current_time())
 
     def _start_connection(
         self, secured: NoiseConnection, route: Route, *, dialled: bool
     ) -> Connection:
         """Return a new connection, and start its key proof in the background. Wait for
-        `decided`."""
+        `handshake_done`."""
         connection = Connection(secured, route, dialled=dialled)
-        if self._stopping or len(self._connections) >= connections_allowed(CONNECTION_LIMIT):
+        if self._is_stopping or len(self._connections) >= connections_allowed(CONNECTION_LIMIT):
             connection.muxer.abort("too many connections")
-            connection.decided.set()
+            connection.handshake_done.set()
         else:
             self._start_soon(self._serve, connection)
         return connection
@@ -357,12 +369,12 @@ class Host:
                 nursery.cancel_scope.shield = True
                 nursery.start_soon(self._run_muxer, connection, nursery.cancel_scope)
                 if await self._run_key_proof(connection):
-                    await self._attend(connection)
+                    await self._serve_peer(connection)
         except Exception:
             log.exception("the connection with %s failed", connection.address)
             connection.muxer.abort("an error in this node, see its log")
         finally:
-            connection.decided.set()
+            connection.handshake_done.set()
             self._connections.discard(connection)
             if connection.admitted.is_set():
                 reason = connection.muxer.reason
@@ -380,7 +392,7 @@ class Host:
                 if connection.peer == self._identity.peer_id:
                     await self._close_own_identity(connection)
                     return False
-                connection.trust()
+                connection.lift_limits()
                 return True
             raise ProofFailed("protocol", "it did not prove the cluster key in time")
         except ProofFailed as error:
@@ -388,7 +400,7 @@ class Host:
             if not connection.dialled:
                 where = connection.host or connection.address
                 message = f"refused {connection.address} (peer {connection.peer}): {error}"
-                self.refusals.warn(where, connection.peer, error.reason, message)
+                self.refusals.record_and_warn(where, connection.peer, error.reason, message)
             await connection.muxer.close(f"refused: {error}")
             return False
 
@@ -396,7 +408,7 @@ class Host:
         """Close a connection that leads to this node itself, or to a copy of it."""
         # Instances sort by start time, and the later of two copies gives up the identity.
         if connection.instance < self._proof.instance:
-            self._copied.set()
+            self._clone_detected.set()
         if connection.dialled:
             # The other end gets its proof a moment later, and then closes.
             await connection.muxer.closed.wait()
@@ -404,14 +416,14 @@ class Host:
 
     async def _on_stream(self, connection: Connection, stream: YamuxStream) -> None:
         try:
-            if connection.awaits_proof:
+            if connection.is_awaiting_proof:
                 # `Connection.prove` uses the stream in another task. Returning early would reset
                 # it.
-                await connection.offer_proof(stream)
-                await connection.decided.wait()
+                await connection.accept_proof_stream(stream)
+                await connection.handshake_done.wait()
                 return
             await connection.admitted.wait()
-            with trio.fail_after(STREAM_TIMEOUT):
+            with trio.fail_after(STREAM_TIMEOUT_S):
                 protocol = await accept_protocol(self.handlers, stream)
             await self.handlers[protocol](connection, stream)
             stream.finish()
@@ -428,5 +440,5 @@ class Host:
                 nursery.start_soon(connection.muxer.close, "this node is stopping")
 
 
-def _no_answer(within: float) -> DialFailed:
-    return DialFailed("unreachable", f"no answer within {within:g} s; is a firewall in the way?")
+def _timeout_error(timeout_s: float) -> DialFailed:
+    return DialFailed("unreachable", f"no answer within {timeout_s:g} s; is a firewall in the way?")

@@ -23,17 +23,17 @@ from spake2 import SPAKE2_A, SPAKE2_B, SPAKEError
 from spake2.ed25519_basic import NotOnCurve
 
 from pxd.identity import InvitationState, InvitationStatus
-from pxd.p2p.transport.multistream import select
+from pxd.p2p.transport.multistream import select_protocol
 from pxd.p2p.transport.noise import TcpStream, Transport
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.wire import Buffer
 
 log = logging.getLogger("pxd.p2p")
 
-DIGITS = 9
+CODE_DIGITS = 9
 PREFIX_DIGITS = 2
-LASTS_S = 600.0
-TRIES = 3
+CODE_LIFETIME_S = 600.0
+MAX_WRONG_GUESSES = 3
 """A code is void after this many wrong guesses. A new machine also tries its code on at most this
 many machines."""
 
@@ -50,12 +50,13 @@ Reason = Literal["used", "void", "expired", "wrong", "unknown"]
 _SHARE_TAG = b"B"
 _TICKET_TAG = b"T"
 _WRONG_TAG = b"w"
-_REFUSAL_TAGS: dict[bytes, Reason] = {
+_REASON_BY_TAG: dict[bytes, Reason] = {
     b"u": "used",
     b"v": "void",
     b"e": "expired",
     _WRONG_TAG: "wrong",
 }
+_TAG_BY_REASON: dict[str, bytes] = {reason: tag for tag, reason in _REASON_BY_TAG.items()}
 
 
 class InvitationRefused(Exception):
@@ -66,19 +67,19 @@ class InvitationRefused(Exception):
         self.reason = reason
 
 
-def protocol_of(code: str) -> str:
+def join_protocol_name(code: str) -> str:
     """Return the protocol name, which contains the code's prefix."""
     return f"/pxd/join/1/{code[:PREFIX_DIGITS]}"
 
 
 class Invitation:
-    """Lets one machine in. `ticket` is called when it has shown the code."""
+    """A single-use code. The machine that proves it gets the result of `make_ticket`."""
 
-    def __init__(self, ticket: Callable[[], str]) -> None:
-        self.code = f"{secrets.randbelow(10**DIGITS):0{DIGITS}}"
-        self.protocol = protocol_of(self.code)
-        self._ticket = ticket
-        self._expires_at = trio.current_time() + LASTS_S
+    def __init__(self, make_ticket: Callable[[], str]) -> None:
+        self.code = f"{secrets.randbelow(10**CODE_DIGITS):0{CODE_DIGITS}}"
+        self.protocol = join_protocol_name(self.code)
+        self._make_ticket = make_ticket
+        self._expires_at = trio.current_time() + CODE_LIFETIME_S
         self._used_by = ""
         """The address of the machine that got the ticket; empty until one has."""
         self._wrong_callers: tuple[str, ...] = ()
@@ -86,11 +87,11 @@ class Invitation:
     def state(self) -> InvitationState:
         if self._used_by:
             return "used"
-        if len(self._wrong_callers) >= TRIES:
+        if len(self._wrong_callers) >= MAX_WRONG_GUESSES:
             return "void"
         return "open" if trio.current_time() < self._expires_at else "expired"
 
-    def view(self) -> InvitationStatus:
+    def status(self) -> InvitationStatus:
         remaining_s = max(0.0, self._expires_at - trio.current_time())
         return InvitationStatus(
             self.code, self.state(), round(remaining_s, 1), self._used_by, self._wrong_callers
@@ -109,34 +110,33 @@ class Invitation:
         # recording the outcome, or parallel callers would get extra guesses.
         if self.state() != "open":
             await self._refuse(stream, caller)
-        elif hmac.compare_digest(proof, _proof(key)):
+        elif hmac.compare_digest(proof, _compute_proof(key)):
             self._used_by = caller
             log.warning("%s sent a valid invitation code and received the cluster key", caller)
-            sealed = ChaCha20Poly1305(key).encrypt(_NONCE, self._ticket().encode(), None)
+            sealed = ChaCha20Poly1305(key).encrypt(_NONCE, self._make_ticket().encode(), None)
             await stream.write(_TICKET_TAG + len(sealed).to_bytes(_LENGTH_BYTES, "big") + sealed)
         else:
             self._wrong_callers = (*self._wrong_callers, caller)
-            tries_left = TRIES - len(self._wrong_callers)
-            outlook = (
+            tries_left = MAX_WRONG_GUESSES - len(self._wrong_callers)
+            consequence = (
                 f"after {tries_left} more the code is invalid"
                 if tries_left
                 else "the code is now invalid"
             )
-            log.warning("refused %s, which sent a wrong code; %s", caller, outlook)
+            log.warning("refused %s, which sent a wrong code; %s", caller, consequence)
             await stream.write(_WRONG_TAG)
 
     async def _refuse(self, stream: Transport, caller: str) -> None:
         state = self.state()
         log.warning("refused %s, which came for a code that is %s", caller, state)
-        [tag] = [tag for tag, reason in _REFUSAL_TAGS.items() if reason == state]
-        await stream.write(tag)
+        await stream.write(_TAG_BY_REASON[state])
 
 
 class CodeAttempts:
     """Counts how many more machines may be shown the code. Parallel `redeem` calls share it."""
 
     def __init__(self) -> None:
-        self.left = TRIES
+        self.left = MAX_WRONG_GUESSES
 
 
 async def redeem(code: str, stream: TcpStream, attempts: CodeAttempts) -> str:
@@ -146,7 +146,7 @@ async def redeem(code: str, stream: TcpStream, attempts: CodeAttempts) -> str:
     sets the deadline.
     """
     try:
-        await select(protocol_of(code), stream)
+        await select_protocol(join_protocol_name(code), stream)
     except StreamClosed as error:
         raise InvitationRefused("unknown") from error
     spake = SPAKE2_A(code.encode())
@@ -157,7 +157,7 @@ async def redeem(code: str, stream: TcpStream, attempts: CodeAttempts) -> str:
     if not attempts.left:
         raise InvitationRefused("wrong")
     attempts.left -= 1
-    await stream.write(own_share + _proof(key))
+    await stream.write(own_share + _compute_proof(key))
     await _expect_tag(_TICKET_TAG, stream)
     size = int.from_bytes(await stream.read(_LENGTH_BYTES), "big")
     try:
@@ -169,7 +169,7 @@ async def redeem(code: str, stream: TcpStream, attempts: CodeAttempts) -> str:
 async def _expect_tag(tag: bytes, stream: TcpStream) -> None:
     received = await stream.read(1)
     if received != tag:
-        raise InvitationRefused(_REFUSAL_TAGS.get(received, "unknown"))
+        raise InvitationRefused(_REASON_BY_TAG.get(received, "unknown"))
 
 
 async def _derive_key(spake: Any, share: Buffer) -> bytes:
@@ -180,5 +180,5 @@ async def _derive_key(spake: Any, share: Buffer) -> bytes:
         raise StreamClosed(f"no share of SPAKE2 ({error})") from error
 
 
-def _proof(key: bytes) -> bytes:
+def _compute_proof(key: bytes) -> bytes:
     return hmac.digest(key, b"pxd join 1", "sha256")

@@ -36,7 +36,7 @@ class Admission:
         """Return the cluster keys that are valid now, the newest first."""
         return self.ring.keys(self._clock())
 
-    def retired(self) -> tuple[bytes, ...]:
+    def retired_keys(self) -> tuple[bytes, ...]:
         """Return the replaced cluster keys. A node that still has one is told so."""
         return self.ring.retired(self._clock())
 
@@ -55,7 +55,7 @@ _HELLO = struct.Struct(">32s16sH")
 # The listener's replies, padded with dots to the same length.
 _OK = b"ok......"
 _STATUS_BYTES = len(_OK)
-_REFUSALS = {
+_REFUSAL_STATUSES = {
     "wrong-key": b"wrongkey",
     "old-key": b"oldkey..",
     "banned": b"banned..",
@@ -105,12 +105,23 @@ class Hello(NamedTuple):
 
 
 class ProofTranscript:
-    """What a proof covers. `session` is the hash of the Noise handshake. The hellos are encoded."""
+    """The data that the MACs cover: the Noise handshake, both peer ids, and both hellos."""
 
     def __init__(
-        self, session: bytes, dialer: str, listener: str, dialer_says: bytes, listener_says: bytes
+        self,
+        handshake_hash: bytes,
+        dialer: str,
+        listener: str,
+        dialer_hello: bytes,
+        listener_hello: bytes,
     ) -> None:
-        self._parts = (session, dialer.encode(), listener.encode(), dialer_says, listener_says)
+        self._parts = (
+            handshake_hash,
+            dialer.encode(),
+            listener.encode(),
+            dialer_hello,
+            listener_hello,
+        )
 
     def mac(self, key: bytes, role: Role) -> bytes:
         """Return the proof that `role` sends."""
@@ -119,7 +130,9 @@ class ProofTranscript:
         transcript = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
         return hmac.digest(key, transcript, "sha256")
 
-    def prover(self, macs: list[bytes], keys: tuple[bytes, ...], role: Role) -> bytes | None:
+    def find_matching_key(
+        self, macs: list[bytes], keys: tuple[bytes, ...], role: Role
+    ) -> bytes | None:
         """Return the first of `keys` with which `role` made one of `macs`, or None."""
         matching_key = None
         # Reversed, so that the first matching key is the last to be assigned.
@@ -133,11 +146,11 @@ class ProofTranscript:
 class KeyProof:
     """Runs the exchange for one node. The caller sets the deadline.
 
-    `session` is `NoiseConnection.binding` of the connection that carries the stream.
+    `handshake_hash` is `NoiseConnection.binding` of the connection that carries the stream.
     """
 
     def __init__(self, admission: Admission, peer_id: str) -> None:
-        # A later incarnation has a greater instance, as long as clocks are right.
+        # The id of this process. The start time comes first, so that ids sort by it.
         self.instance = time.time_ns().to_bytes(8, "big") + secrets.token_bytes(8)
         self._admission = admission
         self._peer_id = peer_id
@@ -146,7 +159,7 @@ class KeyProof:
     def banned(self) -> frozenset[str]:
         return self._admission.banned
 
-    async def dial(self, stream: YamuxStream, peer: str, session: bytes) -> bytes:
+    async def dial(self, stream: YamuxStream, peer: str, handshake_hash: bytes) -> bytes:
         """Exchange proofs with `peer`; returns its instance. Raises `ProofFailed`."""
         if peer in self._admission.banned:
             raise ProofFailed("banned", "it was kicked out of the cluster")
@@ -158,9 +171,9 @@ class KeyProof:
             if peer_hello.version != PROTOCOL_VERSION:
                 # An older listener checks the version only after it has read a MAC.
                 await stream.write(bytes(MAC_BYTES))
-                _fail_version(peer_hello.version)
+                _raise_version_mismatch(peer_hello.version)
             transcript = ProofTranscript(
-                session, self._peer_id, peer, own_hello.encode(), peer_hello.encode()
+                handshake_hash, self._peer_id, peer, own_hello.encode(), peer_hello.encode()
             )
             macs = b"".join(transcript.mac(key, "dialer") for key in keys)
             await stream.write(bytes([len(keys)]) + macs)
@@ -172,7 +185,7 @@ class KeyProof:
             mac = bytes(await stream.read(MAC_BYTES))
         except StreamClosed as error:
             raise ProofFailed("protocol", f"it aborted the key proof ({error})") from error
-        if transcript.prover([mac], keys, "listener") is None:
+        if transcript.find_matching_key([mac], keys, "listener") is None:
             raise ProofFailed("wrong-key", "it does not hold this cluster's key")
         return peer_hello.instance
 
@@ -180,7 +193,7 @@ class KeyProof:
         self,
         stream: YamuxStream,
         peer: str,
-        session: bytes,
+        handshake_hash: bytes,
         on_proved: Callable[[], None] = lambda: None,
     ) -> bytes:
         """Do the other side of `dial`. Calls `on_proved` before the peer learns the outcome."""
@@ -190,12 +203,12 @@ class KeyProof:
             await stream.write(own_hello.encode())
             if peer_hello.version != PROTOCOL_VERSION:
                 await _refuse(stream, "version")
-                _fail_version(peer_hello.version)
+                _raise_version_mismatch(peer_hello.version)
             macs = await _read_macs(stream)
             transcript = ProofTranscript(
-                session, peer, self._peer_id, peer_hello.encode(), own_hello.encode()
+                handshake_hash, peer, self._peer_id, peer_hello.encode(), own_hello.encode()
             )
-            key = transcript.prover(macs, self._admission.keys(), "dialer")
+            key = transcript.find_matching_key(macs, self._admission.keys(), "dialer")
             if key is None or peer in self._admission.banned:
                 failure = self._explain_refusal(transcript, macs, peer, has_key=key is not None)
                 await _refuse(stream, failure.reason)
@@ -210,7 +223,9 @@ class KeyProof:
         self, transcript: ProofTranscript, macs: list[bytes], peer: str, *, has_key: bool
     ) -> ProofFailed:
         """Explain a refusal. Only peers with a present or old cluster key get details."""
-        had_key = transcript.prover(macs, self._admission.retired(), "dialer") is not None
+        had_key = (
+            transcript.find_matching_key(macs, self._admission.retired_keys(), "dialer") is not None
+        )
         if peer in self._admission.banned and (has_key or had_key):
             return ProofFailed("banned", "it was kicked out of the cluster")
         if had_key:
@@ -229,12 +244,12 @@ async def _read_macs(stream: YamuxStream) -> list[bytes]:
 async def _refuse(stream: YamuxStream, reason: str) -> None:
     """Send the reason, and let the peer close first: closing with unread data would destroy it."""
     with trio.move_on_after(REFUSAL_GRACE), contextlib.suppress(StreamClosed):
-        await stream.write(_REFUSALS[reason])
+        await stream.write(_REFUSAL_STATUSES[reason])
         while await stream.read_some(MAC_BYTES):
             pass
 
 
-def _fail_version(version: int) -> NoReturn:
+def _raise_version_mismatch(version: int) -> NoReturn:
     raise ProofFailed(
         "version", f"it speaks version {version} of pxd's protocol, this node {PROTOCOL_VERSION}"
     )

@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from pxd.p2p.recent import Recent
+from pxd.p2p.bounded_dict import BoundedDict
 
 CAPACITY = 256
-QUIET_SECONDS = 600.0
+LOG_INTERVAL_S = 600.0
 
 log = logging.getLogger("pxd.p2p")
 
@@ -51,16 +51,16 @@ class Refusals:
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
-        self._latest: Recent[tuple[str, str], Refusal] = Recent(CAPACITY)
+        self._latest: BoundedDict[tuple[str, str], Refusal] = BoundedDict(CAPACITY)
         """By (address, peer id)."""
-        self._warned: Recent[tuple[str, str], float] = Recent(CAPACITY)
+        self._warned_at: BoundedDict[tuple[str, str], float] = BoundedDict(CAPACITY)
         """When each (address, reason) was last logged."""
 
     def latest(self) -> tuple[Refusal, ...]:
         """Return the remembered refusals, oldest first."""
         return tuple(self._latest.values())
 
-    def note(
+    def record(
         self, address: str, peer: str, reason: str, message: str = "", *, by_peer: bool = False
     ) -> None:
         """Remember a refusal without logging it."""
@@ -73,16 +73,17 @@ class Refusals:
             if refused_peer == peer:
                 del self._latest[address, peer]
 
-    def warn(
+    def record_and_warn(
         self, address: str, peer: str, reason: str, message: str, *, by_peer: bool = False
     ) -> None:
-        """Note the refusal, and log `message` with a remedy, at most once per `QUIET_SECONDS`."""
+        """Note the refusal, and log `message` with a remedy, at most once per `LOG_INTERVAL_S`."""
         if reason in REMEDIES:
             message = f"{message}; {REMEDIES[reason]}"
-        self.note(address, peer, reason, message, by_peer=by_peer)
+        self.record(address, peer, reason, message, by_peer=by_peer)
         key = (address, reason)
         now = self._clock()
-        if now - self._warned.get(key, float("-inf")) < QUIET_SECONDS:
+        warned_at = self._warned_at.get(key)
+        if warned_at is not None and now - warned_at < LOG_INTERVAL_S:
             return
-        self._warned[key] = now
+        self._warned_at[key] = now
         log.warning("%s", message)

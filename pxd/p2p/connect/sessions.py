@@ -10,21 +10,21 @@ from collections.abc import Callable, Collection
 
 import trio
 
-from pxd.p2p.address.address_book import PEERS
+from pxd.p2p.address.address_book import MAX_PEERS
+from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.connect.host import Connection, Route
 from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.network import PeerHandler, PeerUnreachable
-from pxd.p2p.recent import Recent
 
 log = logging.getLogger("pxd.p2p")
 
-SURPLUS_GRACE = 10.0
+REDUNDANT_GRACE_S = 10.0
 """Seconds for both ends to settle on one connection before the others are closed."""
-SURPLUS_POLL = 1.0
+REDUNDANT_POLL_S = 1.0
 """Seconds between checks for surplus connections that have become idle."""
-CONNECTIONS_PER_PEER = 4
-CHECK_TIMEOUT = 4.0
-"""How many seconds an unconfirmed connection has to prove that it works. Another one is used until
+MAX_CONNECTIONS_PER_PEER = 4
+PING_TIMEOUT_S = 4.0
+"""How many seconds a suspect connection has to answer a ping. Another one is used until
 then. This is long enough for a network that loses every other packet."""
 
 
@@ -54,27 +54,32 @@ class Session:
         candidates = [conn for conn in self.connections if not conn.muxer.closed.is_set()]
         if not candidates:
             raise PeerUnreachable(f"lost the connection to {self.peer}")
-        # Apply each preference in turn, unless it would leave no candidate.
+        if len(candidates) == 1:
+            return candidates[0]
+        # Reversed, so that the newest connection wins a tie.
+        return max(reversed(candidates), key=self._preference)
+
+    def _preference(self, connection: Connection) -> tuple[bool, bool, bool]:
+        """Return the criteria for choosing a connection, the most important first."""
+        is_direct = not connection.relay
+        is_known_to_work = not connection.muxer.is_suspect
         has_lesser_id = self._own_id < self.peer
-        candidates = [conn for conn in candidates if not conn.relay] or candidates
-        candidates = [conn for conn in candidates if not conn.muxer.unconfirmed] or candidates
-        candidates = [conn for conn in candidates if conn.dialled == has_lesser_id] or candidates
-        # Of equally good connections, take the newest.
-        return candidates[-1]
+        was_dialed_by_lesser_id = connection.dialled == has_lesser_id
+        return is_direct, is_known_to_work, was_dialed_by_lesser_id
 
     @property
-    def alive(self) -> bool:
+    def is_alive(self) -> bool:
         """False between the loss of the last connection and `ended`."""
         return any(not conn.muxer.closed.is_set() for conn in self.connections)
 
     @property
-    def direct(self) -> bool:
+    def has_direct_connection(self) -> bool:
         """Whether there is a connection that needs no relay."""
         return any(not conn.relay and not conn.muxer.closed.is_set() for conn in self.connections)
 
-    async def wait_direct(self) -> None:
+    async def wait_for_direct_connection(self) -> None:
         """Return once there is a direct connection; never if the session ends without one."""
-        while not self.direct:
+        while not self.has_direct_connection:
             await self._direct_added.wait()
 
     def add(self, connection: Connection) -> None:
@@ -94,11 +99,11 @@ class Sessions:
     def __init__(self, own_id: str) -> None:
         self.own_id = own_id
         self._sessions: dict[str, Session] = {}
-        self.lost_routes: Recent[str, Route] = Recent(PEERS)
+        self.lost_routes: BoundedDict[str, Route] = BoundedDict(MAX_PEERS)
         """By peer, the route of the last connection of its previous session."""
-        self._handlers: list[PeerHandler] = []
+        self._peer_handlers: list[PeerHandler] = []
         self._vanished_handlers: list[Callable[[str], None]] = []
-        self._lost_handlers: list[Callable[[str], None]] = []
+        self._frames_lost_handlers: list[Callable[[str], None]] = []
 
     def peers(self) -> frozenset[str]:
         return frozenset(self._sessions)
@@ -107,22 +112,22 @@ class Sessions:
         return self._sessions.get(peer)
 
     def on_peer(self, handler: PeerHandler) -> None:
-        self._handlers.append(handler)
+        self._peer_handlers.append(handler)
 
     def on_vanished(self, handler: Callable[[str], None]) -> None:
         self._vanished_handlers.append(handler)
 
-    def vanished(self, peer: str) -> None:
-        """Report that nobody listens any more at the end of the peer's lost route."""
+    def notify_vanished(self, peer: str) -> None:
+        """Report that the peer's process has ended: its last address refuses connections."""
         for handler in self._vanished_handlers:
             handler(peer)
 
     def on_frames_lost(self, handler: Callable[[str], None]) -> None:
-        self._lost_handlers.append(handler)
+        self._frames_lost_handlers.append(handler)
 
-    def frames_lost(self, peer: str) -> None:
+    def notify_frames_lost(self, peer: str) -> None:
         """Report that frames sent to the peer may be lost."""
-        for handler in self._lost_handlers:
+        for handler in self._frames_lost_handlers:
             handler(peer)
 
     def add(self, connection: Connection) -> Session:
@@ -132,7 +137,7 @@ class Sessions:
             for old in tuple(session.connections):
                 old.muxer.abort("the peer restarted")
         # Callers already wait for the end of a session that has lost its last connection.
-        if session and not session.alive:
+        if session and not session.is_alive:
             self._end(session)
             session = None
         if session is None:
@@ -142,54 +147,54 @@ class Sessions:
             self._notify(session.peer, up=True)
         else:
             session.add(connection)
-            if len(session.connections) > CONNECTIONS_PER_PEER:
+            if len(session.connections) > MAX_CONNECTIONS_PER_PEER:
                 session.connections[0].muxer.abort("too many connections")
         return session
 
     def remove(self, session: Session, connection: Connection) -> None:
         """Remove a closed connection, and end the session if that was its last one."""
         session.connections.remove(connection)
-        if not connection.muxer.orderly:
+        if not connection.muxer.was_closed_cleanly:
             # It broke. Data channels on that path may have too, which TCP would notice much later.
             session.close_streams()
         if not session.connections:
             self.lost_routes[session.peer] = connection.route
             self._end(session)
 
-    async def check(self, session: Session, new: Connection) -> None:
+    async def ping_other_connections(self, session: Session, new_connection: Connection) -> None:
         """Ping on the other connections: the peer may have reconnected because they broke."""
         async with trio.open_nursery() as nursery:
             for connection in tuple(session.connections):
-                if connection is not new:
-                    nursery.start_soon(connection.muxer.check, CHECK_TIMEOUT)
+                if connection is not new_connection:
+                    nursery.start_soon(connection.muxer.abort_if_unresponsive, PING_TIMEOUT_S)
 
-    async def check_all(self, lost: Collection[str]) -> None:
-        """After the network changed, drop connections from `lost` addresses, and those that do not
+    async def drop_dead_connections(self, lost_hosts: Collection[str]) -> None:
+        """After the network changed, drop connections from `lost_hosts`, and those that do not
         answer."""
         async with trio.open_nursery() as nursery:
             for session in tuple(self._sessions.values()):
                 for connection in tuple(session.connections):
-                    if connection.local_host in lost:
+                    if connection.local_host in lost_hosts:
                         connection.muxer.abort(f"{connection.local_host} is no longer this node's")
                     else:
-                        nursery.start_soon(connection.muxer.check, CHECK_TIMEOUT)
+                        nursery.start_soon(connection.muxer.abort_if_unresponsive, PING_TIMEOUT_S)
 
-    async def close_surplus(self, session: Session) -> None:
+    async def close_redundant_connections(self, session: Session) -> None:
         """Close all connections but one, after two peers dialed each other at once or replaced a
         relayed connection.
 
         Only the lesser peer id closes, after both ends have had time to agree on one. It closes
-        only idle connections, since calls end where they began.
+        only idle connections, since a running call cannot move to another one.
         """
         if self.own_id > session.peer:
             return
-        await trio.sleep(SURPLUS_GRACE)
-        while session.alive and len(session.connections) > 1:
+        await trio.sleep(REDUNDANT_GRACE_S)
+        while session.is_alive and len(session.connections) > 1:
             chosen = session.connection
             for connection in tuple(session.connections):
-                if connection is not chosen and not connection.in_use:
+                if connection is not chosen and not connection.has_open_streams:
                     await connection.muxer.close("there is another connection")
-            await trio.sleep(SURPLUS_POLL)
+            await trio.sleep(REDUNDANT_POLL_S)
 
     def _end(self, session: Session) -> None:
         """End a session and notify the handlers, unless it has ended already."""
@@ -200,7 +205,7 @@ class Sessions:
             self._notify(session.peer, up=False)
 
     def _notify(self, peer: str, up: bool) -> None:
-        for handler in self._handlers:
+        for handler in self._peer_handlers:
             try:
                 handler(peer, up)
             except Exception:

@@ -10,32 +10,38 @@ bucket.
 import ipaddress
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import trio
 
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.p2p.recent import Recent
+from pxd.p2p.address.multiaddrs import strip_zone
+from pxd.p2p.bounded_dict import BoundedDict
 
 CAPACITY = 4096
 """How many addresses have a bucket, among strangers and among members each."""
 
 # The failed handshakes that an address is allowed: at once, and on average.
 BURST = 20.0
-PER_SECOND = 0.5
+FAILURES_PER_SECOND = 0.5
 TRUSTED_BURST = 400.0
-TRUSTED_PER_SECOND = 20.0
-TRUSTED_FOR = 3600.0
+TRUSTED_FAILURES_PER_SECOND = 20.0
+TRUST_DURATION_S = 3600.0
 """Seconds after the last admission from an address."""
+
+
+class _TrustedNetwork(NamedTuple):
+    bucket: TokenBucket
+    expires_at: float
 
 
 class HandshakeLimiter:
     """Rate-limits failed handshakes per address. `now` is in seconds on a monotonic clock."""
 
     def __init__(self, capacity: int = CAPACITY) -> None:
-        self._strangers: Recent[str, TokenBucket] = Recent(capacity)
+        self._strangers: BoundedDict[str, TokenBucket] = BoundedDict(capacity)
         # Kept separately, so that no number of strangers can displace a member's address.
-        self._trusted: Recent[str, tuple[TokenBucket, float]] = Recent(capacity)
-        """By network: its bucket, and the time until which it is trusted."""
+        self._trusted: BoundedDict[str, _TrustedNetwork] = BoundedDict(capacity)
 
     def allows(self, host: str, now: float) -> bool:
         """Return whether a connection from `host` may try to be admitted."""
@@ -43,31 +49,34 @@ class HandshakeLimiter:
         bucket = self._trusted_bucket(network, now) or self._strangers.get(network)
         return bucket is None or bucket.has(now)
 
-    def failed(self, host: str, now: float) -> None:
+    def record_failure(self, host: str, now: float) -> None:
         """Note that an admission from `host` failed."""
         network = _subscriber_network(host)
         bucket = self._trusted_bucket(network, now)
         if bucket is None:
-            bucket = self._strangers.get(network) or TokenBucket(PER_SECOND, BURST)
+            bucket = self._strangers.get(network) or TokenBucket(FAILURES_PER_SECOND, BURST)
             self._strangers[network] = bucket
         bucket.take(now)
 
-    def admitted(self, host: str, now: float) -> None:
+    def record_success(self, host: str, now: float) -> None:
         """Note that a member was admitted from `host`, which has a large bucket from now on."""
         network = _subscriber_network(host)
         bucket = self._trusted_bucket(network, now)
-        bucket = bucket or TokenBucket(TRUSTED_PER_SECOND, TRUSTED_BURST)
-        self._trusted[network] = bucket, now + TRUSTED_FOR
+        if bucket is None:
+            bucket = TokenBucket(TRUSTED_FAILURES_PER_SECOND, TRUSTED_BURST)
+        self._trusted[network] = _TrustedNetwork(bucket, expires_at=now + TRUST_DURATION_S)
 
     def _trusted_bucket(self, network: str, now: float) -> TokenBucket | None:
-        bucket, until = self._trusted.get(network, (None, now))
-        return bucket if now < until else None
+        trusted = self._trusted.get(network)
+        if trusted is None or now >= trusted.expires_at:
+            return None
+        return trusted.bucket
 
 
 def _subscriber_network(host: str) -> str:
     """Return one subscriber's network: an IPv4 address, an IPv6 /64 or a link-local address."""
     try:
-        address = ipaddress.ip_address(host.partition("%")[0])
+        address = ipaddress.ip_address(strip_zone(host))
     except ValueError:
         return host
     mapped = getattr(address, "ipv4_mapped", None)
@@ -79,8 +88,8 @@ def _subscriber_network(host: str) -> str:
 
 
 # The maximum numbers of connections that wait for admission.
-PER_ADDRESS = 32
-TOTAL = 128
+MAX_PENDING_PER_ADDRESS = 32
+MAX_PENDING = 128
 
 
 class PendingConnections:
@@ -90,7 +99,9 @@ class PendingConnections:
     milliseconds, so an old pending connection is most likely a half-open socket.
     """
 
-    def __init__(self, per_address: int = PER_ADDRESS, total: int = TOTAL) -> None:
+    def __init__(
+        self, per_address: int = MAX_PENDING_PER_ADDRESS, total: int = MAX_PENDING
+    ) -> None:
         self._per_address = per_address
         self._total = total
         self._scopes: dict[trio.CancelScope, str] = {}
@@ -100,16 +111,16 @@ class PendingConnections:
         return len(self._scopes)
 
     @contextmanager
-    def admit(self, address: str, *, within: float) -> Iterator[trio.CancelScope]:
+    def hold_slot(self, address: str, *, within: float) -> Iterator[trio.CancelScope]:
         """Hold a slot for a handshake during a `with` block, evicting another one if necessary.
 
         The block is cancelled after `within` seconds, or earlier if it is evicted in turn.
         """
-        if self._count(address) >= self._per_address:
-            self._evict(address)
+        if self._count_pending(address) >= self._per_address:
+            self._evict_oldest(address)
         elif len(self._scopes) >= self._total:
-            busiest_address = max(set(self._scopes.values()), key=self._count)
-            self._evict(busiest_address)
+            busiest_address = max(set(self._scopes.values()), key=self._count_pending)
+            self._evict_oldest(busiest_address)
         with trio.move_on_after(within) as scope:
             self._scopes[scope] = address
             try:
@@ -117,10 +128,10 @@ class PendingConnections:
             finally:
                 self._scopes.pop(scope, None)
 
-    def _count(self, address: str) -> int:
+    def _count_pending(self, address: str) -> int:
         return list(self._scopes.values()).count(address)
 
-    def _evict(self, address: str) -> None:
+    def _evict_oldest(self, address: str) -> None:
         oldest = next(scope for scope, other in self._scopes.items() if other == address)
         del self._scopes[oldest]
         oldest.cancel()

@@ -19,15 +19,15 @@ import trio
 from pxd.p2p import rpc_calls
 from pxd.p2p.address.link_ends import LinkEnds
 from pxd.p2p.connect.sessions import Session
-from pxd.p2p.data_channel.channels import CALL_TIMEOUT, CONNECT_TIMEOUT, DataChannels, DataPort
+from pxd.p2p.data_channel.channels import CALL_TIMEOUT_S, CONNECT_TIMEOUT_S, DataChannels, DataPort
 from pxd.p2p.data_channel.tls import TlsStream
 from pxd.p2p.network import BareSocket, CallFailed, Method, NetworkError, PeerUnreachable
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.wire import DECODE_ERRORS, Certificate, LinkEnd
 
-WAIT_S = 15.0
-"""How much later than its peer a node may ask for the socket."""
-DIAL_S = 2 * CONNECT_TIMEOUT + 1
+RENDEZVOUS_TIMEOUT_S = 15.0
+"""How long a peer's request waits for this node to call `open` too."""
+DIAL_TIMEOUT_S = 2 * CONNECT_TIMEOUT_S + 1
 """The time limit for connecting and exchanging hellos."""
 _LENGTH_BYTES = 2
 
@@ -69,7 +69,7 @@ class BareSockets:
     def __init__(self, own_id: str, channels: DataChannels, ends: LinkEnds) -> None:
         self._own_id = own_id
         self._channels = channels
-        self._ends = ends
+        self._link_ends = ends
         self._pending_opens: dict[tuple[str, bytes], _PendingOpen] = {}
         self._open_called = trio.Event()
 
@@ -104,16 +104,17 @@ class BareSockets:
     async def on_open(self, peer: str, request: SocketRequest) -> DataPort | None:
         """Serve `OPEN`: return where to dial, or None after dialing back as the peer has asked.
 
-        Raises `CallFailed` unless this node calls `open` for that peer and key within `WAIT_S`.
+        Raises `CallFailed` unless this node calls `open` for that peer and key within
+        `RENDEZVOUS_TIMEOUT_S`.
         """
-        with trio.move_on_after(WAIT_S):
+        with trio.move_on_after(RENDEZVOUS_TIMEOUT_S):
             while (peer, request.key) not in self._pending_opens:
                 await self._open_called.wait()
         pending = self._pending_opens.get((peer, request.key))
         if pending is None:
             raise CallFailed("unknown-link", "it does not expect this link")
         if request.dial_back is None:
-            return self._expect(peer, pending)
+            return self._expect_connection(peer, pending)
         try:
             await self._dial(peer, request.dial_back, pending)
         except PeerUnreachable as error:
@@ -123,7 +124,7 @@ class BareSockets:
     async def _initiate(self, session: Session, key: bytes, pending: _PendingOpen) -> None:
         """Ask for the peer's data port and dial it. If that fails, have the peer dial back."""
         call = partial(rpc_calls.call, session.connection, OPEN)
-        data_port = await call(SocketRequest(key), WAIT_S + CALL_TIMEOUT)
+        data_port = await call(SocketRequest(key), RENDEZVOUS_TIMEOUT_S + CALL_TIMEOUT_S)
         if data_port is None:
             raise PeerUnreachable(f"{session.peer} named no data port")
         try:
@@ -131,25 +132,29 @@ class BareSockets:
         except PeerUnreachable:
             # A firewall often closes only one direction.
             await call(
-                SocketRequest(key, self._expect(session.peer, pending)), DIAL_S + CALL_TIMEOUT
+                SocketRequest(key, self._expect_connection(session.peer, pending)),
+                DIAL_TIMEOUT_S + CALL_TIMEOUT_S,
             )
 
-    def _expect(self, peer: str, pending: _PendingOpen) -> DataPort:
+    def _expect_connection(self, peer: str, pending: _PendingOpen) -> DataPort:
         """Let `peer` connect to this node's data port once, and return what it needs for that."""
-        return self._channels.expect(
-            peer, pending, partial(self._greet_and_detach, pending, dialled=False), pending.done
+        return self._channels.expect_connection(
+            peer,
+            pending,
+            partial(self._exchange_hellos_and_detach, pending, dialled=False),
+            pending.done,
         )
 
     async def _dial(self, peer: str, data_port: DataPort, pending: _PendingOpen) -> None:
         try:
-            with trio.fail_after(DIAL_S):
-                stream = await self._channels.dial(peer, data_port, self._ends.is_trusted_peer)
-                await self._greet_and_detach(pending, stream, dialled=True)
+            with trio.fail_after(DIAL_TIMEOUT_S):
+                stream = await self._channels.dial(peer, data_port, self._link_ends.is_trusted_peer)
+                await self._exchange_hellos_and_detach(pending, stream, dialled=True)
         except (OSError, StreamClosed, trio.TooSlowError) as error:
             reason = str(error) or "no answer"
             raise PeerUnreachable(f"cannot connect to the data port of {peer}: {reason}") from error
 
-    async def _greet_and_detach(
+    async def _exchange_hellos_and_detach(
         self, pending: _PendingOpen, stream: TlsStream, *, dialled: bool
     ) -> None:
         """Exchange hellos, drop TLS, and complete `pending` with the socket.
@@ -158,8 +163,8 @@ class BareSockets:
         for an executor. Raises `OSError` and `StreamClosed`.
         """
         try:
-            with trio.move_on_after(CONNECT_TIMEOUT) as scope:
-                own_end = await self._ends.describe(*stream.hosts())
+            with trio.move_on_after(CONNECT_TIMEOUT_S) as scope:
+                own_end = await self._link_ends.describe(*stream.hosts())
                 hello = msgspec.msgpack.encode(_Hello(pending.certificate, own_end))
                 frame = len(hello).to_bytes(_LENGTH_BYTES), hello
                 if dialled:
@@ -171,9 +176,13 @@ class BareSockets:
             if scope.cancelled_caught or pending.done.is_set():
                 raise StreamClosed("it came too late")
             _, remote_host = stream.hosts()
-            here, there = self._ends.agree(own_end, peer_hello.end, remote_host)
+            local_end, remote_end = self._link_ends.negotiate_trust(
+                own_end, peer_hello.end, remote_host
+            )
             bare = socket.socket(fileno=stream.detach())
-            pending.result = BareSocket(bare, dialled, peer_hello.certificate, here, there)
+            pending.result = BareSocket(
+                bare, dialled, peer_hello.certificate, local_end, remote_end
+            )
             pending.done.set()
         finally:
             # After `detach`, this leaves the socket open.

@@ -1,13 +1,13 @@
-"""Opens and accepts data channels: one per peer and direction, opened when first used.
+"""Opens and accepts the data channels that carry activations, tokens and weights.
 
-A channel is a direct TLS connection to a port that the peer names in a call, together with its
-certificate and a secret that admits the caller. If no direct connection is possible, for example
-through a relay, it is a stream of the libp2p connection.
+There is one channel per peer and direction, opened on first use:
 
-Channels carry *frames*: activations, tokens and weights. To open one, the sender calls `OPEN` over
-the authenticated libp2p connection, dials the `DataPort` in the response, checks the certificate,
-and sends the *greeting*, a MAC made with the secret. The greeting tells the listener who is
-calling. Timeouts are in seconds.
+1. The sender calls `OPEN` over the authenticated libp2p connection. The response, a `DataPort`,
+   has the receiver's port, its TLS certificate, and a single-use secret.
+2. The sender dials that port, and checks the certificate.
+3. It sends an auth token derived from the secret, which tells the receiver who is calling.
+
+If no direct connection is possible, the channel is a stream of the libp2p connection instead.
 """
 
 import hmac
@@ -22,9 +22,10 @@ import msgspec
 import trio
 
 from pxd.p2p import rpc_calls
-from pxd.p2p.address.address_book import AddressBook, routes
-from pxd.p2p.address.announced import MAX_ANNOUNCED, data_port_at
+from pxd.p2p.address.address_book import AddressBook
+from pxd.p2p.address.announced import MAX_ANNOUNCED, resolve_data_port
 from pxd.p2p.address.own_addresses import OwnAddresses
+from pxd.p2p.address.path_ranking import rank_addresses
 from pxd.p2p.connect.host import Connection
 from pxd.p2p.connect.sessions import Session, Sessions
 from pxd.p2p.connect.stranger_limits import PendingConnections
@@ -43,8 +44,8 @@ from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 log = logging.getLogger("pxd.p2p")
 
 PROTOCOL = "/pxd/frames/1"
-CALL_TIMEOUT = 5.0
-CONNECT_TIMEOUT = 3.0
+CALL_TIMEOUT_S = 5.0
+CONNECT_TIMEOUT_S = 3.0
 SECRET_BYTES = 32
 
 _Host = Annotated[str, msgspec.Meta(min_length=1, max_length=253)]
@@ -63,23 +64,23 @@ class DataPort(msgspec.Struct, frozen=True):
     ] = ()
     """Where routers forward to `port`."""
 
-    def endpoints(self, connected: str, known: Iterable[str]) -> list[tuple[str, int]]:
+    def endpoints(self, connected_host: str, known_hosts: Iterable[str]) -> list[tuple[str, int]]:
         """Return the hosts and ports to try, in order.
 
-        `connected` is the host at the other end of the libp2p connection, and `known` are those of
-        all the peer's addresses.
+        `connected_host` is the host at the other end of the libp2p connection, and `known_hosts`
+        are all hosts of the peer.
         """
         forwarded = dict(self.announced)
-        interface_hosts = [host for host in known if host not in forwarded]
-        direct = [(host, self.port) for host in (connected, *interface_hosts)]
+        interface_hosts = [host for host in known_hosts if host not in forwarded]
+        direct = [(host, self.port) for host in (connected_host, *interface_hosts)]
         # Begin with the kind of path that the libp2p connection took: direct or forwarded.
-        if connected in interface_hosts:
+        if connected_host in interface_hosts:
             ordered = (*direct, *self.announced)
         else:
             ordered = (*self.announced, *direct)
         return list(dict.fromkeys(ordered))
 
-    def greeting(self, caller: str) -> bytes:
+    def auth_token(self, caller: str) -> bytes:
         """Return a MAC of the caller's peer id, so that a secret given to another peer is
         refused."""
         return hmac.digest(self.secret, caller.encode(), "sha256")
@@ -88,12 +89,13 @@ class DataPort(msgspec.Struct, frozen=True):
 OPEN: Method[None, DataPort] = Method("pxd.channel.open", type(None), DataPort, limit=16)
 
 
-class _Expected(NamedTuple):
-    """An expected caller on the data port. `take` gets its stream, unless `ended` is set."""
+class _ExpectedCaller(NamedTuple):
+    """A peer that has been given a secret, and has not connected yet."""
 
     owner: object
-    take: Callable[[TlsStream], Awaitable[None]]
-    ended: trio.Event
+    """The session or request that the secret was issued for. Each has one valid secret at most."""
+    on_connect: Callable[[TlsStream], Awaitable[None]]
+    expired: trio.Event
 
 
 class DataChannels:
@@ -116,12 +118,12 @@ class DataChannels:
         self._sessions = sessions
         self._inbox = inbox
         self._book = book
-        self._own = own_addresses
-        self._direct = direct
-        self._outbox = FrameOutbox(start_soon, self._open, sessions.frames_lost)
+        self._own_addresses = own_addresses
+        self._allows_direct = direct
+        self._outbox = FrameOutbox(start_soon, self._open, sessions.notify_frames_lost)
         self.send = self._outbox.send
-        self._expected: dict[bytes, _Expected] = {}
-        """The callers that may connect, by the greeting that they will send."""
+        self._expected: dict[bytes, _ExpectedCaller] = {}
+        """The callers that may connect, by the auth token that they will send."""
         self._pending = PendingConnections()
 
     async def listen(self, listeners: list[trio.SocketListener]) -> None:
@@ -133,32 +135,37 @@ class DataChannels:
         session = self._sessions.get(peer)
         if session is None:
             raise CallFailed("unknown-peer", "this connection is gone")
-        return self.expect(peer, session, partial(self._inbox.receive, session), session.ended)
+        return self.expect_connection(
+            peer, session, partial(self._inbox.receive, session), session.ended
+        )
 
-    def expect(
+    def expect_connection(
         self,
         peer: str,
         owner: object,
-        take: Callable[[TlsStream], Awaitable[None]],
-        ended: trio.Event,
+        on_connect: Callable[[TlsStream], Awaitable[None]],
+        expired: trio.Event,
     ) -> DataPort:
-        """Admit `peer` once on the data port, and pass its stream to `take`. The secret is valid
-        until `ended`, or until the same `owner` gets another."""
+        """Issue a secret with which `peer` can connect to the data port once.
+
+        Its stream goes to `on_connect`. The secret is valid until `expired` is set, or until
+        another one is issued for the same `owner`.
+        """
         secret = os.urandom(SECRET_BYTES)
-        own_addresses = self._own
+        own_addresses = self._own_addresses
         announced = tuple(
-            (host, data_port_at(port, own_addresses.port, own_addresses.data_port))
+            (host, resolve_data_port(port, own_addresses.port, own_addresses.data_port))
             for host, port in own_addresses.announced()
         )
         _, certificate = server_context()
         data_port = DataPort(own_addresses.data_port, certificate, secret, announced)
         # Revoke this owner's previous secret, and drop those that have expired.
         self._expected = {
-            greeting: other
-            for greeting, other in self._expected.items()
-            if other.owner is not owner and not other.ended.is_set()
+            auth_token: other
+            for auth_token, other in self._expected.items()
+            if other.owner is not owner and not other.expired.is_set()
         }
-        self._expected[data_port.greeting(peer)] = _Expected(owner, take, ended)
+        self._expected[data_port.auth_token(peer)] = _ExpectedCaller(owner, on_connect, expired)
         return data_port
 
     async def on_stream(self, connection: Connection, stream: YamuxStream) -> None:
@@ -179,15 +186,15 @@ class DataChannels:
         expected = None
         try:
             host = transport.socket.getpeername()[0]
-            with self._pending.admit(host, within=CONNECT_TIMEOUT):
+            with self._pending.hold_slot(host, within=CONNECT_TIMEOUT_S):
                 context, _ = server_context()
                 stream = TlsStream(transport, context, server=True)
                 await stream.handshake()
-                # A greeting is an HMAC-SHA256, which is as long as the secret.
-                greeting = bytes(await stream.read(SECRET_BYTES))
-                expected = self._expected.pop(greeting, None)
-            if expected is not None and not expected.ended.is_set():
-                await expected.take(stream)
+                # An auth token is an HMAC-SHA256, which is as long as the secret.
+                auth_token = bytes(await stream.read(SECRET_BYTES))
+                expected = self._expected.pop(auth_token, None)
+            if expected is not None and not expected.expired.is_set():
+                await expected.on_connect(stream)
         except (OSError, StreamClosed) as error:
             log.debug("refused a data channel: %s", error)
         finally:
@@ -196,12 +203,12 @@ class DataChannels:
     async def _open(self, session: Session) -> FrameStream:
         """Open a direct channel if possible, and otherwise a stream of the libp2p connection."""
         route = session.connection.route
-        # If one port is unreachable, or only reachable by hole punching, so is the one beside it.
-        if self._direct and not route.relay and not route.punched:
+        # If the listen port needed a relay or hole punching, the data port cannot be dialed.
+        if self._allows_direct and route.path == "direct":
             try:
                 return await self._open_direct(session)
             except (NetworkError, OSError, StreamClosed) as error:
-                if not session.alive:
+                if not session.is_alive:
                     raise PeerUnreachable(f"lost the connection to {session.peer}") from error
                 log.warning(
                     "no direct data channel to %s (%s); its frames take the slower libp2p "
@@ -214,7 +221,7 @@ class DataChannels:
         return Libp2pFrames(connection, await connection.open_stream(PROTOCOL))
 
     async def _open_direct(self, session: Session) -> FrameStream:
-        data_port = await rpc_calls.call(session.connection, OPEN, None, CALL_TIMEOUT)
+        data_port = await rpc_calls.call(session.connection, OPEN, None, CALL_TIMEOUT_S)
         return await self.dial(session.peer, data_port)
 
     async def dial(
@@ -228,13 +235,15 @@ class DataChannels:
         if not data_port.port:
             raise PeerUnreachable("the peer has no data port")
         failure: Exception = PeerUnreachable("the peer has no known address")
-        known = routes(self._book.addresses(session.peer), self._own.locals)
+        known = rank_addresses(
+            self._book.addresses(session.peer), self._own_addresses.interface_addresses
+        )
         endpoints = data_port.endpoints(
             session.connection.host, (address.host for address in known)
         )
         for host, port in sorted(endpoints, key=lambda endpoint: not is_preferred(endpoint[0])):
             try:
-                with trio.fail_after(CONNECT_TIMEOUT):
+                with trio.fail_after(CONNECT_TIMEOUT_S):
                     return await self._connect(host, port, data_port)
             except (OSError, StreamClosed) as error:
                 failure = error
@@ -251,7 +260,7 @@ class DataChannels:
             stream = TlsStream(transport, client_context(), server=False)
             if await stream.handshake() != data_port.certificate:
                 raise ssl.SSLError("the certificate is not the announced one")
-            await stream.write(data_port.greeting(self._sessions.own_id))
+            await stream.write(data_port.auth_token(self._sessions.own_id))
             return stream
         except BaseException:
             await trio.aclose_forcefully(transport)

@@ -4,12 +4,12 @@ A frame is a header with a body, such as activations. A peer sends frames on one
 and a new channel replaces the old one. The handler may then still be busy with a frame of the old
 channel. So each channel holds its peer's lock for as long as it is read, and the next one waits for
 that.
-
-Frames that a node sends to itself need no channel, and are ordered by `_own_lock`.
 """
 
 import logging
+import math
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -23,60 +23,78 @@ from pxd.p2p.transport.yamux import StreamClosed
 log = logging.getLogger("pxd.p2p")
 
 
-class FrameInbox:
-    """Reads channels. It reads nothing while the handler waits, which slows the peer down.
+class _LoopbackQueue:
+    """Delivers the frames that a node sends to itself, one at a time and in order."""
 
-    `run` handles frames that a node sends to itself.
-    """
-
-    def __init__(self, own_id: str) -> None:
+    def __init__(self, own_id: str, deliver: FrameHandler) -> None:
         self._own_id = own_id
-        self._handler: FrameHandler | None = None
-        self._wants: FrameFilter = lambda *_: True
-        self._streams: dict[str, FrameStream] = {}
-        """Each peer's latest channel."""
-        self._waiting: dict[str, trio.CancelScope] = {}
-        """By peer, the scope in which its latest channel waits for the peer's lock."""
-        # A lock lives as long as a task uses it: the handler may outlive a channel.
-        self._peer_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
-        # Unbounded: a frame handler that sends to its own node must not wait for itself.
-        self._to_self, self._from_self = trio.open_memory_channel[tuple[wire.Frame, wire.Buffer]](
-            float("inf")
+        self._deliver = deliver
+        # Unbounded, because a frame handler that sends to its own node must not wait for itself.
+        self._sender, self._receiver = trio.open_memory_channel[tuple[wire.Frame, wire.Buffer]](
+            math.inf
         )
-        self._own_lock = trio.Lock()
-        self._num_own_frames = 0
-        """How many frames to this node itself are queued or being handled."""
+        self._lock = trio.Lock()
+        self._num_pending = 0
+        """How many frames are queued or being handled."""
 
-    def on_frame(self, handler: FrameHandler, wants: FrameFilter = lambda *_: True) -> None:
-        """Set the handler. If `wants(peer, frame)` is false, the handler gets an empty body."""
-        self._handler = handler
-        self._wants = wants
-
-    async def send_to_self(self, frame: wire.Frame, body: wire.Buffer) -> None:
-        """Handle a frame at once, or leave it to `run` if others come before it."""
-        self._num_own_frames += 1
-        if self._num_own_frames == 1:
-            # This is the only frame, so the lock is free.
-            self._own_lock.acquire_nowait()
-            await self._deliver_own_and_unlock(frame, body)
+    async def send(self, frame: wire.Frame, body: wire.Buffer) -> None:
+        self._num_pending += 1
+        if self._num_pending == 1:
+            # Fast path: no other frame is ahead, so deliver this one without a task switch.
+            self._lock.acquire_nowait()
+            await self._deliver_and_unlock(frame, body)
         else:
-            self._to_self.send_nowait((frame, body))
+            self._sender.send_nowait((frame, body))
             await trio.lowlevel.checkpoint()
 
     async def run(self) -> None:
-        async for frame, body in self._from_self:
-            await self._own_lock.acquire()
-            await self._deliver_own_and_unlock(frame, body)
+        async for frame, body in self._receiver:
+            await self._lock.acquire()
+            await self._deliver_and_unlock(frame, body)
 
-    async def _deliver_own_and_unlock(self, frame: wire.Frame, body: wire.Buffer) -> None:
-        """Deliver a frame from this node. The caller acquires `_own_lock`, and this releases it."""
+    async def _deliver_and_unlock(self, frame: wire.Frame, body: wire.Buffer) -> None:
         try:
             await self._deliver(self._own_id, frame, body)
         except Exception:
             log.exception("a frame to this node failed")
         finally:
-            self._num_own_frames -= 1
-            self._own_lock.release()
+            self._num_pending -= 1
+            self._lock.release()
+
+
+class _Channel(NamedTuple):
+    stream: FrameStream
+    lock_wait: trio.CancelScope
+    """Cancels the channel's wait for its peer's lock."""
+
+    def close(self) -> None:
+        self.stream.close()
+        self.lock_wait.cancel()
+
+
+class FrameInbox:
+    """Reads incoming channels. A slow handler pauses the reading, which gives backpressure."""
+
+    def __init__(self, own_id: str) -> None:
+        self._handler: FrameHandler | None = None
+        self._wants_body: FrameFilter = lambda *_: True
+        self._latest_channels: dict[str, _Channel] = {}
+        # A lock lives as long as a task uses it: the handler may outlive a channel.
+        self._peer_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._loopback = _LoopbackQueue(own_id, self._deliver)
+
+    def on_frame(self, handler: FrameHandler, wants: FrameFilter = lambda *_: True) -> None:
+        """Set the handler. If `wants(peer, frame)` is false, the handler gets an empty body."""
+        self._handler = handler
+        self._wants_body = wants
+
+    async def send_to_self(self, frame: wire.Frame, body: wire.Buffer) -> None:
+        """Handle a frame at once, or leave it to `run` if others come before it."""
+        await self._loopback.send(frame, body)
+
+    async def run(self) -> None:
+        """Deliver the frames that `send_to_self` has queued, until cancelled."""
+        await self._loopback.run()
 
     async def _deliver(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
         if self._handler is None:
@@ -87,14 +105,13 @@ class FrameInbox:
     async def receive(self, session: Session, stream: FrameStream) -> None:
         """Serve a channel until it or the session ends, or until the peer opens a newer one."""
         peer = session.peer
-        if peer in self._streams:
-            self._streams[peer].close()
-            self._waiting[peer].cancel()
-        self._streams[peer] = stream
-        self._waiting[peer] = trio.CancelScope()
+        if peer in self._latest_channels:
+            self._latest_channels[peer].close()
+        channel = _Channel(stream, trio.CancelScope())
+        self._latest_channels[peer] = channel
         session.streams.add(stream)
         try:
-            await self._read(peer, stream)
+            await self._read_frames(peer, channel)
         except StreamClosed as error:
             log.debug("the data channel of %s ended: %s", peer, error)
         except wire.WireError as error:
@@ -104,22 +121,21 @@ class FrameInbox:
         finally:
             stream.close()
             session.streams.discard(stream)
-            if self._streams.get(peer) is stream:
-                del self._streams[peer], self._waiting[peer]
+            if self._latest_channels.get(peer) is channel:
+                del self._latest_channels[peer]
 
-    async def _read(self, peer: str, stream: FrameStream) -> None:
-        # Take the lock before reading a frame, so that a peer has only one frame here at a time.
-        # Stop waiting for it when the peer opens a newer channel.
+    async def _read_frames(self, peer: str, channel: _Channel) -> None:
+        # Take the lock before reading, so that each peer has only one frame in memory at a time.
         lock = self._peer_locks.setdefault(peer, trio.Lock())
-        with self._waiting[peer]:
+        with channel.lock_wait:
             await lock.acquire()
+        if channel.lock_wait.cancelled_caught:  # A newer channel has replaced this one.
+            return
         try:
-            while self._streams.get(peer) is stream:
+            while self._latest_channels.get(peer) is channel:
                 frame, body = await wire.read_frame(
-                    stream.read, wire.frame_decoder, wants=partial(self._wants, peer)
+                    channel.stream.read, wire.frame_decoder, wants=partial(self._wants_body, peer)
                 )
                 await self._deliver(peer, frame, body)
         finally:
-            # If a newer channel cancelled the wait above, this task never got the lock.
-            if lock.statistics().owner is trio.lowlevel.current_task():
-                lock.release()
+            lock.release()

@@ -18,7 +18,7 @@ from pxd.p2p.transport.yamux import StreamClosed
 
 log = logging.getLogger("pxd.p2p")
 
-QUIET = 5.0
+IDLE_AFTER_S = 5.0
 """Seconds without a frame after which a channel may move to another path."""
 
 
@@ -34,24 +34,28 @@ class _Channel:
         """The peer's IP address when `stream` was opened, to notice a change of path."""
         self.ended = trio.Event()
         """Set when the peer has read all of `stream`, or `stream` has broken."""
-        self.used_at = float("-inf")
-        self.leaving = False
+        self.last_used_at = float("-inf")
+        self.is_draining = False
         """Whether `stream` is being closed on purpose, so that no frames are lost with it."""
+
+    @property
+    def is_idle(self) -> bool:
+        return trio.current_time() > self.last_used_at + IDLE_AFTER_S
 
 
 class FrameOutbox:
-    """Sends frames to all peers, over the streams that `opener` returns."""
+    """Sends frames to all peers, over the streams that `open_stream` returns."""
 
     def __init__(
         self,
         start_soon: StartSoon,
-        opener: Callable[[Session], Awaitable[FrameStream]],
-        lost: Callable[[str], None],
+        open_stream: Callable[[Session], Awaitable[FrameStream]],
+        on_frames_lost: Callable[[str], None],
     ) -> None:
-        """`lost` is called with a peer if frames sent to it may be lost."""
+        """`on_frames_lost` is called with a peer if frames sent to it may be lost."""
         self._start_soon = start_soon
-        self._opener = opener
-        self._on_lost = lost
+        self._open_stream = open_stream
+        self._on_frames_lost = on_frames_lost
         self._channels: WeakKeyDictionary[Session, _Channel] = WeakKeyDictionary()
 
     async def send(self, session: Session, header: bytes, body: wire.Buffer) -> None:
@@ -68,7 +72,7 @@ class FrameOutbox:
         try:
             stream = await self._ensure_stream(session, channel)
             await stream.write(header, body)
-            channel.used_at = trio.current_time()
+            channel.last_used_at = trio.current_time()
         except (StreamClosed, NetworkError) as error:
             self._drop_broken_stream(session.peer, channel)
             message = f"{session.peer}: the data channel broke ({error})"
@@ -81,38 +85,45 @@ class FrameOutbox:
             channel.stream.close()
             # Only a stream that was open can have lost frames, and that is reported once.
             channel.stream = None
-            self._on_lost(peer)
+            self._on_frames_lost(peer)
 
     async def _ensure_stream(self, session: Session, channel: _Channel) -> FrameStream:
         """Return the channel's stream. Open a new one if there is none or the path has changed."""
         stream = channel.stream
-        # Leave a relay as soon as there is a direct connection.
-        if isinstance(stream, Libp2pFrames) and stream.connection.relay and session.direct:
-            # Frames on the new path must not overtake those on the old one.
-            channel.leaving = True
-            await stream.finish()
-            await channel.ended.wait()
-            if stream.connection.muxer.closed.is_set():
-                raise StreamClosed("lost the relay")
-        elif stream:
-            # Keep any other stream, unless it is idle and the session has moved to another path.
-            quiet = trio.current_time() > channel.used_at + QUIET
-            if not quiet or session.connection.host == channel.host:
+        if stream is not None:
+            if (
+                isinstance(stream, Libp2pFrames)
+                and stream.connection.relay
+                and session.has_direct_connection
+            ):
+                await self._drain_relayed_stream(channel, stream)
+            elif not channel.is_idle or session.connection.host == channel.host:
                 return stream
-        if stream:
             stream.close()
-        # First, because this raises if the session has lost its last connection.
+        return await self._open_new_stream(session, channel)
+
+    async def _drain_relayed_stream(self, channel: _Channel, stream: Libp2pFrames) -> None:
+        """Wait until the peer has read everything, so that newer frames cannot overtake it."""
+        channel.is_draining = True
+        await stream.finish()
+        await channel.ended.wait()
+        if stream.connection.muxer.closed.is_set():
+            raise StreamClosed("lost the relay")
+
+    async def _open_new_stream(self, session: Session, channel: _Channel) -> FrameStream:
+        # Keep this line first. If the session has ended it raises, and `send` must still find the
+        # old stream in order to report lost frames.
         channel.host = session.connection.host
         channel.stream = None
-        channel.leaving = False
-        stream = await self._opener(session)
+        channel.is_draining = False
+        stream = await self._open_stream(session)
         channel.stream = stream
         channel.ended = trio.Event()
         session.streams.add(stream)
-        self._start_soon(self._watch, session, channel, stream, channel.ended)
+        self._start_soon(self._watch_for_close, session, channel, stream, channel.ended)
         return stream
 
-    async def _watch(
+    async def _watch_for_close(
         self, session: Session, channel: _Channel, stream: FrameStream, ended: trio.Event
     ) -> None:
         """Notice the stream's end, which an idle writer would miss.
@@ -123,7 +134,7 @@ class FrameOutbox:
             await stream.read(1)
         except StreamClosed as error:
             log.debug("the data channel to %s ended: %s", session.peer, error)
-            if channel.stream is stream and not channel.leaving:
+            if channel.stream is stream and not channel.is_draining:
                 self._drop_broken_stream(session.peer, channel)
         finally:
             ended.set()

@@ -33,18 +33,24 @@ class SocketPairs:
 
         Raises `NetworkError`.
         """
-        if first := self._waiting.pop(key, None):
-            try:
-                ours, theirs = socket.socketpair()
-            except OSError as error:
-                raise NetworkError(f"cannot open a socket: {error}") from error
-            first.result = BareSocket(
-                theirs, dialled=False, certificate=certificate, here=first.end, there=end
-            )
-            first.joined.set()
-            return BareSocket(
-                ours, dialled=True, certificate=first.certificate, here=end, there=first.end
-            )
+        first = self._waiting.pop(key, None)
+        if first is None:
+            return await self._wait_for_second_caller(key, certificate, end)
+        try:
+            ours, theirs = socket.socketpair()
+        except OSError as error:
+            raise NetworkError(f"cannot open a socket: {error}") from error
+        first.result = BareSocket(
+            theirs, dialled=False, certificate=certificate, here=first.end, there=end
+        )
+        first.joined.set()
+        return BareSocket(
+            ours, dialled=True, certificate=first.certificate, here=end, there=first.end
+        )
+
+    async def _wait_for_second_caller(
+        self, key: Hashable, certificate: bytes, end: LinkEnd
+    ) -> BareSocket:
         first = _FirstCaller(certificate, end)
         self._waiting[key] = first
         try:

@@ -21,9 +21,9 @@ from pxd.p2p.transport import tcp
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 from pxd.wire import Buffer
 
-CHUNK = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 """How many bytes are encrypted, or read from the socket, at a time."""
-RECORD = 16 * 1024
+MAX_RECORD_BYTES = 16 * 1024
 """The maximum bytes in a TLS record. Parts that fit into one are encrypted together."""
 
 
@@ -88,7 +88,7 @@ class TlsStream:
         self._unsent = memoryview(b"")
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         transport.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        tcp.keep_alive(transport, idle_s=10, interval_s=3, probes=3)
+        tcp.enable_keepalive(transport, idle_s=10, interval_s=3, probes=3)
 
     async def handshake(self) -> bytes:
         """Run the TLS handshake, and return the peer's certificate (DER).
@@ -100,7 +100,7 @@ class TlsStream:
                 self._tls.do_handshake()
             except ssl.SSLWantReadError:
                 await self._flush()
-                await self._fill()
+                await self._receive_encrypted()
             except ssl.SSLError:
                 await self._flush()
                 raise
@@ -111,10 +111,10 @@ class TlsStream:
     async def write(self, *parts: Buffer) -> None:
         await self._flush()  # What a cancelled write has left.
         # A generator: each step encrypts one more chunk into `_outgoing`.
-        encryption_steps = self._encrypt(parts)
+        encryption_steps = self._encrypt_in_chunks(parts)
         try:
             for _ in encryption_steps:
-                if self._outgoing.pending >= CHUNK:
+                if self._outgoing.pending >= CHUNK_BYTES:
                     await self._flush()
                     await trio.lowlevel.checkpoint()
             await self._flush()
@@ -124,15 +124,15 @@ class TlsStream:
                 pass
             raise
 
-    def _encrypt(self, parts: tuple[Buffer, ...]) -> Iterator[None]:
+    def _encrypt_in_chunks(self, parts: tuple[Buffer, ...]) -> Iterator[None]:
         """Encrypt `parts` into the outgoing buffer, yielding after each chunk."""
-        if sum(map(len, parts)) <= RECORD:
+        if sum(map(len, parts)) <= MAX_RECORD_BYTES:
             parts = (b"".join(parts),)
         for part in parts:
             view = memoryview(part)
             while len(view):
                 try:
-                    num_written = self._tls.write(view[:CHUNK])
+                    num_written = self._tls.write(view[:CHUNK_BYTES])
                     view = view[num_written:]
                 except ssl.SSLError as error:
                     raise StreamClosed(str(error)) from error
@@ -145,7 +145,7 @@ class TlsStream:
             try:
                 num_read = cast(int, self._tls.read(len(view), view))
             except ssl.SSLWantReadError:
-                await self._fill()
+                await self._receive_encrypted()
             except ssl.SSLError as error:
                 raise StreamClosed(str(error)) from error
             else:
@@ -165,7 +165,7 @@ class TlsStream:
         """Give up the socket without closing it, and return its descriptor."""
         return self._transport.socket.detach()
 
-    async def _fill(self) -> None:
+    async def _receive_encrypted(self) -> None:
         """Wait for encrypted bytes on the socket, and add them to the incoming buffer."""
         descriptor = self._transport.socket.fileno()
         if descriptor < 0:
@@ -173,7 +173,7 @@ class TlsStream:
         try:
             # trio would first try to read, which between two frames is nearly always in vain.
             await trio.lowlevel.wait_readable(descriptor)
-            data = os.read(self._transport.socket.fileno(), CHUNK)
+            data = os.read(self._transport.socket.fileno(), CHUNK_BYTES)
         except BlockingIOError:
             return
         except (OSError, trio.ClosedResourceError) as error:
@@ -186,12 +186,13 @@ class TlsStream:
         """Send all encrypted bytes. If this is cancelled, the next call continues where it
         stopped."""
         while self._unsent or self._outgoing.pending:
-            self._unsent = self._unsent or memoryview(self._outgoing.read())
+            if not self._unsent:
+                self._unsent = memoryview(self._outgoing.read())
             try:
-                sent = await tcp.send_some(self._transport.socket, self._unsent, tcp.COMMON)
+                num_sent = await tcp.send_some(self._transport.socket, self._unsent, tcp.DATA_MSS)
             except (OSError, trio.ClosedResourceError) as error:
                 raise StreamClosed(str(error)) from error
-            self._unsent = self._unsent[sent:]
+            self._unsent = self._unsent[num_sent:]
 
 
 class Libp2pFrames:

@@ -7,29 +7,35 @@ exchange lets the other side test one guess of the code, so `CodeAttempts` allow
 
 import trio
 
-from pxd.p2p.address.address_book import routes
-from pxd.p2p.address.local_network_privacy import DENIED, REMEDY, is_denied
+from pxd.p2p.address.local_network_privacy import (
+    LOCAL_NETWORK_DENIED,
+    LOCAL_NETWORK_REMEDY,
+    is_local_network_denied,
+)
 from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.address.own_addresses import local_addresses
+from pxd.p2p.address.path_ranking import rank_addresses
 from pxd.p2p.connect.invitation import CodeAttempts, InvitationRefused, Reason, redeem
 from pxd.p2p.discovery.mdns import Announcement, NoMulticast, browse_lan
 from pxd.p2p.transport.noise import TcpStream
 from pxd.p2p.transport.yamux import StreamClosed
 
-SEARCH_S = 10.0
+SEARCH_TIMEOUT_S = 10.0
 AFTER_REFUSAL_S = 3.0
 """How long to go on searching once a machine has refused the code."""
-CONNECT_S = 3.0
-REPLY_S = 5.0
+CONNECT_TIMEOUT_S = 3.0
+REPLY_TIMEOUT_S = 5.0
 
 _NEW_CODE_ADVICE = "`pxd invite` there creates a new one"
-_REASONS: dict[Reason, str] = {
-    "wrong": "{} does not accept the code. Check it: three wrong attempts invalidate it",
-    "used": f"another machine has used the code of {{}}; {_NEW_CODE_ADVICE}",
-    "void": f"{{}} received three wrong codes, so its code is no longer valid; {_NEW_CODE_ADVICE}",
-    "expired": f"the code of {{}} has expired; {_NEW_CODE_ADVICE}",
+_REFUSAL_MESSAGES: dict[Reason, str] = {
+    "wrong": "{hosts} does not accept the code. Check it: three wrong attempts invalidate it",
+    "used": f"another machine has used the code of {{hosts}}; {_NEW_CODE_ADVICE}",
+    "void": (
+        f"{{hosts}} received three wrong codes, so its code is no longer valid; {_NEW_CODE_ADVICE}"
+    ),
+    "expired": f"the code of {{hosts}} has expired; {_NEW_CODE_ADVICE}",
 }
-"""The message for each refusal, the most useful first. {} is the machine that refused."""
+"""The message for each refusal, the most useful first."""
 
 
 class NoTicket(Exception):
@@ -37,67 +43,66 @@ class NoTicket(Exception):
 
 
 class _Search:
-    """The results of asking machines. `ticket` is empty until one gives it, which cancels
-    `done`."""
+    """Tries the code on several machines. The first ticket that arrives cancels `scope`."""
 
-    def __init__(self, code: str, done: trio.CancelScope) -> None:
-        self.ticket = ""
-        self.refused: dict[str, Reason] = {}
+    def __init__(self, code: str, scope: trio.CancelScope) -> None:
+        self.ticket: str | None = None
+        self.refusals: dict[str, Reason] = {}
         """Why the code was refused, by host."""
-        self.silent: dict[str, str] = {}
+        self.connect_errors: dict[str, str] = {}
         """Why connecting failed, by host."""
         self._code = code
-        self._done = done
+        self._scope = scope
         self._attempts = CodeAttempts()
 
-    async def ask(self, addresses: tuple[Address, ...]) -> None:
+    async def try_machine(self, addresses: tuple[Address, ...]) -> None:
         """Show the code to the machine with these addresses."""
         for address in addresses:
             try:
-                with trio.fail_after(CONNECT_S):
+                with trio.fail_after(CONNECT_TIMEOUT_S):
                     stream = TcpStream(await trio.open_tcp_stream(address.host, address.port))
             except trio.TooSlowError:
-                self.silent[address.host] = "it does not answer"
+                self.connect_errors[address.host] = "it does not answer"
             except (OSError, ValueError) as error:
-                self.silent[address.host] = str(error)
+                self.connect_errors[address.host] = str(error)
             else:
                 await self._redeem_at(stream, address.host)
                 return
 
     async def _redeem_at(self, stream: TcpStream, host: str) -> None:
         try:
-            with trio.fail_after(REPLY_S):
+            with trio.fail_after(REPLY_TIMEOUT_S):
                 self.ticket = await redeem(self._code, stream, self._attempts)
-            self._done.cancel()
+            self._scope.cancel()
         except InvitationRefused as error:
-            self.refused[host] = error.reason
+            self.refusals[host] = error.reason
             # "unknown" means that the machine did not make this code. Any other refusal probably
             # comes from the inviter, so there is little point in searching on.
             if error.reason != "unknown":
                 soon = trio.current_time() + AFTER_REFUSAL_S
-                self._done.deadline = min(self._done.deadline, soon)
+                self._scope.deadline = min(self._scope.deadline, soon)
         except (StreamClosed, trio.TooSlowError):
-            self.refused[host] = "unknown"
+            self.refusals[host] = "unknown"
         finally:
             stream.reset()
 
-    def explain_failure(self, multicast_error: str) -> str:
-        """Return the most specific reason for having no ticket. `multicast_error` may be empty."""
-        for reason, text in _REASONS.items():
-            hosts = [host for host, refusal in self.refused.items() if refusal == reason]
+    def explain_failure(self, multicast_error: str | None) -> str:
+        """Return the most specific reason for having no ticket."""
+        for reason, text in _REFUSAL_MESSAGES.items():
+            hosts = [host for host, refusal in self.refusals.items() if refusal == reason]
             if hosts:
-                return text.format(" and ".join(hosts))
+                return text.format(hosts=" and ".join(hosts))
         advice = "give its address with --at HOST"
-        if self.refused:
-            asked = ", ".join(self.refused)
+        if self.refusals:
+            tried_hosts = ", ".join(self.refusals)
             return (
-                f"no machine here has this code now (asked: {asked}). It may be mistyped, or used "
-                f"already; if that machine is elsewhere, {advice}"
+                f"no machine here has this code now (asked: {tried_hosts}). It may be "
+                f"mistyped, or used already; if that machine is elsewhere, {advice}"
             )
-        reasons = [f"cannot connect to {host}: {why}" for host, why in self.silent.items()]
+        reasons = [f"cannot connect to {host}: {why}" for host, why in self.connect_errors.items()]
         # macOS may be blocking this process from the local network.
-        if is_denied():
-            reasons.append(f"{DENIED}: {REMEDY}")
+        if is_local_network_denied():
+            reasons.append(f"{LOCAL_NETWORK_DENIED}: {LOCAL_NETWORK_REMEDY}")
         if reasons:
             return "; ".join(reasons)
         why = f" ({multicast_error})" if multicast_error else ""
@@ -109,29 +114,31 @@ async def find_ticket(code: str, at: tuple[str, int] | None = None) -> tuple[str
 
     Returns the ticket, and the hosts that falsely claimed to have made the code. Raises `NoTicket`.
     """
-    multicast_error = ""
-    with trio.move_on_after(SEARCH_S) as searching:
+    multicast_error = None
+    with trio.move_on_after(SEARCH_TIMEOUT_S) as searching:
         search = _Search(code, searching)
         if at:
-            await search.ask((Address(*at, peer=""),))
+            await search.try_machine((Address(*at, peer=""),))
         else:
             try:
                 async with trio.open_nursery() as nursery:
-                    await _ask_all(search, nursery)
+                    await _try_lan_machines(search, nursery)
             except* NoMulticast as group:
                 multicast_error = str(group.exceptions[0])
     if not search.ticket:
         raise NoTicket(search.explain_failure(multicast_error))
-    return search.ticket, [host for host, why in search.refused.items() if why == "wrong"]
+    return search.ticket, [host for host, why in search.refusals.items() if why == "wrong"]
 
 
-async def _ask_all(search: _Search, nursery: trio.Nursery) -> None:
+async def _try_lan_machines(search: _Search, nursery: trio.Nursery) -> None:
     own_addresses = local_addresses()
-    asked = set[str]()
+    tried_peers = set[str]()
 
     def on_found(announcement: Announcement) -> None:
-        if announcement.addresses and announcement.peer not in asked:
-            asked.add(announcement.peer)
-            nursery.start_soon(search.ask, routes(announcement.addresses, own_addresses))
+        if announcement.addresses and announcement.peer not in tried_peers:
+            tried_peers.add(announcement.peer)
+            nursery.start_soon(
+                search.try_machine, rank_addresses(announcement.addresses, own_addresses)
+            )
 
     await browse_lan(on_found)

@@ -9,7 +9,9 @@ import random
 
 import trio
 
-from pxd.p2p.connect.dialer import REFUSED, Backoff, Dialer
+from pxd.p2p.connect.backoff import Backoff
+from pxd.p2p.connect.dialer import Dialer
+from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.sessions import Sessions
 from pxd.p2p.network import StartSoon
 
@@ -20,7 +22,7 @@ MAX_DELAY = 30.0
 REFUSED_DELAY = 60.0
 """In seconds. A peer that refused this node will do so again until a person changes something."""
 
-SPREAD = 0.01
+JITTER_PER_PEER_S = 0.01
 """Seconds per known peer over which simultaneous attempts to all of them are spread."""
 
 MAX_TARGETS = 1024
@@ -29,21 +31,39 @@ MAX_TARGETS = 1024
 class _Target:
     """A peer that this node wants to be connected with."""
 
-    def __init__(self, peer: str, *, wanted: bool) -> None:
+    def __init__(self, peer: str, *, is_user_requested: bool) -> None:
         self.peer = peer
-        self.wanted = wanted
+        self.is_user_requested = is_user_requested
         """Whether a person asked for this peer, so that a failure is logged as a warning."""
         self.retry_now = trio.Event()
         """Set if there is a reason to try at once."""
-        self.resets_backoff = False
-        """Whether earlier failures no longer matter, because this machine has moved."""
-        self.refused = False
+        self.should_reset_backoff = False
+        """Whether earlier failures no longer matter, because the network has changed."""
+        self.was_rejected = False
         """Whether the last dial was rejected, for a wrong key or version or a ban."""
-        self.state: str | None = None
-        """The last problem that was logged; empty once connected, None before any attempt."""
+        self._logged_failure: str | None = None
+        self._has_logged_connection = False
+
+    def record_connected(self) -> None:
+        self.was_rejected = False
+        if not self._has_logged_connection:
+            level = logging.INFO if self._logged_failure else logging.DEBUG
+            log.log(level, "connected with %s", self.peer)
+        self._has_logged_connection = True
+        self._logged_failure = None
+
+    def record_failure(self, failure: DialFailed) -> None:
+        """Note a failed dial, and log it unless it repeats the previous failure."""
+        self.was_rejected = failure.is_rejection
+        # The dialer has already logged a rejection, with advice.
+        if not failure.is_rejection and str(failure) != self._logged_failure:
+            level = logging.WARNING if self.is_user_requested else logging.INFO
+            log.log(level, "cannot reach %s yet, still trying: %s", self.peer, str(failure))
+        self._has_logged_connection = False
+        self._logged_failure = str(failure)
 
 
-class KeepConnected:
+class Reconnector:
     """Dials every known peer until it is connected; one task per peer."""
 
     def __init__(
@@ -60,45 +80,44 @@ class KeepConnected:
         self._targets: dict[str, _Target] = {}
         sessions.on_peer(self._on_peer)
 
-    def seek(self, peer: str, *, wanted: bool = False) -> None:
+    def add_peer(self, peer: str, *, is_user_requested: bool = False) -> None:
         """Stay connected with `peer` from now on; try at once unless it has refused this node.
 
-        `wanted` means that a person asked for it, so that a failure deserves a warning.
+        Failures are logged as warnings if the peer `is_user_requested`.
         """
         target = self._targets.get(peer)
         if target:
-            if not target.refused:
+            if not target.was_rejected:
                 target.retry_now.set()
         elif len(self._targets) < MAX_TARGETS:
-            target = self._targets[peer] = _Target(peer, wanted=wanted)
+            target = self._targets[peer] = _Target(peer, is_user_requested=is_user_requested)
             self._start_soon(self._keep_connected, target)
 
-    def try_again(self) -> None:
-        """Try all unreachable peers again, because this machine has moved."""
+    def retry_all(self) -> None:
+        """Try all unreachable peers again, because the network has changed."""
         for target in self._targets.values():
-            target.resets_backoff = True
-            target.refused = False
+            target.should_reset_backoff = True
+            target.was_rejected = False
             target.retry_now.set()
 
     def _on_peer(self, peer: str, up: bool) -> None:
         if peer in self._targets:
             self._targets[peer].retry_now.set()
         elif up:
-            self.seek(peer)
+            self.add_peer(peer)
 
     async def _keep_connected(self, target: _Target) -> None:
         backoff = Backoff(FIRST_DELAY, MAX_DELAY, self._rng)
         while True:
             target.retry_now = trio.Event()
-            if target.resets_backoff:
-                target.resets_backoff = False
+            if target.should_reset_backoff:
+                target.should_reset_backoff = False
                 backoff.reset()
                 # Do not dial hundreds of peers at the same moment.
-                await trio.sleep(self._rng.uniform(0, SPREAD * len(self._targets)))
+                await trio.sleep(self._rng.uniform(0, JITTER_PER_PEER_S * len(self._targets)))
             session = self._sessions.get(target.peer)
             if session:
-                target.refused = False
-                self._report(target, problem="")
+                target.record_connected()
                 backoff.reset()
                 await session.ended.wait()
                 # Both ends notice the loss at once. Random delays make them dial once, not twice.
@@ -110,26 +129,9 @@ class KeepConnected:
                     # The peer hung up at once, and may do so every time.
                     await trio.sleep(self._rng.uniform(0, FIRST_DELAY))
                 continue
-            target.refused = failure.reason in REFUSED
-            delay = backoff.next()
-            if target.refused:
-                # The dialer has already logged the reason and the remedy.
-                target.state = str(failure)
+            target.record_failure(failure)
+            delay = backoff.next_delay()
+            if target.was_rejected:
                 delay = REFUSED_DELAY * self._rng.uniform(1.0, 1.5)
-            else:
-                self._report(target, str(failure))
             with trio.move_on_after(delay):
                 await target.retry_now.wait()
-
-    def _report(self, target: _Target, problem: str) -> None:
-        """Log `problem` unless it was the last one logged. An empty one means connected."""
-        if problem == target.state:
-            return
-        had_problem = bool(target.state)
-        target.state = problem
-        if problem:
-            level = logging.WARNING if target.wanted else logging.INFO
-            log.log(level, "cannot reach %s yet, still trying: %s", target.peer, problem)
-        else:
-            level = logging.INFO if had_problem else logging.DEBUG
-            log.log(level, "connected with %s", target.peer)

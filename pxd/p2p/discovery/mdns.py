@@ -4,8 +4,7 @@ Each node announces its peer id, its port and a short keyed digest of the peer i
 the cluster key can tell from the digest that the node belongs to its cluster, and the digest does
 not reveal the key. A forged announcement leads to a connection that fails the key proof.
 
-That digest is the *badge*. A node with another cluster's badge is a *stranger*, or *foreign*. The
-zeroconf library blocks and has its own threads; `_announcements` bridges them to trio.
+The zeroconf library blocks and has its own threads. `_run_zeroconf` bridges them to trio.
 """
 
 import concurrent.futures
@@ -24,22 +23,22 @@ import trio
 import zeroconf
 from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange
 
-from pxd.p2p.address.multiaddrs import Address, parse_address
+from pxd.p2p.address.multiaddrs import Address, parse_address, strip_zone
+from pxd.p2p.address.network_monitor import POLL_INTERVAL_S
 from pxd.p2p.address.own_addresses import (
     LocalAddress,
     OwnAddresses,
     local_addresses,
     reachable_hosts,
 )
-from pxd.p2p.address.sleep_and_moves import INTERVAL
+from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.connect.key_proof import Admission
-from pxd.p2p.recent import Recent
 
 log = logging.getLogger("pxd.p2p")
 
 SERVICE = "_pxd._tcp.local."
 LOOKUP_TIMEOUT_MS = 3000
-FOUND_QUEUE = 256
+MAX_QUEUED_ANNOUNCEMENTS = 256
 """How many announcements may wait for trio. Further ones are dropped."""
 CLOSE_TRIES = 3
 CAPACITY = 256
@@ -53,7 +52,7 @@ used there only if there is nothing else."""
 ADDRESSES_PER_PEER = 16
 
 
-def badge(cluster_key: bytes, peer_id: str) -> str:
+def compute_membership_tag(cluster_key: bytes, peer_id: str) -> str:
     """Return the digest by which members recognize each other: 8 bytes of HMAC-SHA256, in hex."""
     message = b"pxd mdns badge 1" + peer_id.encode()
     return hmac.digest(cluster_key, message, "sha256")[:8].hex()
@@ -86,15 +85,16 @@ class DiscoveryStatus(msgspec.Struct, frozen=True):
     """Nodes with another cluster key."""
 
 
-_Seen = Recent[str, tuple[tuple[Address, ...], float]]
-"""The latest announcement per node, and when it came."""
+class _LastAnnouncement(NamedTuple):
+    addresses: tuple[Address, ...]
+    received_at: float
 
 
-def _list_discovered(seen: _Seen) -> tuple[DiscoveredNode, ...]:
+def _list_discovered(by_peer: BoundedDict[str, _LastAnnouncement]) -> tuple[DiscoveredNode, ...]:
     now = time.monotonic()
     return tuple(
-        DiscoveredNode(peer, tuple(map(str, addresses)), round(now - at, 3))
-        for peer, (addresses, at) in seen.items()
+        DiscoveredNode(peer, tuple(map(str, last.addresses)), round(now - last.received_at, 3))
+        for peer, last in by_peer.items()
     )
 
 
@@ -102,7 +102,7 @@ class LanDiscovery:
     """Announces this node and listens to others while it runs.
 
     It restarts when the machine's addresses or the cluster key change, and logs once what prevents
-    it from working. `instance` tells this incarnation of the node from others.
+    it from working. `instance` is the id of this process.
     """
 
     def __init__(
@@ -114,43 +114,47 @@ class LanDiscovery:
     ) -> None:
         self._peer_id = peer_id
         # Two nodes with the same identity, one of them a copy, must hear of each other.
-        self._name = f"{peer_id}-{instance[-4:].hex()}"
+        self._service_name = f"{peer_id}-{instance[-4:].hex()}"
         self._admission = admission
-        self._own = own_addresses
+        self._own_addresses = own_addresses
         self._warned_of_foreign = False
-        self._problem = ""
+        self._multicast_error = ""
         """Why multicast does not work; empty while it does."""
-        self._members: _Seen = Recent(CAPACITY)
-        self._foreign: _Seen = Recent(CAPACITY)
+        self._members: BoundedDict[str, _LastAnnouncement] = BoundedDict(CAPACITY)
+        self._foreign: BoundedDict[str, _LastAnnouncement] = BoundedDict(CAPACITY)
 
-    def discovered(self) -> DiscoveryStatus:
+    def status(self) -> DiscoveryStatus:
         return DiscoveryStatus(
-            self._problem, _list_discovered(self._members), _list_discovered(self._foreign)
+            self._multicast_error, _list_discovered(self._members), _list_discovered(self._foreign)
         )
 
     async def run(self, on_found: Callable[[Announcement], None]) -> None:
         """Call `on_found` with announcements of members, and of other nodes with this peer id."""
         while True:
-            hosts = self._own.hosts()
+            hosts = self._own_addresses.advertised_hosts()
             key = self._admission.keys()[0]  # The newest.
-            moved = self._own.moved
+            network_changed = self._own_addresses.network_changed
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._announce_and_browse, hosts, on_found)
-                # After a change of networks or keys, announce this machine under the new ones.
-                while not moved.is_set() and self._admission.keys()[0] == key:
-                    with trio.move_on_after(RETRY_AFTER):
-                        await moved.wait()
-                    # Multicast has failed, so start over.
-                    if self._problem:
-                        break
+                await self._wait_until_restart_needed(network_changed, key)
                 nursery.cancel_scope.cancel()
+
+    async def _wait_until_restart_needed(
+        self, network_changed: trio.Event, announced_key: bytes
+    ) -> None:
+        """Return once the network or the cluster key has changed, or multicast has failed."""
+        while not network_changed.is_set() and self._admission.keys()[0] == announced_key:
+            with trio.move_on_after(RETRY_AFTER):
+                await network_changed.wait()
+            if self._multicast_error:
+                return
 
     async def _announce_and_browse(
         self, hosts: list[str], on_found: Callable[[Announcement], None]
     ) -> None:
         try:
-            async with _announcements(partial(self._start, hosts)) as announcements:
-                self._problem = ""
+            async with _run_zeroconf(partial(self._start, hosts)) as announcements:
+                self._multicast_error = ""
                 async for announcement in announcements:
                     self._on_announcement(announcement, on_found)
         except NoMulticast as error:
@@ -158,19 +162,19 @@ class LanDiscovery:
 
     async def _report_failure(self, problem: str) -> None:
         """Record and log that multicast failed, unless a network change soon explains it."""
-        moved = self._own.moved
+        network_changed = self._own_addresses.network_changed
         # Wait for two polls of this machine's addresses.
-        with trio.move_on_after(2 * INTERVAL):
+        with trio.move_on_after(2 * POLL_INTERVAL_S):
             # Most likely an interface is just going away.
-            await moved.wait()
+            await network_changed.wait()
             return
-        if problem != self._problem:
+        if problem != self._multicast_error:
             log.warning(
                 "cannot look for other nodes on the local network (%s); "
                 "join machines with `pxd join CODE --at HOST` instead",
                 problem,
             )
-        self._problem = problem
+        self._multicast_error = problem
 
     def _on_announcement(
         self, announcement: Announcement, on_found: Callable[[Announcement], None]
@@ -181,11 +185,12 @@ class LanDiscovery:
         # Before a change of keys, a member may have counted as foreign.
         self._members.pop(announcement.peer, None)
         self._foreign.pop(announcement.peer, None)
+        last = _LastAnnouncement(announcement.addresses, time.monotonic())
         if announcement.kind == "member":
-            self._members[announcement.peer] = announcement.addresses, time.monotonic()
+            self._members[announcement.peer] = last
             on_found(announcement)
         elif announcement.kind == "stranger":
-            self._foreign[announcement.peer] = announcement.addresses, time.monotonic()
+            self._foreign[announcement.peer] = last
             if not self._warned_of_foreign and announcement.addresses:
                 self._warned_of_foreign = True
                 log.warning(
@@ -196,24 +201,26 @@ class LanDiscovery:
                 )
 
     def _start(
-        self, hosts: list[str], hand_over: Callable[[Announcement], None]
+        self, hosts: list[str], publish: Callable[[Announcement], None]
     ) -> zeroconf.Zeroconf:
         """Announce this node and start browsing. Blocks for about a second, so use a thread."""
         info = ServiceInfo(
             SERVICE,
-            f"{self._name}.{SERVICE}",
-            port=self._own.port,
+            f"{self._service_name}.{SERVICE}",
+            port=self._own_addresses.port,
             parsed_addresses=hosts[:ADDRESSES_PER_PEER],
             properties={
                 "id": self._peer_id,
-                "badge": badge(self._admission.keys()[0], self._peer_id),
+                "badge": compute_membership_tag(self._admission.keys()[0], self._peer_id),
             },
-            server=f"pxd-{self._name[-25:]}.local.",
+            server=f"pxd-{self._service_name[-25:]}.local.",
         )
-        service = open_multicast(interfaces_to_use(hosts, self._own.locals))
+        service = open_multicast(
+            select_multicast_hosts(hosts, self._own_addresses.interface_addresses)
+        )
         try:
             service.register_service(info, cooperating_responders=True)
-            _browse(service, hand_over, self._admission.keys, self._name)
+            _browse(service, publish, self._admission.keys, self._service_name)
         except BaseException:
             _close(service)
             raise
@@ -229,40 +236,40 @@ async def browse_lan(on_found: Callable[[Announcement], None]) -> None:
 
     Raises `NoMulticast`.
     """
-    among = local_addresses()
+    own_addresses = local_addresses()
 
-    def start(hand_over: Callable[[Announcement], None]) -> zeroconf.Zeroconf:
+    def start(publish: Callable[[Announcement], None]) -> zeroconf.Zeroconf:
         service = open_multicast(
-            interfaces_to_use(reachable_hosts(("0.0.0.0", "::"), among), among)
+            select_multicast_hosts(reachable_hosts(("0.0.0.0", "::"), own_addresses), own_addresses)
         )
         # Without keys, every node is reported as a stranger.
-        _browse(service, hand_over, keys=lambda: (), own_name="")
+        _browse(service, publish, keys=lambda: (), own_name="")
         return service
 
-    async with _announcements(start) as announcements:
+    async with _run_zeroconf(start) as announcements:
         async for announcement in announcements:
             on_found(announcement)
 
 
 @asynccontextmanager
-async def _announcements(
+async def _run_zeroconf(
     start: Callable[[Callable[[Announcement], None]], zeroconf.Zeroconf],
 ) -> "AsyncIterator[trio.MemoryReceiveChannel[Announcement]]":
     """Run zeroconf, and yield a channel of the announcements that its threads receive.
 
     `start` runs in a worker thread, and gets a thread-safe callback that feeds the channel.
     """
-    send, receive = trio.open_memory_channel[Announcement](FOUND_QUEUE)
+    send, receive = trio.open_memory_channel[Announcement](MAX_QUEUED_ANNOUNCEMENTS)
     token = trio.lowlevel.current_trio_token()
 
-    def hand_over(announcement: Announcement) -> None:
+    def publish(announcement: Announcement) -> None:
         try:
             token.run_sync_soon(_enqueue_or_drop, send, announcement)
         except trio.RunFinishedError:
             log.debug("heard of %s after the end", announcement.peer)
 
     try:
-        service = await trio.to_thread.run_sync(start, hand_over)
+        service = await trio.to_thread.run_sync(start, publish)
     except (OSError, RuntimeError, zeroconf.Error) as error:
         # RuntimeError: an address went away before zeroconf looked for its interface.
         raise NoMulticast(str(error) or type(error).__name__) from error
@@ -275,17 +282,17 @@ async def _announcements(
 
 def _browse(
     service: zeroconf.Zeroconf,
-    hand_over: Callable[[Announcement], None],
+    publish: Callable[[Announcement], None],
     keys: Callable[[], tuple[bytes, ...]],
     own_name: str,
 ) -> None:
-    """Have zeroconf's threads hand over what nodes other than `own_name` announce."""
+    """Have zeroconf's threads `publish` what nodes other than `own_name` announce."""
 
-    def changed(name: str, state_change: ServiceStateChange, **_: object) -> None:
+    def on_service_changed(name: str, state_change: ServiceStateChange, **_: object) -> None:
         if state_change is ServiceStateChange.Removed:
-            # A service is named PEER_ID-SUFFIX; see `LanDiscovery._name`.
+            # A service is named PEER_ID-SUFFIX; see `LanDiscovery._service_name`.
             peer = name.removesuffix(f".{SERVICE}").partition("-")[0]
-            hand_over(Announcement("gone", peer))
+            publish(Announcement("gone", peer))
         elif name != f"{own_name}.{SERVICE}":
             look_up(name)
 
@@ -298,9 +305,9 @@ def _browse(
             log.debug("could not look up %s", name, exc_info=True)
             return
         if announcement:
-            hand_over(announcement)
+            publish(announcement)
 
-    ServiceBrowser(service, SERVICE, handlers=[changed])
+    ServiceBrowser(service, SERVICE, handlers=[on_service_changed])
 
 
 def open_multicast(hosts: list[str]) -> zeroconf.Zeroconf:
@@ -316,31 +323,33 @@ def open_multicast(hosts: list[str]) -> zeroconf.Zeroconf:
     return zeroconf.Zeroconf(interfaces=list(hosts), ip_version=version, use_asyncio=False)
 
 
-def interfaces_to_use(hosts: list[str], among: tuple[LocalAddress, ...]) -> list[str]:
+def select_multicast_hosts(hosts: list[str], own_addresses: tuple[LocalAddress, ...]) -> list[str]:
     """Choose addresses for multicast: all IPv4 ones, and one of IPv6 per interface."""
-    interface_of = {local.host: local.interface for local in among}
-    taken: set[str] = set()
+    interface_of = {local.host: local.interface for local in own_addresses}
+    ipv6_interfaces: set[str] = set()
     chosen = []
     for host in hosts:
         interface = interface_of.get(host, host)
         if ipaddress.ip_address(host).version == 4:
             chosen.append(host)
-        elif interface not in taken:
-            taken.add(interface)
+        elif interface not in ipv6_interfaces:
+            ipv6_interfaces.add(interface)
             chosen.append(host)
     return chosen
 
 
 def read_announcement(info: ServiceInfo, *keys: bytes) -> Announcement:
-    """Parse an announcement. A member is a node that shows the badge of one of `keys`.
+    """Parse an announcement. A member is a node that has the membership tag of one of `keys`.
 
     Raises ValueError for an announcement that makes no sense.
     """
     peer = (info.properties.get(b"id") or b"").decode("ascii")
-    peer_badge = info.properties.get(b"badge") or b""
-    is_member = any(hmac.compare_digest(peer_badge, badge(key, peer).encode()) for key in keys)
+    peer_tag = info.properties.get(b"badge") or b""
+    is_member = any(
+        hmac.compare_digest(peer_tag, compute_membership_tag(key, peer).encode()) for key in keys
+    )
     # The dialer adds the zone of a link-local address.
-    hosts = (host.partition("%")[0] for host in info.parsed_addresses(IPVersion.All))
+    hosts = (strip_zone(host) for host in info.parsed_addresses(IPVersion.All))
     addresses = [str(Address(host, info.port or 0, peer)) for host in hosts][:ADDRESSES_PER_PEER]
     parsed = tuple(parse_address(address) for address in addresses)
     return Announcement("member" if is_member else "stranger", peer, parsed)

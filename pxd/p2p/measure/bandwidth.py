@@ -16,46 +16,46 @@ import trio
 
 from pxd import wire
 from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
-from pxd.p2p.recent import Recent
 
-ROUNDS = (64 << 10, 256 << 10, 1 << 20, 3 << 20)
+ROUND_BYTES = (64 << 10, 256 << 10, 1 << 20, 3 << 20)
 """Bytes per round. Together they are the maximum that one measurement sends."""
 
-FRAMES = 16
+FRAMES_PER_ROUND = 16
 """Frames per round."""
 
-LONG_ENOUGH_S = 0.03
+TARGET_ROUND_S = 0.03
 """A round that takes this long is the last one; the next would take four times as long at most."""
 
 REPLY_TIMEOUT_S = 5.0
 MAX_DURATION_S = 12.0
 """Time limit of a measurement. Afterwards the receiver accepts another one."""
 
-FROM_ONE_PEER_S = 60.0
+MIN_PEER_INTERVAL_S = 60.0
 """The minimum seconds between two measurements by the same peer."""
-FROM_ALL_S = 5.0
+MIN_GLOBAL_INTERVAL_S = 5.0
 """The minimum average seconds between measurements by any peers."""
 
-PEERS_KEPT = 1024
-_MIN_S = 1e-5
+MAX_TRACKED_PEERS = 1024
+_MIN_ROUND_DURATION_S = 1e-5
 """A lower bound on a round's duration, which avoids a division by zero."""
 
-_Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
+_MeasurementId = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
 """The id of a measurement, which its sender chooses."""
-_RoundIndex = Annotated[int, msgspec.Meta(ge=0, lt=len(ROUNDS))]
+_RoundIndex = Annotated[int, msgspec.Meta(ge=0, lt=len(ROUND_BYTES))]
 
 
 class BeginMeasurement(msgspec.Struct, frozen=True):
     """Asks for permission to send measurement `number`. A refusal is an error."""
 
-    number: _Number
+    number: _MeasurementId
 
 
 class RoundSent(msgspec.Struct, frozen=True):
     """Says that a round is on its way. The response comes once the round has arrived."""
 
-    number: _Number
+    number: _MeasurementId
     round: _RoundIndex
 
 
@@ -75,38 +75,42 @@ class Interrupted(Exception):
     """This node is busy with requests, so the measurement was not made."""
 
 
-class _Incoming:
+class _IncomingMeasurement:
     """A measurement by `peer` that this node has accepted."""
 
-    def __init__(self, peer: str, number: int, until: float) -> None:
+    def __init__(self, peer: str, number: int, deadline: float) -> None:
         self.peer = peer
         self.number = number
-        self.until = until
-        self.arrivals: list[list[float]] = [[] for _ in ROUNDS]
+        self.deadline = deadline
+        self.arrivals: list[list[float]] = [[] for _ in ROUND_BYTES]
         """The arrival times of each round's frames."""
-        self.complete = [trio.Event() for _ in ROUNDS]
+        self.complete = [trio.Event() for _ in ROUND_BYTES]
 
-    def add(self, round_index: int, now: float) -> None:
+    def record_frame(self, round_index: int, now: float) -> None:
         """Record the arrival of a frame. Raises `wire.WireError` for a surplus frame."""
         if self.complete[round_index].is_set():
             raise wire.WireError("more filler than belongs to a measurement")
         self.arrivals[round_index].append(now)
-        if len(self.arrivals[round_index]) == FRAMES:
+        if len(self.arrivals[round_index]) == FRAMES_PER_ROUND:
             self.complete[round_index].set()
 
-    def took(self, round_index: int) -> float:
+    def round_duration_s(self, round_index: int) -> float:
         """Return the seconds that a complete round took."""
         first, *_, last = self.arrivals[round_index]
         return min(last - first, MAX_DURATION_S)
 
-    def running(self, now: float) -> bool:
+    def is_running(self, now: float) -> bool:
         """Return whether more rounds of this measurement may arrive."""
+        if now >= self.deadline:
+            return False
         # The sender does not announce the end, so apply the rule by which it stops.
-        complete = [index for index, event in enumerate(self.complete) if event.is_set()]
-        over = self.complete[-1].is_set() or any(
-            self.took(index) >= LONG_ENOUGH_S for index in complete
-        )
-        return now < self.until and not over
+        for index, round_complete in enumerate(self.complete):
+            is_last_round = index == len(ROUND_BYTES) - 1
+            if round_complete.is_set() and (
+                is_last_round or self.round_duration_s(index) >= TARGET_ROUND_S
+            ):
+                return False
+        return True
 
 
 class BandwidthProber:
@@ -117,13 +121,13 @@ class BandwidthProber:
 
     def __init__(self, network: Network, busy: Callable[[], bool]) -> None:
         self._network = network
-        self._busy = busy
-        self._numbers = itertools.count(int.from_bytes(os.urandom(4), "big"))
+        self._is_busy = busy
+        self._measurement_ids = itertools.count(int.from_bytes(os.urandom(4), "big"))
         self._filler = b""
-        self._measuring = False
-        self._incoming: _Incoming | None = None
-        self._granted_at: Recent[str, float] = Recent(PEERS_KEPT)
-        self._allowance = TokenBucket(1 / FROM_ALL_S, burst=2.0)
+        self._is_measuring = False
+        self._incoming: _IncomingMeasurement | None = None
+        self._granted_at: BoundedDict[str, float] = BoundedDict(MAX_TRACKED_PEERS)
+        self._rate_limiter = TokenBucket(1 / MIN_GLOBAL_INTERVAL_S, burst=2.0)
         network.serve(BEGIN, self._on_begin)
         network.serve(SENT, self._on_sent)
 
@@ -132,64 +136,70 @@ class BandwidthProber:
 
         Raises `Interrupted`, or `NetworkError` if the peer is busy and refuses.
         """
-        if self._measuring or self._is_being_measured() or self._busy():
+        if self._is_measuring or self._is_being_measured() or self._is_busy():
             raise Interrupted
-        self._measuring = True
+        self._is_measuring = True
         try:
             with trio.move_on_after(MAX_DURATION_S):
                 return await self._measure(peer)
             raise CallTimeout(f"a measurement of the link to {peer} took over {MAX_DURATION_S:g} s")
         finally:
-            self._measuring = False
+            self._is_measuring = False
 
     async def _measure(self, peer: str) -> float:
         # Random bytes, because something on the path may compress.
-        self._filler = self._filler or os.urandom(ROUNDS[-1] // FRAMES)
-        number = next(self._numbers)
+        if not self._filler:
+            self._filler = os.urandom(ROUND_BYTES[-1] // FRAMES_PER_ROUND)
+        number = next(self._measurement_ids)
         await self._network.call(peer, BEGIN, BeginMeasurement(number), timeout=REPLY_TIMEOUT_S)
         gb_per_s = 0.0
-        for index, round_bytes in enumerate(ROUNDS):
-            body = memoryview(self._filler)[: round_bytes // FRAMES]
+        for index, round_bytes in enumerate(ROUND_BYTES):
+            body = memoryview(self._filler)[: round_bytes // FRAMES_PER_ROUND]
             # A frame's body must be described as a tensor. The type does not matter here.
             tensor = wire.Tensor("i32", (len(body) // wire.DTYPE_BYTES["i32"],))
             frame = wire.Filler(number=number, round=index, tensor=tensor)
-            for _ in range(FRAMES):
-                if self._busy():
+            for _ in range(FRAMES_PER_ROUND):
+                if self._is_busy():
                     raise Interrupted
                 await self._network.send(peer, frame, body)
             sent = RoundSent(number, index)
             duration = await self._network.call(peer, SENT, sent, timeout=REPLY_TIMEOUT_S)
             # The time that the first frame took is unknown.
-            gb_per_s = len(body) * (FRAMES - 1) / max(duration.seconds, _MIN_S) / 1e9
-            if duration.seconds >= LONG_ENOUGH_S:
+            gb_per_s = (
+                len(body)
+                * (FRAMES_PER_ROUND - 1)
+                / max(duration.seconds, _MIN_ROUND_DURATION_S)
+                / 1e9
+            )
+            if duration.seconds >= TARGET_ROUND_S:
                 break
         return gb_per_s
 
-    def arrived(self, peer: str, frame: wire.Filler) -> None:
+    def on_filler_frame(self, peer: str, frame: wire.Filler) -> None:
         """Record a filler frame. Raises `wire.WireError` if no accepted measurement expects it."""
         incoming = self._incoming
         if (
             incoming is None
             or (incoming.peer, incoming.number) != (peer, frame.number)
-            or frame.round >= len(ROUNDS)
-            or frame.tensor.nbytes > ROUNDS[frame.round] // FRAMES
+            or frame.round >= len(ROUND_BYTES)
+            or frame.tensor.nbytes > ROUND_BYTES[frame.round] // FRAMES_PER_ROUND
         ):
             raise wire.WireError("filler that nobody asked for")
-        incoming.add(frame.round, trio.current_time())
+        incoming.record_frame(frame.round, trio.current_time())
 
     def _is_being_measured(self) -> bool:
-        return self._incoming is not None and self._incoming.running(trio.current_time())
+        return self._incoming is not None and self._incoming.is_running(trio.current_time())
 
     async def _on_begin(self, peer: str, begin: BeginMeasurement) -> None:
         """Accept a peer's measurement, or raise `CallFailed`: "busy" or "too-often"."""
         now = trio.current_time()
-        if self._measuring or self._is_being_measured() or self._busy():
+        if self._is_measuring or self._is_being_measured() or self._is_busy():
             raise CallFailed("busy", "this node is busy")
         since_last_s = now - self._granted_at.get(peer, float("-inf"))
-        if since_last_s < FROM_ONE_PEER_S or not self._allowance.take(now):
+        if since_last_s < MIN_PEER_INTERVAL_S or not self._rate_limiter.take(now):
             raise CallFailed("too-often", "this node was measured a short while ago")
         self._granted_at[peer] = now
-        self._incoming = _Incoming(peer, begin.number, now + MAX_DURATION_S)
+        self._incoming = _IncomingMeasurement(peer, begin.number, now + MAX_DURATION_S)
 
     async def _on_sent(self, peer: str, sent: RoundSent) -> RoundDuration:
         incoming = self._incoming
@@ -197,6 +207,6 @@ class BandwidthProber:
             raise CallFailed("unknown-measurement", "this node knows nothing of it")
         with trio.move_on_after(REPLY_TIMEOUT_S):
             await incoming.complete[sent.round].wait()
-            return RoundDuration(incoming.took(sent.round))
+            return RoundDuration(incoming.round_duration_s(sent.round))
         arrived = len(incoming.arrivals[sent.round])
-        raise CallFailed("incomplete", f"{arrived} of {FRAMES} frames arrived")
+        raise CallFailed("incomplete", f"{arrived} of {FRAMES_PER_ROUND} frames arrived")

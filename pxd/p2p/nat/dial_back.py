@@ -9,20 +9,20 @@ import ipaddress
 import logging
 import math
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 import trio
 
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.p2p.address.address_book import routes
-from pxd.p2p.address.announced import MAX_ANNOUNCED, data_port_at
-from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses
-from pxd.p2p.address.own_addresses import local_addresses
+from pxd.p2p.address.announced import MAX_ANNOUNCED, resolve_data_port
+from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses, strip_zone
+from pxd.p2p.address.own_addresses import LocalAddress, local_addresses
+from pxd.p2p.address.path_ranking import rank_addresses
+from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.network import CallFailed, Method
-from pxd.p2p.recent import Recent
 from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream
-from pxd.p2p.transport.tcp import cause_of
+from pxd.p2p.transport.tcp import find_root_cause
 
 log = logging.getLogger("pxd.p2p")
 
@@ -46,7 +46,7 @@ class DialBack(msgspec.Struct, frozen=True):
     data_port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     """The port for activations and weights; 0 to leave it unchecked."""
     listen_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
-    """Addresses with another port are forwarded ones; see `data_port_at`."""
+    """Addresses with another port are forwarded ones; see `resolve_data_port`."""
 
 
 class DialResult(msgspec.Struct, frozen=True, array_like=True):
@@ -76,7 +76,7 @@ async def probe(
         try:
             stream = await trio.open_tcp_stream(host, port)
         except OSError as error:
-            cause = cause_of(error)
+            cause = find_root_cause(error)
             if isinstance(cause, ConnectionRefusedError):
                 return "refused"
             return "timeout" if isinstance(cause, TimeoutError) else "unreachable"
@@ -90,6 +90,53 @@ async def probe(
             await trio.aclose_forcefully(stream)
         return "ok"
     return "timeout"
+
+
+class _AddressCheck:
+    """Probes the listen port and the data port at one of a peer's addresses.
+
+    A DNS name or a link-local address has several routes. A port is "ok" if any of them works.
+    """
+
+    def __init__(self, address: Address, identity: Libp2pIdentity) -> None:
+        self._address = address
+        self._identity = identity
+        self._listen_outcome: Outcome = "skipped"
+        self._data_outcome: Outcome = "skipped"
+
+    @property
+    def result(self) -> DialResult:
+        return DialResult(str(self._address), self._listen_outcome, self._data_outcome)
+
+    async def run(
+        self, request: DialBack, own_addresses: Sequence[LocalAddress], allow_loopback: bool
+    ) -> None:
+        address = self._address
+        hosts = await _resolve_name(address.host) if address.is_dns_name else [address.host]
+        if not hosts:
+            self._listen_outcome = "unknown-name"
+            return
+        dialable = [
+            address._replace(host=host)
+            for host in hosts
+            if is_dialable(host, allow_loopback=allow_loopback)
+        ]
+        data_port = resolve_data_port(address.port, request.listen_port, request.data_port)
+        async with trio.open_nursery() as nursery:
+            for route in rank_addresses(dialable, own_addresses):
+                nursery.start_soon(self._probe_listen_port, route)
+                if request.data_port:
+                    nursery.start_soon(self._probe_data_port, route.host, data_port)
+
+    async def _probe_listen_port(self, route: Address) -> None:
+        outcome = await probe(route.host, route.port, route.peer, self._identity)
+        if self._listen_outcome != "ok":
+            self._listen_outcome = outcome
+
+    async def _probe_data_port(self, host: str, port: int) -> None:
+        outcome = await probe(host, port)
+        if self._data_outcome != "ok":
+            self._data_outcome = outcome
 
 
 class DialBackService:
@@ -106,15 +153,15 @@ class DialBackService:
         self._addresses_of = addresses_of
         self._host_of = host_of
         self._num_running = 0
-        self._allowance: Recent[str, TokenBucket] = Recent(MAX_REQUESTERS)
+        self._rate_limiters: BoundedDict[str, TokenBucket] = BoundedDict(MAX_REQUESTERS)
 
     async def serve(self, peer: str, request: DialBack) -> DialBackResponse:
         """Probe the addresses in the peer's record, and return the outcome for each.
 
         Raises `CallFailed`: "too-often", "busy", or "no-address" if no record is known.
         """
-        announced = direct(self._addresses_of(peer))
-        parsed = parse_peer_addresses(peer, announced, names=MAX_ANNOUNCED)
+        announced = drop_relayed_addresses(self._addresses_of(peer))
+        parsed = parse_peer_addresses(peer, announced, max_dns_names=MAX_ANNOUNCED)
         addresses = list(dict.fromkeys(parsed))[:MAX_ADDRESSES]
         if not addresses:
             raise CallFailed("no-address", "the record known here names no address")
@@ -124,72 +171,32 @@ class DialBackService:
         peer_ip = _parse_ip(self._host_of(peer) or "")
         self._num_running += 1
         try:
-            loopback = peer_ip is not None and peer_ip.is_loopback
-            return await self._dial(addresses, request, loopback)
+            allow_loopback = peer_ip is not None and peer_ip.is_loopback
+            return await self._probe_addresses(addresses, request, allow_loopback)
         finally:
             self._num_running -= 1
 
-    async def _dial(
-        self, addresses: list[Address], request: DialBack, loopback: bool
+    async def _probe_addresses(
+        self, addresses: list[Address], request: DialBack, allow_loopback: bool
     ) -> DialBackResponse:
-        """Probe both ports at all addresses in parallel. `loopback` allows loopback addresses."""
-        listen_outcomes: dict[Address, Outcome] = {}
-        data_outcomes: dict[Address, Outcome] = {}
+        """Probe both ports at all addresses in parallel."""
         own_addresses = local_addresses()
-
-        async def dial(
-            outcomes: dict[Address, Outcome], address: Address, *probe_args: Any
-        ) -> None:
-            outcome = await probe(*probe_args)
-            # One path to a link-local address is enough.
-            if outcomes.get(address) != "ok":
-                outcomes[address] = outcome
-
-        async def dial_both(address: Address) -> None:
-            hosts = await _look_up(address.host) if address.is_name else [address.host]
-            if not hosts:
-                listen_outcomes[address] = "unknown-name"
-            allowed = (host for host in hosts if may_dial(host, loopback=loopback))
-            data_port = data_port_at(address.port, request.listen_port, request.data_port)
-            # A link-local address has a route per interface. At the listen port, check who answers;
-            # at the data port, only that something does.
-            for route in routes([address._replace(host=host) for host in allowed], own_addresses):
-                nursery.start_soon(
-                    dial,
-                    listen_outcomes,
-                    address,
-                    route.host,
-                    route.port,
-                    route.peer,
-                    self._identity,
-                )
-                if request.data_port:
-                    nursery.start_soon(dial, data_outcomes, address, route.host, data_port)
-
+        checks = [_AddressCheck(address, self._identity) for address in addresses]
         async with trio.open_nursery() as nursery:
-            for address in addresses:
-                nursery.start_soon(dial_both, address)
-        return DialBackResponse(
-            tuple(
-                DialResult(
-                    str(address),
-                    listen_outcomes.get(address, "skipped"),
-                    data_outcomes.get(address, "skipped"),
-                )
-                for address in addresses
-            )
-        )
+            for check in checks:
+                nursery.start_soon(check.run, request, own_addresses, allow_loopback)
+        return DialBackResponse(tuple(check.result for check in checks))
 
     def _check_rate_limit(self, peer: str) -> None:
         """Count a request of `peer`, and raise `CallFailed` if it asks too often."""
         now = trio.current_time()
-        bucket = self._allowance.get(peer) or TokenBucket(1 / REFILL_SECONDS, BURST)
-        self._allowance[peer] = bucket
+        bucket = self._rate_limiters.get(peer) or TokenBucket(1 / REFILL_SECONDS, BURST)
+        self._rate_limiters[peer] = bucket
         if not bucket.take(now):
             raise CallFailed("too-often", f"ask again in {math.ceil(bucket.ready_at() - now)} s")
 
 
-async def _look_up(name: str) -> list[str]:
+async def _resolve_name(name: str) -> list[str]:
     """Return the first IP address of each family that a name has; none if the lookup fails."""
     with trio.move_on_after(PROBE_TIMEOUT):
         try:
@@ -203,12 +210,12 @@ async def _look_up(name: str) -> list[str]:
     return []
 
 
-def direct(addresses: Sequence[str]) -> tuple[str, ...]:
+def drop_relayed_addresses(addresses: Sequence[str]) -> tuple[str, ...]:
     """Leave out addresses through a relay, which name another node's host and port."""
     return tuple(address for address in addresses if "/p2p-circuit/" not in address)
 
 
-def may_dial(host: str, *, loopback: bool) -> bool:
+def is_dialable(host: str, *, allow_loopback: bool) -> bool:
     """Return whether `host` can be another node's address: no multicast, and loopback only if
     allowed.
 
@@ -217,12 +224,12 @@ def may_dial(host: str, *, loopback: bool) -> bool:
     ip = _parse_ip(host)
     if ip is None or ip.is_multicast or ip.is_unspecified or host == "255.255.255.255":
         return False
-    return loopback or not ip.is_loopback
+    return allow_loopback or not ip.is_loopback
 
 
 def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
-        ip = ipaddress.ip_address(host.partition("%")[0])
+        ip = ipaddress.ip_address(strip_zone(host))
     except ValueError:
         return None
     return getattr(ip, "ipv4_mapped", None) or ip

@@ -7,9 +7,8 @@ because routers keep the number of a port that no other machine uses.
 
 This fails behind a router that gives every connection another port. The relay then stays.
 
-The end that accepted the relayed connection leads: it runs `_punch`, and is the listener in the new
-handshake. The end that dialed it responds in `serve`, and is the dialer again. Times are in
-seconds.
+The end that accepted the relayed connection runs `_initiate_punch`, and is the listener in the new
+handshake. The end that dialed it responds in `serve`, and is the dialer again.
 """
 
 import logging
@@ -21,22 +20,24 @@ import msgspec
 import trio
 
 from pxd.p2p import rpc_calls
-from pxd.p2p.connect.dialer import Backoff, Dialer
+from pxd.p2p.address.multiaddrs import strip_zone
+from pxd.p2p.connect.backoff import Backoff
+from pxd.p2p.connect.dialer import Dialer
 from pxd.p2p.connect.host import Connection, DialFailed, Host, Route
 from pxd.p2p.connect.sessions import Session, Sessions
-from pxd.p2p.nat.dial_back import may_dial
+from pxd.p2p.nat.dial_back import is_dialable
 from pxd.p2p.network import CallFailed, Method, NetworkError, StartSoon
 from pxd.p2p.transport.noise import TcpStream
-from pxd.p2p.transport.tcp import SMALLEST, limit_segments
+from pxd.p2p.transport.tcp import CONTROL_MSS, clamp_mss
 
 log = logging.getLogger("pxd.p2p")
 
 MAX_HOSTS = 4
 """How many peers are asked for this node's public address, and so how many it may have."""
-ROUNDS = 3
-ROUND_TIMEOUT = 5.0
-CALL_TIMEOUT = 5.0
-AGAIN_AFTER = 0.2
+MAX_ROUNDS = 3
+ROUND_TIMEOUT_S = 5.0
+CALL_TIMEOUT_S = 5.0
+CONNECT_RETRY_S = 0.2
 """Seconds until a rejected connection attempt is repeated within a round."""
 
 FIRST_DELAY = 15.0
@@ -57,7 +58,7 @@ class Punch(msgspec.Struct, frozen=True):
 
     hosts: Annotated[tuple[_Host, ...], msgspec.Meta(max_length=MAX_HOSTS)]
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
-    response_delay: Annotated[float, msgspec.Meta(ge=0, le=CALL_TIMEOUT)] = 0.0
+    response_delay: Annotated[float, msgspec.Meta(ge=0, le=CALL_TIMEOUT_S)] = 0.0
     """Seconds until the sender has the response and dials. Some routers reject a SYN that comes
     before one from the inside, and then both are lost."""
 
@@ -88,34 +89,34 @@ class HolePuncher:
         has_logged = False
         while True:
             with trio.move_on_after(delay):
-                await session.wait_direct()
-            if not session.direct:
+                await session.wait_for_direct_connection()
+            if not session.has_direct_connection:
                 await self._dialer.dial_directly(session.peer)
-            if not session.direct and not connection.dialled:
-                await self._punch(session, connection)
-            if session.direct:
+            if not session.has_direct_connection and not connection.dialled:
+                await self._initiate_punch(session, connection)
+            if session.has_direct_connection:
                 log.info("connected with %s without %s", connection.peer, connection.address)
                 return
             if not has_logged:
                 has_logged = True
                 log.info(_STILL_RELAYED, connection.peer, connection.address)
-            delay = backoff.next()
+            delay = backoff.next_delay()
 
-    async def _punch(self, session: Session, connection: Connection) -> None:
+    async def _initiate_punch(self, session: Session, connection: Connection) -> None:
         """Accept the peer on a connection that both ends open. The peer runs `serve`."""
-        hosts = await self._own_hosts(connection)
+        hosts = await self._discover_public_hosts(connection)
         try:
-            for _ in range(ROUNDS):
+            for _ in range(MAX_ROUNDS):
                 # Time a ping. The peer waits half a round trip, so that both ends dial at once.
-                began = trio.current_time()
-                await connection.muxer.answers(CALL_TIMEOUT)
-                response_delay = (trio.current_time() - began) / 2
+                ping_sent_at = trio.current_time()
+                await connection.muxer.ping(CALL_TIMEOUT_S)
+                response_delay = (trio.current_time() - ping_sent_at) / 2
                 with await _reserve_port() as port_reservation:
                     own_punch = Punch(hosts, _port_of(port_reservation), response_delay)
-                    peer_punch = await rpc_calls.call(connection, PUNCH, own_punch, CALL_TIMEOUT)
+                    peer_punch = await rpc_calls.call(connection, PUNCH, own_punch, CALL_TIMEOUT_S)
                     if hosts and peer_punch.hosts:
-                        await self._round(session, own_punch.port, peer_punch, accept=True)
-                if session.direct:
+                        await self._run_round(session, own_punch.port, peer_punch, is_listener=True)
+                if session.has_direct_connection:
                     return
         except (NetworkError, OSError) as error:
             log.debug("hole punching with %s broke off: %s", connection.peer, error)
@@ -127,65 +128,73 @@ class HolePuncher:
         dial addresses of its choice.
         """
         session = self._sessions.get(peer)
-        dialed_via_relay = session is not None and not session.direct and session.connection.dialled
+        dialed_via_relay = (
+            session is not None and not session.has_direct_connection and session.connection.dialled
+        )
         if not session or not dialed_via_relay or peer in self._answering:
             raise CallFailed("not-due", "no hole punching is due on this connection")
         self._answering.add(peer)
         try:
-            hosts = await self._own_hosts(session.connection)
+            hosts = await self._discover_public_hosts(session.connection)
             port_reservation = await _reserve_port()
-            self._start_soon(self._answer, session, port_reservation, peer_punch)
+            self._start_soon(self._respond_to_punch, session, port_reservation, peer_punch)
         except BaseException:
             self._answering.discard(peer)
             raise
         return Punch(hosts, _port_of(port_reservation))
 
-    async def _answer(
+    async def _respond_to_punch(
         self, session: Session, port_reservation: trio.socket.SocketType, peer_punch: Punch
     ) -> None:
         try:
             with port_reservation:
                 await trio.sleep(peer_punch.response_delay)
-                await self._round(session, _port_of(port_reservation), peer_punch, accept=False)
+                await self._run_round(
+                    session, _port_of(port_reservation), peer_punch, is_listener=False
+                )
         finally:
             self._answering.discard(session.peer)
 
-    async def _own_hosts(self, connection: Connection) -> tuple[str, ...]:
+    async def _discover_public_hosts(self, connection: Connection) -> tuple[str, ...]:
         """Ask the relay and other connected peers for the address at which they see this node."""
         observed_hosts: dict[str, None] = {}
 
-        async def ask(other: Connection) -> None:
+        async def query_peer(other: Connection) -> None:
             try:
-                host = await rpc_calls.call(other, OBSERVED, None, CALL_TIMEOUT / 2)
+                host = await rpc_calls.call(other, OBSERVED, None, CALL_TIMEOUT_S / 2)
             except NetworkError as error:
                 log.debug("%s does not say where this node is: %s", other.peer, error)
             else:
-                if may_dial(host, loopback=False):
+                if is_dialable(host, allow_loopback=False):
                     observed_hosts[host] = None
 
         peers = sorted(self._sessions.peers(), key=lambda peer: (peer != connection.relay, peer))
         sessions = [self._sessions.get(peer) for peer in peers]
-        direct_sessions = [session for session in sessions if session and session.direct]
+        direct_sessions = [
+            session for session in sessions if session and session.has_direct_connection
+        ]
         async with trio.open_nursery() as nursery:
             for session in direct_sessions[:MAX_HOSTS]:
-                nursery.start_soon(ask, session.connection)
+                nursery.start_soon(query_peer, session.connection)
         return tuple(observed_hosts)
 
-    async def observed(self, peer: str, _: None) -> str:
+    async def serve_observed_address(self, peer: str, _: None) -> str:
         """Serve `OBSERVED`: return the IP address at which this node sees the peer."""
         session = self._sessions.get(peer)
-        return session.connection.host.partition("%")[0] if session and session.alive else ""
+        return strip_zone(session.connection.host) if session and session.is_alive else ""
 
-    async def _round(self, session: Session, port: int, peer_punch: Punch, *, accept: bool) -> None:
+    async def _run_round(
+        self, session: Session, port: int, peer_punch: Punch, *, is_listener: bool
+    ) -> None:
         """Dial the other end from `port` until there is a direct connection, or time runs out.
 
-        Both ends dial, so `accept` says which of them is the listener in the Noise handshake.
+        Both ends dial, so `is_listener` says which of them is the listener in the Noise handshake.
         """
 
-        async def call(host: str) -> None:
+        async def connect(host: str) -> None:
             stream = TcpStream(await _connect_from(port, host, peer_punch.port))
             route = Route(f"{host}:{peer_punch.port}", host, punched=True)
-            if accept:
+            if is_listener:
                 self._start_soon(self._host.accept, stream, route, session.peer)
                 return
             try:
@@ -193,12 +202,12 @@ class HolePuncher:
             except DialFailed as error:
                 log.debug("whoever answers at %s is not %s: %s", host, session.peer, error)
 
-        with trio.move_on_after(ROUND_TIMEOUT):
+        with trio.move_on_after(ROUND_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 for host in peer_punch.hosts:
-                    if may_dial(host, loopback=False):
-                        nursery.start_soon(call, host)
-                await session.wait_direct()
+                    if is_dialable(host, allow_loopback=False):
+                        nursery.start_soon(connect, host)
+                await session.wait_for_direct_connection()
                 nursery.cancel_scope.cancel()
 
 
@@ -207,7 +216,7 @@ def _new_reusable_socket(family: int) -> trio.socket.SocketType:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if hasattr(socket, "SO_REUSEPORT"):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    limit_segments([sock], SMALLEST)
+    clamp_mss([sock], CONTROL_MSS)
     return sock
 
 
@@ -236,4 +245,4 @@ async def _connect_from(port: int, host: str, remote_port: int) -> trio.SocketSt
                 raise
         except OSError as error:
             log.debug("calling %s:%d from port %d: %s", host, remote_port, port, error)
-            await trio.sleep(AGAIN_AFTER)
+            await trio.sleep(CONNECT_RETRY_S)

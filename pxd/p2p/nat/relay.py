@@ -30,9 +30,9 @@ from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 
 log = logging.getLogger("pxd.p2p")
 
-HOP = "/pxd/relay/hop/1"
+HOP_PROTOCOL = "/pxd/relay/hop/1"
 """From the caller to the relay."""
-STOP = "/pxd/relay/stop/1"
+STOP_PROTOCOL = "/pxd/relay/stop/1"
 """From the relay to the member that is called."""
 
 HANDSHAKE_TIMEOUT = 5.0
@@ -41,10 +41,10 @@ MESSAGE_LIMIT = 256
 WINDOW = 256 * 1024
 """The maximum bytes that each end of a circuit buffers, and the relay in each direction."""
 
-SEPARATOR = "/p2p-circuit/p2p/"
+CIRCUIT_SEPARATOR = "/p2p-circuit/p2p/"
 
 Outcome = Literal["connected", "full", "denied", "silent", "unknown"]
-_REFUSALS: dict[Outcome, str] = {
+_REFUSAL_MESSAGES: dict[Outcome, str] = {
     "full": "is relaying as many connections as it can",
     "denied": "does not relay this connection",
     "silent": "got no answer from there",
@@ -55,38 +55,39 @@ _peer_decoder = msgspec.msgpack.Decoder(Annotated[str, msgspec.Meta(min_length=1
 _outcome_decoder: msgspec.msgpack.Decoder[Outcome] = msgspec.msgpack.Decoder(Outcome)
 
 
-async def _ask(stream: YamuxStream, peer: str) -> Outcome:
+async def _request_circuit(stream: YamuxStream, peer: str) -> Outcome:
     """Ask the other end to connect `stream` with `peer`, and return the outcome."""
     stream.window = WINDOW
     await stream.write(pack(peer))
     return await read_message(stream, _outcome_decoder, MESSAGE_LIMIT)
 
 
-async def _read_peer(stream: YamuxStream) -> str:
+async def _read_circuit_request(stream: YamuxStream) -> str:
     stream.window = WINDOW
     with trio.fail_after(HANDSHAKE_TIMEOUT):
         return await read_message(stream, _peer_decoder, MESSAGE_LIMIT)
 
 
 class RelayClient:
-    """Dials peers through relays, and accepts peers that come through a relay.
+    """Dials peers through relays, and accepts peers that come through a relay."""
 
-    The relays are the members `named` in this node's ticket, and `chosen` ones.
-    """
-
-    def __init__(self, host: Host, sessions: Sessions, named: frozenset[str]) -> None:
-        self.chosen: frozenset[str] = frozenset()
-        self.named = named
+    def __init__(self, host: Host, sessions: Sessions, ticket_relays: frozenset[str]) -> None:
+        self.chosen_relays: frozenset[str] = frozenset()
+        """The peer ids of the members that were chosen as relays."""
+        self.ticket_relays = ticket_relays
+        """The peer ids of the relays in the ticket with which this node joined."""
         self._host = host
         self._sessions = sessions
 
-    def towards(self, peer: str) -> list[Connection]:
+    def rank_relays(self, peer: str) -> list[Connection]:
         """Return the connections with relays that may lead to `peer`.
 
         Both ends get the same order and so meet at one relay. Orders differ between pairs.
         """
-        sessions = [self._sessions.get(relay) for relay in self.chosen | self.named]
-        direct = [session.connection for session in sessions if session and session.direct]
+        sessions = [self._sessions.get(relay) for relay in self.chosen_relays | self.ticket_relays]
+        direct = [
+            session.connection for session in sessions if session and session.has_direct_connection
+        ]
 
         def rank(relay: Connection) -> bytes:
             ends = "".join(sorted((self._sessions.own_id, peer)))
@@ -100,26 +101,27 @@ class RelayClient:
         Raises `DialFailed`.
         """
         try:
-            stream = await relay.open_stream(HOP)
+            stream = await relay.open_stream(HOP_PROTOCOL)
         except StreamClosed as error:
             raise DialFailed("unreachable", "it does not relay traffic") from error
         outcome: Outcome = "silent"
         try:
             # The relay may itself take one `HANDSHAKE_TIMEOUT` to reach the other end.
             with trio.move_on_after(2 * HANDSHAKE_TIMEOUT):
-                outcome = await _ask(stream, peer)
+                outcome = await _request_circuit(stream, peer)
         except StreamClosed as error:
             raise DialFailed("unreachable", f"it broke off ({error})") from error
         finally:
             if outcome != "connected":
                 stream.reset()
         if outcome != "connected":
-            raise DialFailed("unreachable", _REFUSALS[outcome])
+            raise DialFailed("unreachable", _REFUSAL_MESSAGES[outcome])
         return await self._host.dial_over(stream, peer, _route_through(relay))
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:
-        """Serve `STOP`: accept a peer through a relay. Returns when the connection has ended."""
-        peer = await _read_peer(stream)
+        """Serve `STOP_PROTOCOL`: accept a peer through a relay. Returns when the connection has
+        ended."""
+        peer = await _read_circuit_request(stream)
         if connection.relay or peer in self._host.banned:
             await stream.write(pack("denied"))
         else:
@@ -136,7 +138,7 @@ def split_circuit(text: str) -> tuple[Address, str]:
 
     Raises ValueError for anything else.
     """
-    relay, separator, peer = text.partition(SEPARATOR)
+    relay, separator, peer = text.partition(CIRCUIT_SEPARATOR)
     address = parse_address(relay)
     # The dummy address only serves to validate the peer id.
     if not separator or parse_address(f"/ip4/0.0.0.0/tcp/1/p2p/{peer}").peer == address.peer:
@@ -144,9 +146,9 @@ def split_circuit(text: str) -> tuple[Address, str]:
     return address, peer
 
 
-CIRCUITS = 128
+MAX_CIRCUITS = 128
 """The maximum number of circuits through one relay."""
-CIRCUITS_PER_MEMBER = 16
+MAX_CIRCUITS_PER_MEMBER = 16
 """The maximum number of circuits of which a member is either end."""
 
 IDLE_TIMEOUT = 30.0
@@ -157,60 +159,61 @@ CHUNK = 64 * 1024
 
 
 class RelayServer:
-    """Serves `HOP` for members that are not banned."""
+    """Serves `HOP_PROTOCOL` for members that are not banned."""
 
     def __init__(self, sessions: Sessions, admission: Admission) -> None:
         self._sessions = sessions
         self._admission = admission
-        self._ends: Counter[str] = Counter()
+        self._num_circuits: Counter[str] = Counter()
         """The number of circuits by member. A circuit counts once for each of its ends."""
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:
         """Connect the stream with the peer that it names, until either end is done."""
         caller = connection.peer
-        peer = await _read_peer(stream)
+        peer = await _read_circuit_request(stream)
         target = self._sessions.get(peer)
-        outcome: Outcome = "full"
+        outcome: Outcome
         if connection.relay or peer == caller or {peer, caller} & self._admission.banned:
             outcome = "denied"
-        elif target is None or not target.direct:
+        elif target is None or not target.has_direct_connection:
             outcome = "unknown"
-        elif self._has_capacity(caller, peer):
-            self._ends.update((caller, peer))
+        elif not self._has_capacity(caller, peer):
+            outcome = "full"
+        else:
+            self._num_circuits += Counter((caller, peer))
             try:
-                outcome = await self._connect(stream, target.connection, caller)
+                outcome = await self._run_circuit(stream, target.connection, caller)
             finally:
-                self._ends.subtract((caller, peer))
-                self._ends += Counter()  # Drops the zero counts.
-        # `_connect` has already reported a success, before it began to relay.
+                self._num_circuits -= Counter((caller, peer))
+        # `_run_circuit` has already reported a success, before it began to relay.
         if outcome != "connected":
             await stream.write(pack(outcome))
 
     def _has_capacity(self, caller: str, peer: str) -> bool:
         # Each circuit has two ends.
-        if self._ends.total() >= 2 * CIRCUITS:
+        if self._num_circuits.total() >= 2 * MAX_CIRCUITS:
             return False
-        return all(self._ends[end] < CIRCUITS_PER_MEMBER for end in (caller, peer))
+        return all(self._num_circuits[end] < MAX_CIRCUITS_PER_MEMBER for end in (caller, peer))
 
-    async def _connect(self, stream: YamuxStream, target: Connection, caller: str) -> Outcome:
+    async def _run_circuit(self, stream: YamuxStream, target: Connection, caller: str) -> Outcome:
         """Relay traffic until either end is done, or return why that is not possible."""
-        onward = None
+        target_stream = None
         outcome: Outcome = "silent"
         try:
             with trio.move_on_after(HANDSHAKE_TIMEOUT), contextlib.suppress(StreamClosed):
-                onward = await target.open_stream(STOP)
-                outcome = await _ask(onward, caller)
-            if onward and outcome == "connected":
+                target_stream = await target.open_stream(STOP_PROTOCOL)
+                outcome = await _request_circuit(target_stream, caller)
+            if target_stream and outcome == "connected":
                 await stream.write(pack(outcome))
                 log.debug("passing on between %s and %s", caller, target.peer)
-                await pass_on(stream, onward)
+                await copy_bidirectional(stream, target_stream)
             return outcome
         finally:
-            if onward:
-                onward.reset()
+            if target_stream:
+                target_stream.reset()
 
 
-async def pass_on(first: YamuxStream, second: YamuxStream) -> None:
+async def copy_bidirectional(first: YamuxStream, second: YamuxStream) -> None:
     """Copy both ways until one end is done, or nothing has moved for `IDLE_TIMEOUT` seconds."""
     with trio.CancelScope() as idle:
 

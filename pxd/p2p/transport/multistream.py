@@ -15,19 +15,19 @@ _MULTISTREAM = "/multistream/1.0.0"
 any size, and takes twice as many round trips."""
 
 
-async def select(protocol: str, stream: Any) -> None:
+async def select_protocol(protocol: str, stream: Any) -> None:
     """Agree on `protocol` as the side that opened `stream`. Raises `StreamClosed`."""
-    await stream.write(protocol_request(protocol))
-    await expect(protocol, stream)
+    await stream.write(encode_protocol_request(protocol))
+    await expect_protocol(protocol, stream)
 
 
-def protocol_request(protocol: str) -> bytes:
+def encode_protocol_request(protocol: str) -> bytes:
     """Encode a request for `protocol`. Sending more data with it saves a round trip."""
     return _encode_line(_MULTISTREAM) + _encode_line(protocol)
 
 
-async def expect(protocol: str, stream: Any) -> None:
-    """Read the reply to a `protocol_request`. Raises `StreamClosed`."""
+async def expect_protocol(protocol: str, stream: Any) -> None:
+    """Read the reply to a `encode_protocol_request`. Raises `StreamClosed`."""
     if await _read_line(stream) != _MULTISTREAM or await _read_line(stream) != protocol:
         raise StreamClosed(f"{protocol} is not served")
 

@@ -20,9 +20,9 @@ from libp2p.peer.id import ID
 from libp2p.security.noise.transport import PROTOCOL_ID
 from libp2p.security.noise.transport import Transport as NoiseTransport
 
-from pxd.p2p.address.multiaddrs import host_in
+from pxd.p2p.address.multiaddrs import host_from_sockaddr
 from pxd.p2p.transport import tcp
-from pxd.p2p.transport.multistream import accept_protocol, select
+from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 
 NOISE = str(PROTOCOL_ID)
@@ -42,7 +42,7 @@ class TcpStream:
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._stream = stream
         self._buffer = bytearray()
-        self.local_host = host_in(stream.socket.getsockname())
+        self.local_host = host_from_sockaddr(stream.socket.getsockname())
 
     async def read(self, count: int) -> bytes:
         """Return exactly `count` bytes."""
@@ -62,7 +62,7 @@ class TcpStream:
         view = memoryview(data)
         try:
             while len(view):
-                num_sent = await tcp.send_some(self._stream.socket, view, tcp.SMALLEST)
+                num_sent = await tcp.send_some(self._stream.socket, view, tcp.CONTROL_MSS)
                 view = view[num_sent:]
         except (OSError, trio.ClosedResourceError) as error:
             raise StreamClosed(str(error)) from error
@@ -119,9 +119,9 @@ class Libp2pIdentity:
         May raise any exception if the other end is not `peer` or does not speak libp2p. The caller
         sets the deadline and closes the stream if this fails.
         """
-        await select(NOISE, stream)
+        await select_protocol(NOISE, stream)
         session = await self._noise.secure_outbound(stream, ID.from_base58(peer))
-        await select(YAMUX, session)
+        await select_protocol(YAMUX, session)
         return NoiseConnection(session, stream)
 
     async def secure_inbound(self, stream: Transport) -> NoiseConnection:

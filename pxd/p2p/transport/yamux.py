@@ -18,6 +18,7 @@ import logging
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Protocol
 
 import trio
@@ -41,11 +42,11 @@ _HEADER = struct.Struct(">BBHII")
 
 INITIAL_WINDOW = 256 * 1024
 """The window with which every stream begins, as the specification requires."""
-WINDOW = 1 << 20
+MAX_WINDOW = 1 << 20
 """The largest window that this end grants."""
-QUANTUM = 32 * 1024
+MAX_BYTES_PER_TURN = 32 * 1024
 """The bytes that a stream may send before the next stream gets its turn."""
-COALESCE = 4 * 1024
+COALESCE_BYTES = 4 * 1024
 """Pieces smaller than this are merged: one object for each would be much larger than its data."""
 
 CONTROL_LIMIT = 4096
@@ -55,7 +56,7 @@ _FIRST_AWAITED_PING = 1 << 31
 """Pings from this number on have a task waiting for the ack."""
 
 PING_INTERVAL = 2.0
-MISSED_PINGS = 4
+MAX_MISSED_PINGS = 4
 """A connection is dead if nothing arrived for this many ping intervals."""
 
 
@@ -88,7 +89,7 @@ class YamuxStream:
 
     def __init__(self, muxer: "Yamux", stream_id: int) -> None:
         self.id = stream_id
-        self.window = WINDOW
+        self.window = MAX_WINDOW
         self._muxer = muxer
         self._received: deque[bytes | bytearray] = deque()
         self._buffered_bytes = 0
@@ -102,7 +103,7 @@ class YamuxStream:
         self._write_started = False
         """Whether part of the current write has been sent, so that it cannot be taken back."""
         self._sent = trio.Event()
-        self._reset = False
+        self._is_reset = False
         self._write_aborted = False
         """Whether a reset has discarded data that was waiting to be sent."""
         self.scope = trio.CancelScope()
@@ -111,7 +112,7 @@ class YamuxStream:
     async def read_some(self, limit: int) -> bytes:
         """Return at most `limit` bytes; b"" at the end. Raises `StreamClosed` after a reset."""
         while not self._buffered_bytes:
-            if self._reset:
+            if self._is_reset:
                 raise StreamClosed("the stream was reset")
             if self._receive_ended:
                 return b""
@@ -138,7 +139,7 @@ class YamuxStream:
     async def write(self, *parts: bytes | bytearray | memoryview) -> None:
         """Return once all `parts` are passed to the socket. Raises `StreamClosed`."""
         await self.flush()
-        if self._send_ended or self._reset:
+        if self._send_ended or self._is_reset:
             raise StreamClosed("the stream is closed for writing")
         views = deque(memoryview(part).cast("B") for part in parts if len(part))
         if not views:
@@ -146,7 +147,7 @@ class YamuxStream:
         self._outgoing = views
         self._write_started = False
         self._sent = trio.Event()
-        self._muxer.wake(self)
+        self._muxer.schedule_stream(self)
         try:
             await self._sent.wait()
         except trio.Cancelled:
@@ -164,25 +165,25 @@ class YamuxStream:
 
     def finish(self) -> None:
         """Say that nothing more will be written. Call it only between writes."""
-        if not self._send_ended and not self._reset:
+        if not self._send_ended and not self._is_reset:
             self._send_ended = True
-            self._muxer.control(WINDOW_UPDATE, FIN, self.id)
-            self._forget_if_done()
+            self._muxer.send_control_frame(WINDOW_UPDATE, FIN, self.id)
+            self._remove_if_done()
 
     def reset(self) -> None:
         """End both directions at once; the peer sees a reset. Does nothing on an ended stream."""
-        if not self._reset and not (self._send_ended and self._receive_ended):
-            self._muxer.control(WINDOW_UPDATE, RST, self.id)
+        if not self._is_reset and not (self._send_ended and self._receive_ended):
+            self._muxer.send_control_frame(WINDOW_UPDATE, RST, self.id)
             self.abandon()
 
     # The rest is for the muxer only.
 
-    def next_chunk(self) -> memoryview:
-        """Take the data that may be sent now, at most `QUANTUM` bytes."""
+    def take_chunk(self) -> memoryview:
+        """Take the data that may be sent now, at most `MAX_BYTES_PER_TURN` bytes."""
         if not self.can_send:
             return memoryview(b"")
         part = self._outgoing.popleft()
-        size = min(len(part), self._send_window, QUANTUM)
+        size = min(len(part), self._send_window, MAX_BYTES_PER_TURN)
         if size < len(part):
             self._outgoing.appendleft(part[size:])
         self._write_started = True
@@ -193,51 +194,51 @@ class YamuxStream:
     def can_send(self) -> bool:
         return bool(self._outgoing) and self._send_window > 0
 
-    def written(self) -> None:
+    def on_chunk_sent(self) -> None:
         """Wake the writer if all of its data has been sent."""
         if not self._outgoing:
             self._sent.set()
 
-    def grant(self, credit: int) -> None:
+    def on_window_update(self, credit: int) -> None:
         """Widen the send window by the `credit` bytes that the peer has granted."""
         self._send_window += credit
         if self._send_window > 1 << 32:
             raise ProtocolViolation("a send window beyond 4 GiB")
-        self._muxer.wake(self)
+        self._muxer.schedule_stream(self)
 
-    def announce(self, size: int) -> None:
+    def on_data_header(self, size: int) -> None:
         """Note that the peer is about to send `size` bytes. Raises if that exceeds its window."""
         if self._receive_ended or size > self._receive_window:
             raise ProtocolViolation(f"{size} bytes where {self._receive_window} were granted")
         self._receive_window -= size
         self._received_bytes += size
 
-    def deliver(self, data: bytes) -> None:
+    def on_data(self, data: bytes) -> None:
         """Buffer received data, and wake the reader."""
-        if len(data) >= COALESCE:
+        if len(data) >= COALESCE_BYTES:
             self._received.append(data)
-        elif self._received and len(self._received[-1]) < COALESCE:
-            # This copies at most `COALESCE` bytes, even if the last piece is incomplete.
+        elif self._received and len(self._received[-1]) < COALESCE_BYTES:
+            # This copies at most `COALESCE_BYTES` bytes, even if the last piece is incomplete.
             self._received[-1] += data
         else:
             self._received.append(bytearray(data))
         self._buffered_bytes += len(data)
         self._arrived.set()
 
-    def end_receiving(self) -> None:
+    def on_fin(self) -> None:
         self._receive_ended = True
         self._arrived.set()
-        self._forget_if_done()
+        self._remove_if_done()
 
     def abandon(self) -> None:
         """End the stream locally and wake its tasks, without notifying the peer."""
-        self._reset = True
+        self._is_reset = True
         self.scope.cancel()
         self._write_aborted = bool(self._outgoing)
         self._outgoing.clear()
         self._arrived.set()
         self._sent.set()
-        self._muxer.forget(self)
+        self._muxer.remove_stream(self)
 
     def _return_credit(self) -> None:
         """Send a window update once at least half of the window can be granted again."""
@@ -246,26 +247,35 @@ class YamuxStream:
         # Widen the window only for streams that use it; `window` can still be lowered before.
         if self._received_bytes < INITIAL_WINDOW // 2:
             return
-        if credit >= window // 2 and not self._receive_ended and not self._reset:
+        if credit >= window // 2 and not self._receive_ended and not self._is_reset:
             self._receive_window += credit
-            self._muxer.control(WINDOW_UPDATE, _NO_FLAGS, self.id, credit)
+            self._muxer.send_control_frame(WINDOW_UPDATE, _NO_FLAGS, self.id, credit)
 
-    def _forget_if_done(self) -> None:
+    def _remove_if_done(self) -> None:
         if self._send_ended and self._receive_ended:
-            self._muxer.forget(self)
+            self._muxer.remove_stream(self)
+
+
+@dataclass(slots=True)
+class _PartialFrame:
+    """A data frame whose header has arrived, but not yet all of its body."""
+
+    stream: YamuxStream | None
+    """None if the stream is closed. The body is then discarded."""
+    flags: int
+    num_missing_bytes: int
 
 
 class Yamux:
-    """The streams of one secured connection; works while `run` runs.
-
-    `orderly` means that one end closed it on purpose, and `unconfirmed` that `check` is waiting.
-    """
+    """Multiplexes streams over one secured connection. It works only while `run` is running."""
 
     def __init__(self, secured: SecuredConnection, *, initiator: bool) -> None:
         self.closed = trio.Event()
         self.reason = ""
-        self.orderly = False
-        self.unconfirmed = False
+        """Why the connection has ended."""
+        self.was_closed_cleanly = False
+        self.is_suspect = False
+        """Whether `abort_if_unresponsive` is still waiting for a sign of life."""
         self.window = INITIAL_WINDOW
         self.inbound_limit = 4
         """How many streams the peer may have open at once."""
@@ -278,8 +288,8 @@ class Yamux:
         self._streams: dict[int, YamuxStream] = {}
         self._num_inbound = 0
         self._num_serving_tasks = 0
-        self._control: deque[bytes] = deque()
-        self._ready: deque[YamuxStream] = deque()
+        self._control_frames: deque[bytes] = deque()
+        self._ready_streams: deque[YamuxStream] = deque()
         """The streams that have both data and window, in the order of their turns."""
         self._has_output = trio.Event()
         self._flushed = trio.Event()
@@ -288,8 +298,7 @@ class Yamux:
         self._ping_ids = itertools.count(_FIRST_AWAITED_PING)
         self._ping_acks: dict[int, trio.Event] = {}
         self._buffer = bytearray()
-        self._partial_frame: tuple[YamuxStream | None, int, int] | None = None
-        """The data frame being received: its stream (None if closed), flags, and missing bytes."""
+        self._partial_frame: _PartialFrame | None = None
         # Until `run` replaces this, inbound streams are refused.
         self._on_stream: Callable[[YamuxStream], None] = YamuxStream.reset
 
@@ -335,7 +344,7 @@ class Yamux:
         stream = YamuxStream(self, self._next_id)
         self._next_id += 2
         self._streams[stream.id] = stream
-        self.control(WINDOW_UPDATE, SYN, stream.id)
+        self.send_control_frame(WINDOW_UPDATE, SYN, stream.id)
         return stream
 
     def abort(self, reason: str) -> None:
@@ -343,7 +352,7 @@ class Yamux:
         if self.closed.is_set():
             return
         self.reason = reason
-        self.unconfirmed = False
+        self.is_suspect = False
         self.closed.set()
         self._secured.abort()
         for stream in tuple(self._streams.values()):
@@ -352,55 +361,55 @@ class Yamux:
     async def close(self, reason: str, *, grace: float = 0.5) -> None:
         """Tell the peer, wait up to `grace` seconds until that is sent, then `abort`."""
         if not self.closed.is_set():
-            self.orderly = True
+            self.was_closed_cleanly = True
             self._flushed = trio.Event()
-            self.control(GO_AWAY, _NO_FLAGS, _CONNECTION_ID)
+            self.send_control_frame(GO_AWAY, _NO_FLAGS, _CONNECTION_ID)
             with trio.move_on_after(grace):
                 await self._flushed.wait()
         self.abort(reason)
 
-    async def check(self, within: float) -> None:
-        """Ping, and `abort` unless anything arrives within `within` seconds.
+    async def abort_if_unresponsive(self, timeout_s: float) -> None:
+        """Ping, and `abort` unless anything arrives within `timeout_s` seconds.
 
-        Until then the connection is `unconfirmed`: use another one if possible.
+        Until then `is_suspect` is true, and callers should prefer another connection.
         """
-        if self.unconfirmed or self.closed.is_set():
+        if self.is_suspect or self.closed.is_set():
             return
-        self.unconfirmed = True
+        self.is_suspect = True
         activity = self._activity = trio.Event()
-        self.control(PING, SYN, _CONNECTION_ID, 0)
-        with trio.move_on_after(within):
+        self.send_control_frame(PING, SYN, _CONNECTION_ID, 0)
+        with trio.move_on_after(timeout_s):
             await activity.wait()
-        self.unconfirmed = False
+        self.is_suspect = False
         if not activity.is_set():
-            self.abort(f"the peer does not answer ({within:g} s)")
+            self.abort(f"the peer does not answer ({timeout_s:g} s)")
 
-    async def answers(self, within: float) -> bool:
-        """Send a ping, and return whether the peer answers it within `within` seconds."""
+    async def ping(self, timeout_s: float) -> bool:
+        """Send a ping, and return whether the peer answers it within `timeout_s` seconds."""
         ping_id = next(self._ping_ids)
         answer = trio.Event()
         self._ping_acks[ping_id] = answer
-        self.control(PING, SYN, _CONNECTION_ID, ping_id)
-        with trio.move_on_after(within):
+        self.send_control_frame(PING, SYN, _CONNECTION_ID, ping_id)
+        with trio.move_on_after(timeout_s):
             await answer.wait()
         del self._ping_acks[ping_id]
         return answer.is_set() and not self.closed.is_set()
 
-    def wake(self, stream: YamuxStream) -> None:
+    def schedule_stream(self, stream: YamuxStream) -> None:
         """Queue `stream` for the write loop if it can send."""
-        if stream.can_send and stream not in self._ready:
-            self._ready.append(stream)
+        if stream.can_send and stream not in self._ready_streams:
+            self._ready_streams.append(stream)
             self._has_output.set()
 
-    def control(self, kind: int, flags: int, stream_id: int, value: int = 0) -> None:
+    def send_control_frame(self, kind: int, flags: int, stream_id: int, value: int = 0) -> None:
         """Queue a frame without a body. Aborts the connection if too many are waiting."""
-        if len(self._control) >= CONTROL_LIMIT:
+        if len(self._control_frames) >= CONTROL_LIMIT:
             self.abort("the peer makes more work than it reads answers")
             return
-        self._control.append(_HEADER.pack(_VERSION, kind, flags, stream_id, value))
+        self._control_frames.append(_HEADER.pack(_VERSION, kind, flags, stream_id, value))
         self._has_output.set()
 
-    def forget(self, stream: YamuxStream) -> None:
+    def remove_stream(self, stream: YamuxStream) -> None:
         removed = self._streams.pop(stream.id, None)
         if removed and stream.id % 2 == self._peer_parity:
             self._num_inbound -= 1
@@ -408,7 +417,7 @@ class Yamux:
     async def _write_loop(self) -> None:
         try:
             while True:
-                while not self._control and not self._ready:
+                while not self._control_frames and not self._ready_streams:
                     self._has_output = trio.Event()
                     await self._has_output.wait()
                 data, streams = self._next_batch()
@@ -416,8 +425,8 @@ class Yamux:
                 if data:
                     await self._secured.write(data)
                 for stream in streams:
-                    stream.written()
-                if not self._control:
+                    stream.on_chunk_sent()
+                if not self._control_frames:
                     self._flushed.set()
         except Exception as error:  # noqa: BLE001 - libp2p has no common base for them
             log.debug("writing failed: %r", error)
@@ -425,20 +434,20 @@ class Yamux:
 
     def _next_batch(self) -> tuple[bytes, list[YamuxStream]]:
         """Return the next frames to write, and the streams whose data they carry."""
-        parts: list[bytes | memoryview] = list(self._control)
-        self._control.clear()
+        parts: list[bytes | memoryview] = list(self._control_frames)
+        self._control_frames.clear()
         streams: list[YamuxStream] = []
         size = 0
-        while self._ready and size < QUANTUM:
-            stream = self._ready.popleft()
-            chunk = stream.next_chunk()
+        while self._ready_streams and size < MAX_BYTES_PER_TURN:
+            stream = self._ready_streams.popleft()
+            chunk = stream.take_chunk()
             if not len(chunk):
                 continue
             parts += (_HEADER.pack(_VERSION, DATA, _NO_FLAGS, stream.id, len(chunk)), chunk)
             size += len(chunk)
             streams.append(stream)
             if stream.can_send:
-                self._ready.append(stream)
+                self._ready_streams.append(stream)
         return b"".join(parts), streams
 
     async def _ping_loop(self) -> None:
@@ -446,13 +455,13 @@ class Yamux:
         # not take that for silence of the peer.
         missed = 0
         ping_id = 0
-        while missed < MISSED_PINGS:
+        while missed < MAX_MISSED_PINGS:
             self._received_since_ping = False
             ping_id = (ping_id + 1) % _FIRST_AWAITED_PING
-            self.control(PING, SYN, _CONNECTION_ID, ping_id)
+            self.send_control_frame(PING, SYN, _CONNECTION_ID, ping_id)
             await trio.sleep(PING_INTERVAL)
             missed = 0 if self._received_since_ping else missed + 1
-        self.abort(f"the peer has been silent for {PING_INTERVAL * MISSED_PINGS:g} s")
+        self.abort(f"the peer has been silent for {PING_INTERVAL * MAX_MISSED_PINGS:g} s")
 
     async def _read_loop(self) -> None:
         try:
@@ -465,30 +474,30 @@ class Yamux:
                 self._buffer += data
                 self._received_since_ping = True
                 self._activity.set()
-                self._parse()
+                self._parse_frames()
         except ProtocolViolation as error:
             self.abort(f"the peer broke the muxer's protocol: {error}")
         except Exception as error:  # noqa: BLE001 - as for writing
             log.debug("reading failed: %r", error)
             self.abort("the connection broke")
 
-    def _parse(self) -> None:
+    def _parse_frames(self) -> None:
         """Handle every complete frame, and as much of a data frame's body as has arrived."""
         buffer = self._buffer
         offset = 0
         while True:
-            if self._partial_frame:
-                stream, flags, num_missing = self._partial_frame
-                piece = bytes(buffer[offset : offset + num_missing])
+            frame = self._partial_frame
+            if frame is not None:
+                piece = bytes(buffer[offset : offset + frame.num_missing_bytes])
                 offset += len(piece)
-                if piece and stream and stream.id in self._streams:
-                    stream.deliver(piece)
-                if len(piece) < num_missing:
-                    self._partial_frame = stream, flags, num_missing - len(piece)
+                frame.num_missing_bytes -= len(piece)
+                if piece and frame.stream and frame.stream.id in self._streams:
+                    frame.stream.on_data(piece)
+                if frame.num_missing_bytes > 0:
                     break
                 self._partial_frame = None
-                if stream:
-                    self._apply_end(stream, flags)
+                if frame.stream:
+                    self._handle_close_flags(frame.stream, frame.flags)
             elif len(buffer) - offset >= _HEADER.size:
                 self._on_header(*_HEADER.unpack_from(buffer, offset))
                 offset += _HEADER.size
@@ -501,39 +510,39 @@ class Yamux:
             raise ProtocolViolation(f"version {version}, frame type {kind}")
         if kind == PING:
             if flags & SYN:
-                self.control(PING, ACK, _CONNECTION_ID, value)
+                self.send_control_frame(PING, ACK, _CONNECTION_ID, value)
             elif value in self._ping_acks:
                 self._ping_acks[value].set()
         elif kind == GO_AWAY:
-            self.orderly = True
+            self.was_closed_cleanly = True
             self.abort("the peer closed the connection")
         else:
             stream = self._accept(stream_id) if flags & SYN else self._streams.get(stream_id)
-            # Data may still arrive for a stream that this end has closed. `_parse` skips it.
+            # Data may still arrive for a stream that this end has closed. `_parse_frames` skips it.
             if kind == DATA:
                 if stream:
-                    stream.announce(value)
-                elif value > WINDOW:
+                    stream.on_data_header(value)
+                elif value > MAX_WINDOW:
                     raise ProtocolViolation(f"{value} bytes for a stream that is closed")
-                self._partial_frame = stream, flags, value
+                self._partial_frame = _PartialFrame(stream, flags, num_missing_bytes=value)
             elif stream:
-                stream.grant(value)
-                self._apply_end(stream, flags)
+                stream.on_window_update(value)
+                self._handle_close_flags(stream, flags)
 
     def _accept(self, stream_id: int) -> YamuxStream | None:
         if stream_id % 2 != self._peer_parity or stream_id == 0 or stream_id in self._streams:
             raise ProtocolViolation(f"the peer opened stream {stream_id}")
         if max(self._num_inbound, self._num_serving_tasks) >= self.inbound_limit:
-            self.control(WINDOW_UPDATE, RST, stream_id)
+            self.send_control_frame(WINDOW_UPDATE, RST, stream_id)
             return None
         self._num_inbound += 1
         stream = self._streams[stream_id] = YamuxStream(self, stream_id)
-        self.control(WINDOW_UPDATE, ACK, stream_id)
+        self.send_control_frame(WINDOW_UPDATE, ACK, stream_id)
         self._on_stream(stream)
         return stream
 
-    def _apply_end(self, stream: YamuxStream, flags: int) -> None:
+    def _handle_close_flags(self, stream: YamuxStream, flags: int) -> None:
         if flags & RST:
             stream.abandon()
         elif flags & FIN:
-            stream.end_receiving()
+            stream.on_fin()

@@ -10,7 +10,7 @@ import socket
 import sys
 from contextlib import suppress
 
-from pxd.p2p.transport.tcp import keep_alive
+from pxd.p2p.transport.tcp import enable_keepalive
 
 PROBE_EVERY_S = 1
 PROBES = 4
@@ -26,7 +26,7 @@ def start_probes(connection: socket.socket) -> None:
     if connection.family == socket.AF_UNIX:
         return
     with suppress(OSError):  # It has ended already.
-        keep_alive(connection, idle_s=PROBE_EVERY_S, interval_s=PROBE_EVERY_S, probes=PROBES)
+        enable_keepalive(connection, idle_s=PROBE_EVERY_S, interval_s=PROBE_EVERY_S, probes=PROBES)
         if sys.platform == "darwin":
             connection.setsockopt(socket.IPPROTO_TCP, _RXT_CONNDROPTIME, PROBES * PROBE_EVERY_S)
 

@@ -6,7 +6,11 @@ A `Refusal` is a connection that was rejected, by the other side (`by_peer`) or 
 from collections.abc import Iterable, Sequence
 
 from pxd.cluster.records import FormerMember
-from pxd.p2p.address.local_network_privacy import DENIED, REMEDY, is_denied
+from pxd.p2p.address.local_network_privacy import (
+    LOCAL_NETWORK_DENIED,
+    LOCAL_NETWORK_REMEDY,
+    is_local_network_denied,
+)
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 
@@ -49,8 +53,8 @@ def hints(
     if connected:
         return []
     # macOS may deny a program access to the local network, which explains all else.
-    if expects_peers and is_denied():
-        return [f"{DENIED}: {REMEDY}"]
+    if expects_peers and is_local_network_denied():
+        return [f"{LOCAL_NETWORK_DENIED}: {LOCAL_NETWORK_REMEDY}"]
     recent = [refusal for refusal in refusals if now - refusal.at <= RECENT_S]
     # It is normal that a machine does not answer after its user has stopped it.
     stopped_ids = {member.id for member in former_members if member.state in ("left", "forgotten")}

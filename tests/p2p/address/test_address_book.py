@@ -17,30 +17,30 @@ def test_the_book_keeps_what_works_first_and_remembers_it(tmp_path: Path) -> Non
     book.load()
     told = tuple(Address("192.0.2.1", port, PEER) for port in range(1, 50))
     book.learn(PEER, told)
-    assert len(book.addresses(PEER)) == address_book.ADDRESSES_PER_PEER
-    book.worked(told[7])
+    assert len(book.addresses(PEER)) == address_book.MAX_ADDRESSES_PER_PEER
+    book.mark_working(told[7])
     book.learn(PEER, told[:3])
     assert book.addresses(PEER) == (told[7], *told[:3])
     book.learn(OTHER, (Address("192.0.2.2", 1, OTHER),))
-    assert book.changed
+    assert book.has_unsaved_changes
     book.save(book.snapshot())
-    assert not book.changed
+    assert not book.has_unsaved_changes
     assert (tmp_path / "peers.json").stat().st_mode & 0o777 == 0o600
 
     again = AddressBook(tmp_path / "peers.json", clock=lambda: now + 86400)
     again.load()
-    assert again.remembered() == (PEER,)
+    assert again.known_peers() == (PEER,)
     assert again.addresses(PEER) == (told[7], *told[:3])
     much_later = AddressBook(tmp_path / "peers.json", clock=lambda: now + 40 * 86400)
     much_later.load()
-    assert much_later.remembered() == ()
+    assert much_later.known_peers() == ()
 
 
 def test_the_book_keeps_no_zone_and_notices_changes() -> None:
     book = AddressBook(Path("/nonexistent/peers.json"))
     here, there = Address("fe80::1", 1, PEER), Address("192.0.2.1", 1, PEER)
     assert book.learn(PEER, (here, there))
-    book.worked(here._replace(host="fe80::1%eth0"))
+    book.mark_working(here._replace(host="fe80::1%eth0"))
     assert book.addresses(PEER) == (here, there)
     assert not book.learn(PEER, (there, here))
     # What worked is kept although the peer no longer announces it, and yet counts as a change.
@@ -52,20 +52,20 @@ def test_the_book_keeps_no_zone_and_notices_changes() -> None:
 
 def test_the_book_is_bounded() -> None:
     book = AddressBook(Path("/nonexistent/peers.json"))
-    for number in range(address_book.PEERS + 100):
+    for number in range(address_book.MAX_PEERS + 100):
         peer = f"peer{number}"
         book.learn(peer, (Address("192.0.2.1", 1, peer),))
-        book.seen(peer)
-    assert len(book.remembered()) == address_book.PEERS
+        book.mark_seen(peer)
+    assert len(book.known_peers()) == address_book.MAX_PEERS
     assert not book.addresses("peer0")
 
 
 def test_peers_without_an_address_are_not_remembered_for_ever() -> None:
     book = AddressBook(Path("/nonexistent/peers.json"))
-    peers = [f"peer{number}" for number in range(3 * address_book.PEERS)]
+    peers = [f"peer{number}" for number in range(3 * address_book.MAX_PEERS)]
     for peer in peers:
-        book.seen(peer)
-    assert book.remembered() == tuple(peers[-address_book.PEERS :])
+        book.mark_seen(peer)
+    assert book.known_peers() == tuple(peers[-address_book.MAX_PEERS :])
 
 
 def test_a_damaged_file_is_reported_and_ignored(
@@ -77,18 +77,18 @@ def test_a_damaged_file_is_reported_and_ignored(
     with caplog.at_level(logging.WARNING, "pxd.p2p"):
         book.load()
     assert str(path) in caplog.text
-    assert book.remembered() == ()
+    assert book.known_peers() == ()
 
 
 def test_a_node_knows_whether_it_ever_met_another(tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
-    assert not address_book.has_met_others(path)
+    assert not address_book.has_saved_peers(path)
     book = AddressBook(path)
     book.learn(PEER, (Address("192.0.2.1", 1, PEER),))
     book.save(book.snapshot())
-    assert not address_book.has_met_others(path), "heard of is not met"
-    book.seen(PEER)
+    assert not address_book.has_saved_peers(path), "heard of is not met"
+    book.mark_seen(PEER)
     book.save(book.snapshot())
-    assert address_book.has_met_others(path)
+    assert address_book.has_saved_peers(path)
     path.write_bytes(b"\xff")
-    assert address_book.has_met_others(path), "better safe than sorry"
+    assert address_book.has_saved_peers(path), "better safe than sorry"

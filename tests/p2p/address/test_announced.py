@@ -10,7 +10,7 @@ from pxd import wire
 from pxd.p2p.address.announced import AnnouncedAddress, parse_announced
 from pxd.p2p.data_channel.channels import DataPort
 from pxd.p2p.nat.dial_back import DIAL, DialBack
-from pxd.p2p.transport.tcp import listen, listen_beside
+from pxd.p2p.transport.listeners import listen, listen_on_next_port
 from tests.p2p.data_channel.frames import Collector
 from tests.p2p.nat.dial_back_service import serve
 from tests.p2p.nodes import Nodes
@@ -56,7 +56,7 @@ async def forward(port: int, outer: trio.SocketStream) -> None:
 async def test_members_dial_an_announced_name(nodes: Nodes) -> None:
     outer = await listen("127.0.0.1", 0)
     port = outer[0].socket.getsockname()[1]
-    outer_data = await listen_beside("127.0.0.1", port)
+    outer_data = await listen_on_next_port("127.0.0.1", port)
     if outer_data[0].socket.getsockname()[1] != port + 1:
         pytest.skip("another program has the next port")
     hidden = await nodes.start(announced=(AnnouncedAddress("localhost", port),))

@@ -11,7 +11,7 @@ TUNNEL = LocalAddress("100.64.0.1", "tailscale0", "100.64.0.1/32", Medium.TUNNEL
 
 def ends(*among: LocalAddress, trusted: str = "") -> LinkEnds:
     own = OwnAddresses()
-    own.locals = among
+    own.interface_addresses = among
     return LinkEnds(own, parse_trusted_links(trusted))
 
 
@@ -28,7 +28,10 @@ async def test_trust_ends_at_a_router_a_proxy_and_the_declared_subnet() -> None:
     assert here == LinkEnd(False, CABLE.host, "eth0")
     assert await ends(CABLE, trusted="eth0").describe(CABLE.host, "10.0.1.9") == LinkEnd()
     assert await ends(CABLE, trusted="10.0.0.0/30").describe(CABLE.host, "10.0.0.9") == LinkEnd()
-    assert LinkEnds.agree(here, LinkEnd(host="10.0.0.8"), "10.0.0.9") == (LinkEnd(), LinkEnd())
+    assert LinkEnds.negotiate_trust(here, LinkEnd(host="10.0.0.8"), "10.0.0.9") == (
+        LinkEnd(),
+        LinkEnd(),
+    )
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1", "0.0.0.0/0", "10.0.0.0/33", "*"])

@@ -53,4 +53,4 @@ def test_addresses_of_somebody_else_are_dropped() -> None:
 def test_names_are_not_taken_from_peers() -> None:
     texts = (f"/dns4/home.example/tcp/1/p2p/{PEER}", f"/ip6/2001:db8::1/tcp/1/p2p/{PEER}")
     assert parse_peer_addresses(PEER, texts) == [Address("2001:db8::1", 1, PEER)]
-    assert len(parse_peer_addresses(PEER, texts, names=1)) == 2
+    assert len(parse_peer_addresses(PEER, texts, max_dns_names=1)) == 2

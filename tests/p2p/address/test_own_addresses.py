@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.p2p.address.address_book import MAX_ROUTES, MAX_ZONES, faster_routes, nearness, routes
 from pxd.p2p.address.multiaddrs import Address
 from pxd.p2p.address.own_addresses import (
     LocalAddress,
@@ -15,7 +14,14 @@ from pxd.p2p.address.own_addresses import (
     local_addresses,
     reachable_hosts,
 )
-from pxd.p2p.discovery.mdns import interfaces_to_use
+from pxd.p2p.address.path_ranking import (
+    MAX_ROUTES,
+    MAX_ZONES,
+    estimate_path_cost,
+    find_faster_addresses,
+    rank_addresses,
+)
+from pxd.p2p.discovery.mdns import select_multicast_hosts
 
 PEER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 V4, V6 = socket.AF_INET, socket.AF_INET6
@@ -71,7 +77,7 @@ def test_a_wildcard_stands_for_what_others_may_reach(here: tuple[LocalAddress, .
 
 def test_multicast_is_spoken_once_per_interface(here: tuple[LocalAddress, ...]) -> None:
     told = reachable_hosts(["0.0.0.0", "::"], here)
-    spoken = interfaces_to_use(told, here)
+    spoken = select_multicast_hosts(told, here)
     assert {host for host in spoken if ":" not in host} == {host for host in told if "." in host}
     assert [host for host in spoken if ":" in host] == ["2001:db8::1", "fe80::9", "fe80::7"]
 
@@ -82,7 +88,7 @@ def _at(*hosts: str) -> list[Address]:
 
 def test_the_fastest_direct_way_is_tried_first(here: tuple[LocalAddress, ...]) -> None:
     told = _at("10.0.0.1", "198.51.100.9", "fe80::1", "203.0.113.9", "192.0.2.9", "169.254.1.2")
-    assert [address.host for address in routes(told, here)] == [
+    assert [address.host for address in rank_addresses(told, here)] == [
         "169.254.1.2",
         "fe80::1%bridge0",
         "192.0.2.9",
@@ -98,7 +104,11 @@ def test_the_fastest_direct_way_is_tried_first(here: tuple[LocalAddress, ...]) -
 def test_what_cannot_be_dialled_directly_comes_last_and_without_a_zone_not_at_all() -> None:
     wired = [LocalAddress("192.0.2.7", "eth0", "192.0.2.0/24")]
     told = _at("169.254.1.2", "fe80::1", "desk.example", "10.0.0.1")
-    assert [a.host for a in routes(told, wired)] == ["desk.example", "10.0.0.1", "169.254.1.2"]
+    assert [a.host for a in rank_addresses(told, wired)] == [
+        "desk.example",
+        "10.0.0.1",
+        "169.254.1.2",
+    ]
 
 
 @given(st.lists(st.ip_addresses(), max_size=16), st.integers(0, 12))
@@ -107,7 +117,7 @@ def test_routes_are_bounded_and_each_is_somewhere_that_was_announced(
 ) -> None:
     among = [LocalAddress("fe80::1", f"eth{n}", "fe80::/64", Medium.WIRED, n) for n in range(count)]
     addresses = _at(*map(str, told), "fe80::2")
-    ways = routes(addresses, among)
+    ways = rank_addresses(addresses, among)
     assert len(ways) <= MAX_ROUTES
     assert {way.without_zone() for way in ways} <= set(addresses)
     zones = [way.host for way in ways if way.host.startswith("fe80::2%")]
@@ -118,17 +128,17 @@ def test_a_cable_is_nearer_than_the_air_and_a_name_is_nowhere(
     here: tuple[LocalAddress, ...],
 ) -> None:
     ways = ("fe80::1%bridge0", "192.0.2.9", "198.51.100.9", "10.0.0.1")
-    ranks = [nearness(host, here) for host in ways]
+    ranks = [estimate_path_cost(host, here) for host in ways]
     assert ranks == sorted(set(ranks))  # type: ignore[type-var]
-    assert nearness("fe80::1%eth0", here) == nearness("192.0.2.9", here)
-    assert nearness("relay.example", here) is None
+    assert estimate_path_cost("fe80::1%eth0", here) == estimate_path_cost("192.0.2.9", here)
+    assert estimate_path_cost("relay.example", here) is None
 
 
 def test_a_cable_in_the_same_subnet_replaces_wi_fi_at_either_end() -> None:
     def faster(remote: str, local: str, *among: LocalAddress) -> list[str]:
         preferred = ("203.0.113.9", "192.0.2.8", "192.0.2.9")
         known = _at(*reversed(preferred))
-        return [each.host for each in faster_routes(remote, local, known, preferred, among)]
+        return [each.host for each in find_faster_addresses(remote, local, known, preferred, among)]
 
     cable = LocalAddress("192.0.2.1", "en5", "192.0.2.0/24")
     wifi = LocalAddress("192.0.2.2", "en0", "192.0.2.0/24", Medium.WIRELESS)

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from pxd.p2p.connect import invitation
-from pxd.p2p.connect.invitation import TRIES, CodeAttempts, InvitationRefused, redeem
+from pxd.p2p.connect.invitation import MAX_WRONG_GUESSES, CodeAttempts, InvitationRefused, redeem
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.transport.noise import TcpStream
 from pxd.p2p.transport.yamux import StreamClosed
@@ -59,7 +59,7 @@ async def test_the_third_wrong_code_ends_it(nodes: Nodes, caplog: pytest.LogCapt
     a = await nodes.start()
     code = a.invite(lambda: TICKET).code
     assert await show(elsewhere(code), port_of(a)) == "unknown", "it costs no try"
-    for _ in range(TRIES):
+    for _ in range(MAX_WRONG_GUESSES):
         assert a.invited().state == "open"
         assert await show(wrong(code), port_of(a)) == "wrong"
     assert a.invited().state == "void"
@@ -70,7 +70,7 @@ async def test_the_third_wrong_code_ends_it(nodes: Nodes, caplog: pytest.LogCapt
 async def test_a_code_expires(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(invitation, "LASTS_S", 0.0)
+    monkeypatch.setattr(invitation, "CODE_LIFETIME_S", 0.0)
     a = await nodes.start()
     assert await show(a.invite(lambda: TICKET).code, port_of(a)) == "expired"
     assert "came for a code that is expired" in caplog.text
@@ -97,9 +97,9 @@ async def test_guesses_made_at_once_are_counted_one_by_one(nodes: Nodes) -> None
         heard[await show(wrong(code), port_of(a))] += 1
 
     async with trio.open_nursery() as nursery:
-        for _ in range(TRIES + 3):
+        for _ in range(MAX_WRONG_GUESSES + 3):
             nursery.start_soon(one)
-    assert heard == {"wrong": TRIES, "void": 3}
+    assert heard == {"wrong": MAX_WRONG_GUESSES, "void": 3}
 
 
 async def test_who_listens_learns_nothing_and_cannot_repeat_it(
@@ -136,7 +136,7 @@ async def test_who_listens_learns_nothing_and_cannot_repeat_it(
 
     # The same words to a new invitation with the same code are worth a wrong guess.
     a.invite(lambda: TICKET)
-    a._host.invitation.code, a._host.invitation.protocol = code, invitation.protocol_of(code)
+    a._host.invitation.code, a._host.invitation.protocol = code, invitation.join_protocol_name(code)
     stream = TcpStream(await trio.open_tcp_stream("127.0.0.1", port_of(a)))
     await stream.write(bytes(said["joiner"]))
     with trio.fail_after(20):
@@ -150,7 +150,7 @@ async def test_nonsense_is_refused(nodes: Nodes, share: bytes) -> None:
     a = await nodes.start()
     code = a.invite(lambda: TICKET).code
     stream = TcpStream(await trio.open_tcp_stream("127.0.0.1", port_of(a)))
-    line = invitation.protocol_of(code).encode() + b"\n"
+    line = invitation.join_protocol_name(code).encode() + b"\n"
     await stream.write(b"\x13/multistream/1.0.0\n" + bytes([len(line)]) + line)
     await stream.write(share + bytes(32))
     with trio.fail_after(20), pytest.raises(StreamClosed):

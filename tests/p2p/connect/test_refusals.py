@@ -13,12 +13,12 @@ def test_refusals_are_bounded_and_not_logged_again_and_again(
     refused = Refusals(clock=lambda: now)
     with caplog.at_level(logging.WARNING, "pxd.p2p"):
         for number in range(1000):
-            refused.warn("192.0.2.1", f"peer{number}", "wrong-key", "go away")
+            refused.record_and_warn("192.0.2.1", f"peer{number}", "wrong-key", "go away")
         assert len(caplog.records) == 1
-        refused.warn("192.0.2.2", "peer", "wrong-key", "go away")
-        refused.warn("192.0.2.1", "peer", "version", "too old")
-        now += refusals.QUIET_SECONDS
-        refused.warn("192.0.2.1", "peer", "wrong-key", "go away")
+        refused.record_and_warn("192.0.2.2", "peer", "wrong-key", "go away")
+        refused.record_and_warn("192.0.2.1", "peer", "version", "too old")
+        now += refusals.LOG_INTERVAL_S
+        refused.record_and_warn("192.0.2.1", "peer", "wrong-key", "go away")
         assert len(caplog.records) == 4
     latest = refused.latest()
     assert len(latest) == refusals.CAPACITY

@@ -11,7 +11,7 @@ from pxd.p2p.connect import host, key_proof
 from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.key_proof import Admission, KeyProof
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.transport.multistream import accept_protocol, select
+from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpStream
 from pxd.p2p.transport.yamux import StreamClosed, Yamux, YamuxStream
 from tests.p2p.nodes import KEY, Nodes
@@ -98,7 +98,7 @@ class Middle:
             muxer = Yamux(secured, initiator=True)
             nursery.start_soon(muxer.run, self._ignore)
             onward = muxer.open_stream()
-            await select(key_proof.PROTOCOL, onward)
+            await select_protocol(key_proof.PROTOCOL, onward)
             async with trio.open_nursery() as both:
                 both.start_soon(self._pass_on, stream, onward)
                 both.start_soon(self._pass_on, onward, stream)
@@ -159,7 +159,7 @@ async def test_the_same_proof_in_another_session_of_the_same_two_peers_is_refuse
         muxer = Yamux(secured, initiator=True)
         nursery.start_soon(muxer.run, lambda stream: trio.lowlevel.checkpoint())
         stream = muxer.open_stream()
-        await select(key_proof.PROTOCOL, stream)
+        await select_protocol(key_proof.PROTOCOL, stream)
         return stream, secured.binding
 
     async with trio.open_nursery() as nursery:
@@ -186,7 +186,7 @@ async def test_bytes_dribbled_in_do_not_extend_the_deadline(
     nodes: Nodes, stage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A slow loris is cut off when its time is over, however busy it looks."""
-    monkeypatch.setattr(host, "ADMISSION_TIMEOUT", 0.3)
+    monkeypatch.setattr(host, "ADMISSION_TIMEOUT_S", 0.3)
     a = await nodes.start()
     socket = await trio.open_tcp_stream("127.0.0.1", port_of(a))
     async with trio.open_nursery() as nursery:
@@ -198,7 +198,7 @@ async def test_bytes_dribbled_in_do_not_extend_the_deadline(
             muxer = Yamux(secured, initiator=True)
             nursery.start_soon(muxer.run, lambda stream: trio.lowlevel.checkpoint())
             stream = muxer.open_stream()
-            await select(key_proof.PROTOCOL, stream)
+            await select_protocol(key_proof.PROTOCOL, stream)
             write = stream.write  # type: ignore[assignment]
         dribbled = 0
         with trio.fail_after(10):

@@ -88,7 +88,7 @@ async def test_a_call_dials_a_peer_whose_address_was_learnt(nodes: Nodes) -> Non
 async def test_both_dial_at_once_and_end_with_one_connection(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "SURPLUS_GRACE", 0.2)
+    monkeypatch.setattr(sessions, "REDUNDANT_GRACE_S", 0.2)
     a, b = await nodes.start(), await nodes.start()
     changes: list[bool] = []
     a.on_peer(lambda peer, up: changes.append(up))
@@ -114,7 +114,7 @@ async def test_a_restarted_peer_replaces_its_former_self(
     async def dead(*_: object) -> bool:
         return False
 
-    monkeypatch.setattr(Yamux, "answers", dead)
+    monkeypatch.setattr(Yamux, "ping", dead)
     a = await nodes.start()
     b = await nodes.start(a, seed=77)
     changes: list[bool] = []
@@ -171,8 +171,8 @@ async def test_a_second_connection_makes_a_dead_first_one_be_found_out(nodes: No
     async with trio.open_nursery() as nursery:
         for address in b._book.addresses(a.peer_id):
             nursery.start_soon(b._host.dial, address)
-    await eventually(first.muxer.closed.is_set, within=sessions.CHECK_TIMEOUT + 2)
-    assert not first.muxer.orderly
+    await eventually(first.muxer.closed.is_set, within=sessions.PING_TIMEOUT_S + 2)
+    assert not first.muxer.was_closed_cleanly
     await eventually(lambda: not session.streams, within=2)
     assert a._sessions.get(b.peer_id) is session
     assert await a.call(b.peer_id, ECHO, Text("still here"), timeout=5) == Text("still here")

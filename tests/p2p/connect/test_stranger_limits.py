@@ -13,9 +13,9 @@ from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.key_proof import KeyProof
 from pxd.p2p.connect.stranger_limits import (
     BURST,
-    PER_SECOND,
+    FAILURES_PER_SECOND,
+    TRUST_DURATION_S,
     TRUSTED_BURST,
-    TRUSTED_FOR,
     HandshakeLimiter,
     PendingConnections,
 )
@@ -27,39 +27,39 @@ HOST, OTHER = "192.0.2.7", "192.0.2.8"
 
 def fail(penalties: HandshakeLimiter, host: str, times: float, now: float = 0.0) -> None:
     for _ in range(int(times)):
-        penalties.failed(host, now)
+        penalties.record_failure(host, now)
 
 
 def test_a_stranger_has_some_tries_and_gets_them_back_slowly() -> None:
     penalties = HandshakeLimiter()
     fail(penalties, HOST, BURST - 1)
     assert penalties.allows(HOST, 0)
-    penalties.failed(HOST, 0)
+    penalties.record_failure(HOST, 0)
     assert not penalties.allows(HOST, 0)
     assert penalties.allows(OTHER, 0)
-    assert not penalties.allows(HOST, 0.9 / PER_SECOND)
-    assert penalties.allows(HOST, 1.1 / PER_SECOND)
+    assert not penalties.allows(HOST, 0.9 / FAILURES_PER_SECOND)
+    assert penalties.allows(HOST, 1.1 / FAILURES_PER_SECOND)
     fail(penalties, HOST, 1000, 10.0)
     # However often it failed, it owes no more than one token's time.
-    assert penalties.allows(HOST, 10.0 + 1.1 / PER_SECOND)
+    assert penalties.allows(HOST, 10.0 + 1.1 / FAILURES_PER_SECOND)
 
 
 def test_where_a_member_got_in_far_more_may_fail() -> None:
     penalties = HandshakeLimiter()
     fail(penalties, HOST, BURST)
-    penalties.admitted(HOST, 0)
+    penalties.record_success(HOST, 0)
     fail(penalties, HOST, TRUSTED_BURST - 1)
     assert penalties.allows(HOST, 0)
-    penalties.failed(HOST, 0)
+    penalties.record_failure(HOST, 0)
     assert not penalties.allows(HOST, 0)
     # A member behind the same router is let in again within a moment.
     assert penalties.allows(HOST, 0.1)
     # Being let in again does not fill the bucket, so a member cannot pay for a flood.
     fail(penalties, HOST, TRUSTED_BURST)
-    penalties.admitted(HOST, 0)
+    penalties.record_success(HOST, 0)
     assert not penalties.allows(HOST, 0)
-    fail(penalties, HOST, BURST, TRUSTED_FOR + 1)
-    assert not penalties.allows(HOST, TRUSTED_FOR + 1)
+    fail(penalties, HOST, BURST, TRUST_DURATION_S + 1)
+    assert not penalties.allows(HOST, TRUST_DURATION_S + 1)
 
 
 def test_a_whole_ipv6_network_is_one_subscriber_and_a_link_is_not() -> None:
@@ -76,18 +76,18 @@ def test_a_whole_ipv6_network_is_one_subscriber_and_a_link_is_not() -> None:
 
 def test_the_table_is_bounded_and_members_addresses_stay_longest() -> None:
     penalties = HandshakeLimiter(capacity=100)
-    penalties.admitted(HOST, 0)
+    penalties.record_success(HOST, 0)
     fail(penalties, HOST, BURST)
     for number in range(1000):
-        penalties.failed(f"198.51.{number // 250}.{number % 250}", 0)
+        penalties.record_failure(f"198.51.{number // 250}.{number % 250}", 0)
         assert len(penalties._strangers) <= 100
     fail(penalties, HOST, TRUSTED_BURST - BURST - 1)
     assert penalties.allows(HOST, 0)
-    penalties.failed(HOST, 0)
+    penalties.record_failure(HOST, 0)
     assert not penalties.allows(HOST, 0)
     members = HandshakeLimiter(capacity=3)
     for number in range(9):
-        members.admitted(f"198.51.100.{number}", 0)
+        members.record_success(f"198.51.100.{number}", 0)
     assert len(members._trusted) == 3
 
 
@@ -97,10 +97,12 @@ def test_nobody_is_shut_out_for_longer_than_a_token_takes(steps: list[tuple[str,
     for step, pause in steps:
         now += pause
         if step == "f":
-            penalties.failed(HOST, now)
+            penalties.record_failure(HOST, now)
         elif step == "a":
-            penalties.admitted(HOST, now)
-        assert penalties.allows(HOST, now) or penalties.allows(HOST, now + 1.01 / PER_SECOND)
+            penalties.record_success(HOST, now)
+        assert penalties.allows(HOST, now) or penalties.allows(
+            HOST, now + 1.01 / FAILURES_PER_SECOND
+        )
 
 
 def knock(victim: Libp2pNetwork) -> Address:
@@ -112,9 +114,9 @@ async def test_wrong_proofs_close_connections_before_noise_and_members_get_in(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(penalties_module, "BURST", 3.0)
-    monkeypatch.setattr(penalties_module, "PER_SECOND", 0.0)
+    monkeypatch.setattr(penalties_module, "FAILURES_PER_SECOND", 0.0)
     monkeypatch.setattr(penalties_module, "TRUSTED_BURST", 6.0)
-    monkeypatch.setattr(penalties_module, "TRUSTED_PER_SECOND", 0.0)
+    monkeypatch.setattr(penalties_module, "TRUSTED_FAILURES_PER_SECOND", 0.0)
     handshakes = 0
     inbound = host_module.Libp2pIdentity.secure_inbound
 
@@ -144,7 +146,7 @@ async def test_a_member_s_address_is_forgiven_when_it_gets_in(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(penalties_module, "BURST", 3.0)
-    monkeypatch.setattr(penalties_module, "PER_SECOND", 0.0)
+    monkeypatch.setattr(penalties_module, "FAILURES_PER_SECOND", 0.0)
     a = await nodes.start()
     stranger = await nodes.start(key=b"x" * 32)
     for _ in range(2):
@@ -185,7 +187,7 @@ async def test_pending_connections_give_up_the_oldest_of_the_busiest(
     ended: list[str] = []
 
     async def connect(address: str, name: str) -> None:
-        with pending.admit(address, within=10):
+        with pending.hold_slot(address, within=10):
             await trio.sleep_forever()
         ended.append(name)
 

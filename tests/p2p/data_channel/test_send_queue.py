@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.p2p.connect.sessions import Session
-from pxd.p2p.data_channel.send_queue import QUIET, FrameOutbox
+from pxd.p2p.data_channel.send_queue import IDLE_AFTER_S, FrameOutbox
 from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.transport.yamux import StreamClosed
 
@@ -80,16 +80,16 @@ async def test_a_channel_at_rest_takes_the_better_way(
     outbox.session.host = "cable"
     for number in range(20):
         await outbox.send(b"busy %d" % number)
-        await trio.sleep(QUIET / 3)
+        await trio.sleep(IDLE_AFTER_S / 3)
     assert [stream.host for stream in outbox.streams] == ["wifi"]
-    await trio.sleep(2 * QUIET)
+    await trio.sleep(2 * IDLE_AFTER_S)
     async with trio.open_nursery() as nursery:
         for number in range(5):
             nursery.start_soon(outbox.send, b"%d" % number)
     assert outbox.streams[0].closed
     host, frames = outbox.written[1]
     assert (host, sorted(frames)) == ("cable", [b"0", b"1", b"2", b"3", b"4"])
-    await trio.sleep(2 * QUIET)
+    await trio.sleep(2 * IDLE_AFTER_S)
     await outbox.send(b"last")
     assert len(outbox.streams) == 2
     assert not outbox.lost

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from pxd.p2p.address.multiaddrs import Address
-from pxd.p2p.connect.invitation import TRIES, Invitation, protocol_of
+from pxd.p2p.connect.invitation import MAX_WRONG_GUESSES, Invitation, join_protocol_name
 from pxd.p2p.discovery import find_inviter
 from pxd.p2p.discovery.find_inviter import NoTicket, find_ticket
 from pxd.p2p.discovery.mdns import Announcement, NoMulticast
@@ -34,7 +34,7 @@ def pretend(network: Libp2pNetwork, code: str) -> Invitation:
     """Have it claim that it made the code, of which it knows the room."""
     network.invite(lambda: "a ticket to somewhere else")
     guess = network._host.invitation
-    guess.code, guess.protocol = code[:2] + "0" * 7, protocol_of(code)
+    guess.code, guess.protocol = code[:2] + "0" * 7, join_protocol_name(code)
     return guess
 
 
@@ -47,25 +47,25 @@ async def test_one_who_answers_first_gets_one_guess(
     nearby(monkeypatch, false, idle, member)
     ticket, _ = await find_ticket(code)
     assert ticket == TICKET
-    assert len(guess.view().wrong) <= 1
+    assert len(guess.status().wrong) <= 1
 
 
 async def test_one_with_many_names_gets_three_guesses(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(find_inviter, "AFTER_REFUSAL_S", 1.0)
-    crowd = [await nodes.start() for _ in range(TRIES + 3)]
+    crowd = [await nodes.start() for _ in range(MAX_WRONG_GUESSES + 3)]
     attempts = [pretend(each, "123456789") for each in crowd]
     nearby(monkeypatch, *crowd)
     with pytest.raises(NoTicket, match="does not accept the code"):
         await find_ticket("123456789")
-    assert sum(len(guess.view().wrong) for guess in attempts) == TRIES
+    assert sum(len(guess.status().wrong) for guess in attempts) == MAX_WRONG_GUESSES
 
 
 async def test_it_says_why_there_is_no_ticket(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(find_inviter, "SEARCH_S", 1.0)
+    monkeypatch.setattr(find_inviter, "SEARCH_TIMEOUT_S", 1.0)
     a = await nodes.start()
     here = "127.0.0.1", a.ports()[0]
     with pytest.raises(NoTicket, match=r"no machine here has this code now \(asked: 127.0.0.1\)"):

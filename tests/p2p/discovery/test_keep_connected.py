@@ -7,10 +7,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.p2p.connect.dialer import Backoff
+from pxd.p2p.connect.backoff import Backoff
 from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.sessions import Sessions
-from pxd.p2p.discovery.keep_connected import MAX_DELAY, KeepConnected
+from pxd.p2p.discovery.keep_connected import MAX_DELAY, Reconnector
 
 
 class FakeSession:
@@ -67,8 +67,8 @@ async def discovery(
     nursery: trio.Nursery,
     sessions: FakeSessions,
     dialer: FakeDialer,
-) -> KeepConnected:
-    return KeepConnected(
+) -> Reconnector:
+    return Reconnector(
         nursery.start_soon,
         dialer,  # type: ignore[arg-type]
         sessions,
@@ -77,13 +77,13 @@ async def discovery(
 
 
 async def test_it_never_gives_up_and_logs_once(
-    discovery: KeepConnected,
+    discovery: Reconnector,
     dialer: FakeDialer,
     caplog: pytest.LogCaptureFixture,
     autojump_clock: MockClock,
 ) -> None:
     with caplog.at_level(logging.INFO, "pxd.p2p"):
-        discovery.seek("peer", wanted=True)
+        discovery.add_peer("peer", is_user_requested=True)
         await trio.sleep(86400)
         assert [record.levelname for record in caplog.records] == ["WARNING"]
         assert "no answer" in caplog.text
@@ -95,13 +95,13 @@ async def test_it_never_gives_up_and_logs_once(
 
 
 async def test_a_lost_peer_is_dialled_again_within_seconds(
-    discovery: KeepConnected,
+    discovery: Reconnector,
     dialer: FakeDialer,
     sessions: FakeSessions,
     autojump_clock: MockClock,
 ) -> None:
     dialer.failure = None
-    discovery.seek("peer")
+    discovery.add_peer("peer")
     await trio.sleep(1000)
     assert len(dialer.times) == 1
     lost = trio.current_time()
@@ -112,20 +112,20 @@ async def test_a_lost_peer_is_dialled_again_within_seconds(
 
 
 async def test_a_sighting_leads_to_an_attempt_at_once_but_not_where_refused(
-    discovery: KeepConnected,
+    discovery: Reconnector,
     dialer: FakeDialer,
     autojump_clock: MockClock,
 ) -> None:
-    discovery.seek("peer")
+    discovery.add_peer("peer")
     await trio.sleep(1000)
     before = len(dialer.times)
-    discovery.seek("peer")
+    discovery.add_peer("peer")
     await trio.sleep(0.01)
     assert len(dialer.times) == before + 1
     dialer.failure = DialFailed("wrong-key", "another cluster")
     await trio.sleep(MAX_DELAY)
     before = len(dialer.times)
-    discovery.seek("peer")
+    discovery.add_peer("peer")
     await trio.sleep(1)
     assert len(dialer.times) == before
     await trio.sleep(3600)
@@ -133,20 +133,20 @@ async def test_a_sighting_leads_to_an_attempt_at_once_but_not_where_refused(
 
 
 async def test_after_a_move_everybody_is_tried_at_once_and_often_again(
-    discovery: KeepConnected, dialer: FakeDialer, autojump_clock: MockClock
+    discovery: Reconnector, dialer: FakeDialer, autojump_clock: MockClock
 ) -> None:
     dialer.failure = DialFailed("wrong-key", "another cluster")
-    discovery.seek("peer")
+    discovery.add_peer("peer")
     await trio.sleep(1000)
     dialer.failure = DialFailed("unreachable", "no answer")
     before = len(dialer.times)
-    discovery.try_again()
+    discovery.retry_all()
     await trio.sleep(5)
     assert before + 4 <= len(dialer.times) <= before + 6
 
 
 async def test_a_peer_that_came_by_itself_is_sought_once_it_is_lost(
-    discovery: KeepConnected,
+    discovery: Reconnector,
     dialer: FakeDialer,
     sessions: FakeSessions,
     autojump_clock: MockClock,
@@ -161,9 +161,9 @@ async def test_a_peer_that_came_by_itself_is_sought_once_it_is_lost(
 
 def test_backoff_doubles_up_to_its_longest_and_starts_again() -> None:
     backoff = Backoff(1.0, 10.0, random.Random(3))
-    delays = [backoff.next() for _ in range(2000)]
+    delays = [backoff.next_delay() for _ in range(2000)]
     for number, delay in enumerate(delays):
         full = min(10.0, 2.0 ** min(number, 10))
         assert full / 2 <= delay <= full
     backoff.reset()
-    assert backoff.next() <= 1.0
+    assert backoff.next_delay() <= 1.0

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from zeroconf import IPVersion, ServiceInfo
 
 from pxd.p2p.discovery import mdns
-from pxd.p2p.discovery.mdns import SERVICE, Announcement, badge, read_announcement
+from pxd.p2p.discovery.mdns import SERVICE, Announcement, compute_membership_tag, read_announcement
 from tests.p2p.nodes import ECHO, KEY, Nodes, Text, connected, eventually
 
 PEER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
@@ -24,7 +24,9 @@ def announcement(properties: dict[str, str], hosts: list[str], port: int = 8471)
 
 
 def test_members_recognise_each_other_and_nobody_else_does() -> None:
-    info = announcement({"id": PEER, "badge": badge(KEY, PEER)}, ["192.0.2.7", "fe80::1"])
+    info = announcement(
+        {"id": PEER, "badge": compute_membership_tag(KEY, PEER)}, ["192.0.2.7", "fe80::1"]
+    )
     found = read_announcement(info, KEY)
     assert (found.kind, found.peer) == ("member", PEER)
     assert {str(address) for address in found.addresses} == {
@@ -34,7 +36,9 @@ def test_members_recognise_each_other_and_nobody_else_does() -> None:
     assert read_announcement(info, b"x" * 32) == Announcement("stranger", PEER, found.addresses)
     # Around a change of the cluster key some announce with the old one, some with the new one.
     assert read_announcement(info, b"x" * 32, KEY) == found
-    stolen = announcement({"id": PEER + "x", "badge": badge(KEY, PEER)}, ["192.0.2.7"])
+    stolen = announcement(
+        {"id": PEER + "x", "badge": compute_membership_tag(KEY, PEER)}, ["192.0.2.7"]
+    )
     assert read_announcement(stolen, KEY).kind == "stranger"
 
 

@@ -11,9 +11,9 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure import bandwidth
 from pxd.p2p.measure.bandwidth import (
     BEGIN,
-    FRAMES,
-    FROM_ONE_PEER_S,
-    ROUNDS,
+    FRAMES_PER_ROUND,
+    MIN_PEER_INTERVAL_S,
+    ROUND_BYTES,
     SENT,
     BandwidthProber,
     BeginMeasurement,
@@ -36,7 +36,7 @@ class Measured:
 
     async def handle(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
         if isinstance(frame, wire.Filler):
-            self.meter.arrived(peer, frame)
+            self.meter.on_filler_frame(peer, frame)
             self.bytes += len(body)
             self.fillers += 1
 
@@ -47,7 +47,9 @@ async def two(nodes: Nodes, request: pytest.FixtureRequest) -> tuple[Measured, M
     return Measured(a), Measured(await nodes.start(a, direct=request.param))
 
 
-def filler(number: int, round_: int = 0, size: int = ROUNDS[0] // FRAMES) -> wire.Filler:
+def filler(
+    number: int, round_: int = 0, size: int = ROUND_BYTES[0] // FRAMES_PER_ROUND
+) -> wire.Filler:
     return wire.Filler(number=number, round=round_, tensor=wire.Tensor("i32", (size // 4,)))
 
 
@@ -56,7 +58,7 @@ async def test_a_measurement_takes_little_and_yields_a_bandwidth(
 ) -> None:
     a, b = two
     assert await a.meter.measure(b.network.peer_id) > 0
-    assert ROUNDS[0] <= b.bytes <= sum(ROUNDS)
+    assert ROUND_BYTES[0] <= b.bytes <= sum(ROUND_BYTES)
     # Soon again it is refused, while the other direction is another matter.
     with pytest.raises(CallFailed, check=lambda error: error.code == "too-often"):
         await a.meter.measure(b.network.peer_id)
@@ -66,11 +68,11 @@ async def test_a_measurement_takes_little_and_yields_a_bandwidth(
 async def test_a_slow_link_ends_it_after_the_first_round(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bandwidth, "LONG_ENOUGH_S", 0.0)
+    monkeypatch.setattr(bandwidth, "TARGET_ROUND_S", 0.0)
     a = Measured(await nodes.start())
     b = Measured(await nodes.start(a.network))
     assert await a.meter.measure(b.network.peer_id) > 0
-    assert b.bytes == ROUNDS[0]
+    assert b.bytes == ROUND_BYTES[0]
 
 
 async def test_nobody_is_measured_while_either_end_is_busy(
@@ -135,10 +137,14 @@ async def test_filler_that_nobody_agreed_to_closes_the_channel(
     with caplog.at_level(logging.WARNING, "pxd.p2p"):
         assert await send_until_refused(filler(7)) == 0
         await b.call(a.network.peer_id, BEGIN, BeginMeasurement(7), timeout=5)
-        assert await send_until_refused(*[filler(7)] * FRAMES, filler(7)) == FRAMES
-        assert await send_until_refused(filler(7, 1, size=ROUNDS[1] // FRAMES + 4)) == 0
+        assert (
+            await send_until_refused(*[filler(7)] * FRAMES_PER_ROUND, filler(7)) == FRAMES_PER_ROUND
+        )
+        assert (
+            await send_until_refused(filler(7, 1, size=ROUND_BYTES[1] // FRAMES_PER_ROUND + 4)) == 0
+        )
         assert await send_until_refused(filler(8)) == 0
-        assert await send_until_refused(filler(7, round_=len(ROUNDS))) == 0
+        assert await send_until_refused(filler(7, round_=len(ROUND_BYTES))) == 0
     # It costs the channel, not the connection.
     assert await b.call(a.network.peer_id, ECHO, Text("hi"), timeout=5) == Text("hi")
 
@@ -153,7 +159,7 @@ async def test_what_never_arrives_is_not_waited_for_for_ever(
         await b.call(a.network.peer_id, SENT, RoundSent(1, 0), timeout=5)
     await b.call(a.network.peer_id, BEGIN, BeginMeasurement(1), timeout=5)
     await b.send(a.network.peer_id, filler(1), bytes(filler(1).tensor.nbytes))
-    with pytest.raises(CallFailed, match=f"1 of {FRAMES}"):
+    with pytest.raises(CallFailed, match=f"1 of {FRAMES_PER_ROUND}"):
         await b.call(a.network.peer_id, SENT, RoundSent(1, 0), timeout=5)
 
 
@@ -175,12 +181,18 @@ async def test_many_members_together_cannot_have_a_node_measured_all_the_time(
             except CallFailed:
                 continue
             granted.append((trio.current_time(), f"peer{peer}"))
-            for index, size in enumerate(ROUNDS):
-                for _ in range(FRAMES):
-                    meter.arrived(f"peer{peer}", filler(second, index, size // FRAMES))
+            for index, size in enumerate(ROUND_BYTES):
+                for _ in range(FRAMES_PER_ROUND):
+                    meter.on_filler_frame(
+                        f"peer{peer}", filler(second, index, size // FRAMES_PER_ROUND)
+                    )
         await trio.sleep(1)
-    assert 600 / bandwidth.FROM_ALL_S - 2 <= len(granted) <= 600 / bandwidth.FROM_ALL_S + 2
+    assert (
+        600 / bandwidth.MIN_GLOBAL_INTERVAL_S - 2
+        <= len(granted)
+        <= 600 / bandwidth.MIN_GLOBAL_INTERVAL_S + 2
+    )
     for peer in {name for _, name in granted}:
         times = [time for time, name in granted if name == peer]
         gaps = [later - sooner for sooner, later in itertools.pairwise(times)]
-        assert all(gap >= FROM_ONE_PEER_S for gap in gaps)
+        assert all(gap >= MIN_PEER_INTERVAL_S for gap in gaps)

@@ -3,7 +3,7 @@ neither knows an address of the other."""
 
 from pxd.p2p.connect.host import Connection
 from pxd.p2p.libp2p_network import Libp2pNetwork
-from pxd.p2p.nat.relay import HOP, RelayServer
+from pxd.p2p.nat.relay import HOP_PROTOCOL, RelayServer
 from tests.p2p.nodes import ECHO, Nodes, Text
 
 
@@ -33,6 +33,6 @@ class Star:
 
     @property
     def circuits(self) -> int:
-        served = self.middle._host.handlers[HOP].__self__  # type: ignore[attr-defined]
+        served = self.middle._host.handlers[HOP_PROTOCOL].__self__  # type: ignore[attr-defined]
         assert isinstance(served, RelayServer)
-        return served._ends.total() // 2
+        return served._num_circuits.total() // 2

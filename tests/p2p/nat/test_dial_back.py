@@ -15,7 +15,7 @@ from pxd.p2p.nat.dial_back import (
     DialBackService,
     DialResult,
     Outcome,
-    may_dial,
+    is_dialable,
     probe,
 )
 from pxd.p2p.network import CallFailed
@@ -131,7 +131,7 @@ async def test_who_asks_too_often_is_remembered_among_many(
     service = DialBackService(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
     for letter in "BCDEFG":
         await service.serve("12D3KooW" + letter * 44, DialBack(0))
-    assert len(service._allowance) == 2
+    assert len(service._rate_limiters) == 2
 
 
 async def test_only_so_many_at_once(
@@ -189,7 +189,7 @@ def _identity(nodes: Nodes) -> dial_back.Libp2pIdentity:
     ],
 )
 def test_what_is_never_dialled(host: str, loopback: bool, expected: bool) -> None:
-    assert may_dial(host, loopback=loopback) is expected
+    assert is_dialable(host, allow_loopback=loopback) is expected
 
 
 async def test_loopback_is_for_those_who_come_from_there(

@@ -16,7 +16,7 @@ from tests.p2p.nodes import ECHO, Text, eventually
 async def test_hole_punching_cannot_be_asked_for_all_the_time(
     star: Star, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT", 0.3)
+    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT_S", 0.3)
     a, b = await star.joined()
     punch = Punch(("127.0.0.1", "nonsense", "224.0.0.1", "::ffff:127.0.0.1"), 1)
     # The other end begins by itself.
@@ -42,7 +42,7 @@ async def test_an_address_is_reported_as_it_is_seen(star: Star) -> None:
     with trio.fail_after(5):
         assert await a.call(star.middle.peer_id, OBSERVED, None, timeout=5) == "127.0.0.1"
         assert await a.call(b.peer_id, OBSERVED, None, timeout=5) == ""
-    assert await a._hole_puncher._own_hosts(link(a, b)) == ()
+    assert await a._hole_puncher._discover_public_hosts(link(a, b)) == ()
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1%..", "192.0.2.1%victim.example"])
@@ -60,7 +60,7 @@ async def test_a_socket_that_cannot_be_made_is_tried_again(monkeypatch: pytest.M
         raise OSError("address family not supported")
 
     monkeypatch.setattr(hole_punching, "_new_reusable_socket", fail)
-    monkeypatch.setattr(hole_punching, "AGAIN_AFTER", 0)
+    monkeypatch.setattr(hole_punching, "CONNECT_RETRY_S", 0)
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(hole_punching._connect_from, 1, "2001:db8::1", 1)

@@ -70,7 +70,7 @@ def test_members_behind_two_routers_meet_at_a_relay_and_then_directly(tmp_path: 
 def test_a_router_that_gives_every_connection_another_port_needs_the_relay(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, other: bool
 ) -> None:
-    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT", 0.5)
+    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT_S", 0.5)
     with caplog.at_level(logging.INFO, "pxd.p2p"), family(tmp_path, True, other) as ([a, b], _):
         assert a.call(b) == "hi"
         wait_for(lambda: "no direct connection with" in caplog.text, "it says so")
@@ -98,7 +98,7 @@ def test_when_a_relay_is_killed_another_one_carries_on(tmp_path: Path) -> None:
 
 def test_a_way_that_opens_later_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hole_punching, "FIRST_DELAY", 0.2)
-    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT", 0.5)
+    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT_S", 0.5)
     with lan(["relay", "a", "b"]) as (middle, *machines):
         relay = RelayProcess(middle, tmp_path, 1)
         ends: list[Remote] = []

@@ -10,7 +10,7 @@ from pxd import wire
 from pxd.p2p.connect.host import Connection, DialFailed
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat import hole_punching, relay
-from pxd.p2p.nat.relay import HOP, STOP
+from pxd.p2p.nat.relay import HOP_PROTOCOL, STOP_PROTOCOL
 from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.rpc_calls import pack, read_message
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
@@ -111,7 +111,7 @@ def test_what_is_no_address_through_a_relay(text: str) -> None:
 @asynccontextmanager
 async def hop(member: Connection, request: bytes) -> AsyncIterator[tuple[str, YamuxStream]]:
     """Say this to a relay; gives what it answers, and the stream."""
-    stream = await member.open_stream(HOP)
+    stream = await member.open_stream(HOP_PROTOCOL)
     try:
         await stream.write(request)
         with trio.fail_after(5):
@@ -122,7 +122,7 @@ async def hop(member: Connection, request: bytes) -> AsyncIterator[tuple[str, Ya
 
 async def test_nonsense_costs_a_stream(star: Star) -> None:
     a, b = await star.joined()
-    for one, other, protocol in ((a, star.middle, HOP), (star.middle, a, STOP)):
+    for one, other, protocol in ((a, star.middle, HOP_PROTOCOL), (star.middle, a, STOP_PROTOCOL)):
         for message in (b"\xff" * 9, pack(""), pack("x" * 129), pack(7), pack("x" * 1000)):
             stream = await link(one, other).open_stream(protocol)
             await stream.write(message)
@@ -154,8 +154,8 @@ async def test_garbage_instead_of_a_handshake_harms_nobody(star: Star) -> None:
 async def test_who_comes_over_a_relay_is_who_the_relay_says_or_nobody(star: Star) -> None:
     a, b = await star.member(), await star.member()
     # A relay that lies: it announces itself, and passes a on.
-    onward = await link(star.middle, b).open_stream(STOP)
-    assert await relay._ask(onward, star.middle.peer_id) == "connected"
+    onward = await link(star.middle, b).open_stream(STOP_PROTOCOL)
+    assert await relay._request_circuit(onward, star.middle.peer_id) == "connected"
     with pytest.raises(DialFailed):
         await a._host.dial_over(onward, b.peer_id, relay.Route("a lie", relay="x"))
     assert b.peers() == {star.middle.peer_id}
@@ -209,7 +209,7 @@ async def test_nothing_is_relayed_over_a_relayed_connection(star: Star) -> None:
         await a.call(c.peer_id, ECHO, Text("hi"), timeout=10)
 
 
-@pytest.mark.parametrize("bound", ["CIRCUITS", "CIRCUITS_PER_MEMBER"])
+@pytest.mark.parametrize("bound", ["MAX_CIRCUITS", "MAX_CIRCUITS_PER_MEMBER"])
 async def test_circuits_are_bounded(
     star: Star, monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:
@@ -268,7 +268,7 @@ async def test_an_end_that_does_not_read_holds_the_other_back(
         await stream.write(pack("connected"))
         await served.wait()
 
-    monkeypatch.setitem(b._host.handlers, STOP, never_read)
+    monkeypatch.setitem(b._host.handlers, STOP_PROTOCOL, never_read)
     async with hop(link(a, star.middle), pack(b.peer_id)) as (outcome, stream):
         assert outcome == "connected"
         sent = 0
@@ -294,7 +294,7 @@ async def test_an_end_that_does_not_read_holds_the_other_back(
 async def test_an_idle_circuit_is_closed(star: Star, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "IDLE_TIMEOUT", 0.2)
     a, b = await star.member(), await star.member()
-    monkeypatch.setitem(b._host.handlers, STOP, _accept_and_say_nothing)
+    monkeypatch.setitem(b._host.handlers, STOP_PROTOCOL, _accept_and_say_nothing)
     async with hop(link(a, star.middle), pack(b.peer_id)) as (outcome, stream):
         assert outcome == "connected"
         with trio.fail_after(5), pytest.raises(StreamClosed):
@@ -317,7 +317,7 @@ async def test_a_target_that_does_not_answer_costs_a_deadline(
     async def silent(_connection: Connection, stream: YamuxStream) -> None:
         await stream.read(1 << 20)
 
-    monkeypatch.setitem(b._host.handlers, STOP, silent)
+    monkeypatch.setitem(b._host.handlers, STOP_PROTOCOL, silent)
     async with hop(link(a, star.middle), pack(b.peer_id)) as (outcome, _):
         assert outcome == "silent"
     assert star.circuits == 0
@@ -346,10 +346,10 @@ async def test_a_relay_that_dies_is_replaced_by_another(star: Star) -> None:
 async def test_a_direct_connection_replaces_the_relay_and_loses_nothing(
     star: Star, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.p2p.connect.sessions.SURPLUS_GRACE", 0.1)
-    monkeypatch.setattr("pxd.p2p.connect.sessions.SURPLUS_POLL", 0.05)
+    monkeypatch.setattr("pxd.p2p.connect.sessions.REDUNDANT_GRACE_S", 0.1)
+    monkeypatch.setattr("pxd.p2p.connect.sessions.REDUNDANT_POLL_S", 0.05)
     monkeypatch.setattr(hole_punching, "FIRST_DELAY", 0.1)
-    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT", 0.1)
+    monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT_S", 0.1)
     a, b = await star.joined()
     answer = trio.Event()
     bodies: list[bytes] = []

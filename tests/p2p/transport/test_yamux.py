@@ -74,8 +74,8 @@ async def test_many_tiny_frames_take_no_more_memory_than_a_large_one(ends: Ends)
     tracemalloc.start()
     try:
         for _ in range(INITIAL_WINDOW):
-            there.announce(1)
-            there.deliver(b"x")
+            there.on_data_header(1)
+            there.on_data(b"x")
         held, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -113,7 +113,7 @@ async def test_a_reset_that_leaves_nothing_to_send_harms_no_other_stream(ends: E
     free, other = await ends.stream()
     late, _ = await ends.stream()
     late._outgoing.append(memoryview(b"late"))
-    ends.a.wake(late)
+    ends.a.schedule_stream(late)
     # As when the peer's reset arrives before the data has left.
     late.abandon()
     await trio.testing.wait_all_tasks_blocked()
@@ -230,33 +230,33 @@ async def test_a_silent_peer_is_noticed_and_what_waits_for_it_fails(
     with pytest.raises(StreamClosed):
         await stream.write(b"hello?")
     assert "silent" in ends.a.reason
-    assert trio.current_time() - started <= yamux.PING_INTERVAL * (yamux.MISSED_PINGS + 1)
+    assert trio.current_time() - started <= yamux.PING_INTERVAL * (yamux.MAX_MISSED_PINGS + 1)
 
 
 async def test_a_check_ends_a_connection_that_is_dead_and_no_other(
     ends: Ends, autojump_clock: MockClock
 ) -> None:
-    await ends.a.check(1.5)
+    await ends.a.abort_if_unresponsive(1.5)
     assert not ends.a.closed.is_set()
-    assert not ends.a.unconfirmed
+    assert not ends.a.is_suspect
     # Anything heard counts, also an answer that is still under way to what was asked before.
     await trio.testing.wait_all_tasks_blocked()
     ends.pipe_a.blocked = ends.pipe_b.blocked = True
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ends.a.check, 1.5)
+        nursery.start_soon(ends.a.abort_if_unresponsive, 1.5)
         await trio.sleep(1)
-        assert ends.a.unconfirmed
+        assert ends.a.is_suspect
         await ends.a.closed.wait()
     assert "does not answer" in ends.a.reason
-    assert not ends.a.orderly
+    assert not ends.a.was_closed_cleanly
 
 
 async def test_both_ends_know_that_an_end_was_meant(ends: Ends) -> None:
     await ends.stream()
     await ends.a.close("enough")
     await ends.b.closed.wait()
-    assert ends.a.orderly
-    assert ends.b.orderly
+    assert ends.a.was_closed_cleanly
+    assert ends.b.was_closed_cleanly
 
 
 async def test_a_peer_that_asks_without_reading_is_cut_off(nursery: trio.Nursery) -> None:

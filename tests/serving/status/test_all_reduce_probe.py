@@ -27,7 +27,7 @@ async def test_nodes_time_real_links_and_notice_closed_ports(
     networks.sort(key=lambda each: each.peer_id)
     a, b, c = (each.peer_id for each in networks)
     first, second, _ = (prober_of(each, a, b, c) for each in networks)
-    networks[1]._own.data_port = networks[2]._own.data_port = 1
+    networks[1]._own_addresses.data_port = networks[2]._own_addresses.data_port = 1
     assert first.path_to(b) == GroupPath()
     await second.time_due_links()
     await first.time_due_links()

@@ -97,11 +97,13 @@ def _start_here(data_dir: Path | None, ticket: str | None) -> None:
 
 
 def _parse_code(code: str) -> str:
-    from pxd.p2p.connect.invitation import DIGITS
+    from pxd.p2p.connect.invitation import CODE_DIGITS
 
     digits = re.sub(r"[\s-]", "", code)
-    if len(digits) != DIGITS or not (digits.isascii() and digits.isdecimal()):
-        raise UsageError(f"a code has {DIGITS} digits, such as 482-190-371; `pxd invite` shows one")
+    if len(digits) != CODE_DIGITS or not (digits.isascii() and digits.isdecimal()):
+        raise UsageError(
+            f"a code has {CODE_DIGITS} digits, such as 482-190-371; `pxd invite` shows one"
+        )
     return digits
 
 

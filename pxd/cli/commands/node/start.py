@@ -412,10 +412,10 @@ def _run(settings: Settings) -> None:
             partial(run_daemon.run, settings, started=partial(_print_welcome, settings))
         )
         if should_restart:
-            from pxd.p2p.address.address_book import has_met_others
+            from pxd.p2p.address.address_book import has_saved_peers
 
             # Once it has joined, it remembers the cluster, which may have another key by now.
-            has_joined = has_met_others(settings.files.peers)
+            has_joined = has_saved_peers(settings.files.peers)
             self_restart.replace_process(None if has_joined else settings.join)
     except (IdentityError, StartupError) as error:
         log_output.log_fatal(f"the node cannot start: {error}")

@@ -2,10 +2,10 @@
 
 import msgspec
 
-INTERVAL = 1.0
+POLL_INTERVAL_S = 1.0
 """Seconds between two polls, each of which takes less than a millisecond."""
 
-SLEPT = 5.0
+SLEEP_THRESHOLD_S = 5.0
 """A poll that is this many seconds late means that the machine, or this process, has slept."""
 
 
@@ -31,24 +31,27 @@ class NetworkChange(msgspec.Struct, frozen=True):
 class NetworkMonitor:
     """Compares one poll with the next. Pure; times are in seconds.
 
-    A steady clock stops while some systems sleep, and a wall clock may be set. The clock that
+    A monotonic clock stops while some systems sleep, and a wall clock may be set. The clock that
     advanced more counts, since a false alarm costs only a ping per connection.
     """
 
-    def __init__(self, steady: float, wall: float, addresses: frozenset[str]) -> None:
-        self._steady = steady
-        self._wall = wall
-        self._addresses = addresses
+    def __init__(self, monotonic: float, wall: float, addresses: frozenset[str]) -> None:
+        self._last_monotonic = monotonic
+        self._last_wall = wall
+        self._last_addresses = addresses
 
-    def poll(self, steady: float, wall: float, addresses: frozenset[str]) -> NetworkChange | None:
-        """Return what changed since the last poll, or None. Call this every `INTERVAL` seconds."""
-        late_s = max(steady - self._steady, wall - self._wall) - INTERVAL
+    def poll(
+        self, monotonic: float, wall: float, addresses: frozenset[str]
+    ) -> NetworkChange | None:
+        """Return what changed since the last poll, or None. Call this every `POLL_INTERVAL_S`
+        seconds."""
+        late_s = max(monotonic - self._last_monotonic, wall - self._last_wall) - POLL_INTERVAL_S
         change = NetworkChange(
-            slept=late_s if late_s > SLEPT else 0.0,
-            lost=self._addresses - addresses,
-            gained=addresses - self._addresses,
+            slept=late_s if late_s > SLEEP_THRESHOLD_S else 0.0,
+            lost=self._last_addresses - addresses,
+            gained=addresses - self._last_addresses,
         )
-        self._steady = steady
-        self._wall = wall
-        self._addresses = addresses
+        self._last_monotonic = monotonic
+        self._last_wall = wall
+        self._last_addresses = addresses
         return change if change != NetworkChange() else None

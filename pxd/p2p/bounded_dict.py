@@ -7,7 +7,7 @@ KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
 
 
-class Recent(OrderedDict[KeyT, ValueT]):
+class BoundedDict(OrderedDict[KeyT, ValueT]):
     """Keeps the `capacity` entries that were set last, oldest first."""
 
     def __init__(self, capacity: int) -> None:
