@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator
 from glob import glob
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 import psutil
@@ -46,14 +46,14 @@ ValueT = TypeVar("ValueT")
 
 def memory_total() -> int:
     """Return the bytes that this process may use: the machine's memory, or its cgroup's limit."""
-    cgroup_limits = [limit for limit, _ in cgroup_memory()]
+    cgroup_limits = [cgroup.limit for cgroup in cgroup_memory()]
     return min((int(psutil.virtual_memory().total), *cgroup_limits))
 
 
 def memory_available() -> int:
     """Return the bytes that could be allocated now without swapping or exceeding a cgroup's
     limit."""
-    cgroups_free = [limit - used for limit, used in cgroup_memory()]
+    cgroups_free = [cgroup.limit - cgroup.used for cgroup in cgroup_memory()]
     system_free = max(int(psutil.virtual_memory().available), _mac_available())
     return max(0, min((system_free, *cgroups_free)))
 
@@ -77,7 +77,7 @@ def memory_offer(total: int, available: int, cap_gib: float | None = None) -> in
     return int(min(MEMORY_SHARE * total, max(MIN_MEMORY_SHARE * total, available)))
 
 
-def carve_out(gpu_total: int) -> int:
+def estimate_carve_out(gpu_total: int) -> int:
     """Return the bytes that the firmware has set aside for an integrated GPU, as on a Strix Halo.
 
     The system does not count them as RAM. This is a lower bound, because the driver's `gpu_total`
@@ -108,7 +108,7 @@ def find_gpus(system: Path = Path("/")) -> tuple[str, list[str]]:
         return "NVIDIA", nvidia
     # AMD's driver (KFD) also lists CPUs, whose `gfx_target_version` is 0.
     nodes = sorted(system.glob("sys/class/kfd/kfd/topology/nodes/*/properties"))
-    amd = re.findall(r"^gfx_target_version ([1-9]\d*)", "\n".join(map(_read, nodes)), re.M)
+    amd = re.findall(r"^gfx_target_version ([1-9]\d*)", "\n".join(map(_read_text, nodes)), re.M)
     maker = "AMD" if amd else ""
     return maker, amd
 
@@ -130,8 +130,8 @@ def display_controllers(system: Path = Path("/")) -> dict[str, str]:
     makers = {}
     # Unlike `Path.glob`, this finds nothing in a directory that cannot be listed.
     for card in map(system.joinpath, sorted(glob("sys/bus/pci/devices/*", root_dir=system))):
-        maker = _PCI_VENDORS.get(_read(card / "vendor").strip())
-        if maker and _read(card / "class").startswith("0x03"):  # PCI class: display controller
+        maker = _PCI_VENDORS.get(_read_text(card / "vendor").strip())
+        if maker and _read_text(card / "class").startswith("0x03"):  # PCI class: display controller
             makers[card.name] = maker
     return makers
 
@@ -151,8 +151,10 @@ def is_gpu_access_denied(system: Path = Path("/")) -> bool:
 
 def gpu_memory_free(uuid: str, default: int) -> int:
     """Return the bytes that are free on an NVIDIA GPU; `default` if its driver does not say."""
+    if not uuid:
+        return default
     query = ("--query-gpu=memory.free", "--format=csv,noheader,nounits")
-    mib = _run_command("nvidia-smi", f"--id={uuid}", *query).strip() if uuid else ""
+    mib = _run_command("nvidia-smi", f"--id={uuid}", *query).strip()
     return int(mib) << 20 if mib.isdecimal() else default
 
 
@@ -187,7 +189,7 @@ def load_cached(path: Path, key: str | None, kind: type[ValueT]) -> ValueT | Non
     return None
 
 
-def store(path: Path, key: str, value: msgspec.Struct) -> None:
+def save_cached(path: Path, key: str, value: msgspec.Struct) -> None:
     """Store a value for `load_cached`, replacing all others. Raises OSError."""
     content = _Cache(key=key, value=msgspec.Raw(msgspec.json.encode(value)))
     write_private(path, msgspec.json.format(msgspec.json.encode(content)))
@@ -198,10 +200,15 @@ class _Cache(msgspec.Struct, frozen=True):
     value: msgspec.Raw
 
 
+class CgroupMemory(NamedTuple):
+    limit: int
+    used: int
+
+
 def cgroup_memory(
     root: Path = Path("/sys/fs/cgroup"), membership: Path = Path("/proc/self/cgroup")
-) -> list[tuple[int, int]]:
-    """Return (limit, used) in bytes for every memory cgroup around this process, version 1 or 2.
+) -> list[CgroupMemory]:
+    """Return the limit and usage of every memory cgroup around this process, version 1 or 2.
 
     The page cache does not count as used, since the kernel drops it. The list is empty without
     cgroups. A group without a limit has a huge one or is left out.
@@ -211,23 +218,23 @@ def cgroup_memory(
         ("memory.limit_in_bytes", "memory.usage_in_bytes"),  # Version 1
     )
     usages = []
-    for group in _memory_groups(root, membership):
+    for group in _find_memory_cgroups(root, membership):
         for limit_name, used_name in file_names:
             limit = _read_number(group / limit_name)
             if limit is None:
                 continue
             used = _read_number(group / used_name)
             if used is not None:
-                usages.append((limit, max(0, used - _cache_bytes(group))))
+                usages.append(CgroupMemory(limit, max(0, used - _read_page_cache_bytes(group))))
     return usages
 
 
-def _memory_groups(root: Path, membership: Path) -> Iterator[Path]:
+def _find_memory_cgroups(root: Path, membership: Path) -> Iterator[Path]:
     """Yield the directories of this process's memory cgroup and of all its ancestors."""
-    for line in _read(membership).splitlines():
+    for line in _read_text(membership).splitlines():
         # A line is "id:controllers:path". Version 2 lists no controllers.
         _, controllers, path = line.split(":", 2)
-        if controllers not in ("", "memory") and "memory" not in controllers.split(","):
+        if controllers and "memory" not in controllers.split(","):
             continue
         top = root / "memory" if controllers else root
         group = top / path.lstrip("/")
@@ -239,20 +246,20 @@ def _memory_groups(root: Path, membership: Path) -> Iterator[Path]:
 
 
 def _read_number(path: Path) -> int | None:
-    text = _read(path).strip()
+    text = _read_text(path).strip()
     return int(text) if text.isdecimal() else None
 
 
-def _cache_bytes(group: Path) -> int:
+def _read_page_cache_bytes(group: Path) -> int:
     """Return a cgroup's page cache. In version 1, the `total_` entries include its children."""
     stats = dict(
-        line.split(" ", 1) for line in _read(group / "memory.stat").splitlines() if " " in line
+        line.split(" ", 1) for line in _read_text(group / "memory.stat").splitlines() if " " in line
     )
     lists = ("inactive_file", "active_file")
     return sum(int(stats.get(f"total_{name}", stats.get(name, 0))) for name in lists)
 
 
-def _read(path: Path) -> str:
+def _read_text(path: Path) -> str:
     """Return a file's text, or "" if it cannot be read."""
     try:
         return path.read_text()
@@ -261,7 +268,7 @@ def _read(path: Path) -> str:
 
 
 def _cpuinfo_name(path: Path) -> str:
-    for line in _read(path).splitlines():
+    for line in _read_text(path).splitlines():
         label, _, value = line.partition(":")
         if label.strip() in ("model name", "Model"):
             return value.strip()

@@ -59,7 +59,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
         text = text.strip()
         data = text.removeprefix(TICKET_PREFIX)
         try:
-            if data == text:
+            if not text.startswith(TICKET_PREFIX):
                 raise ValueError(f"it does not start with {TICKET_PREFIX}")
             padding = "=" * (-len(data) % 4)
             raw = base64.b64decode(data + padding, altchars=b"-_", validate=True)
@@ -122,15 +122,19 @@ class Keyring(msgspec.Struct, frozen=True, kw_only=True):
 
     def keys(self, now: float) -> tuple[bytes, ...]:
         """Return the keys that are valid now, the current one first."""
-        if self.previous is not None and self.grace(now) > 0:
+        if self.previous is not None and self.grace_remaining_s(now) > 0:
             return self.key, self.previous
         return (self.key,)
 
-    def retired(self, now: float) -> tuple[bytes, ...]:
+    def retired_keys(self, now: float) -> tuple[bytes, ...]:
         """Return the expired keys that are still remembered."""
-        return (self.previous,) if self.previous is not None and self.grace(now) <= 0 else ()
+        return (
+            (self.previous,)
+            if self.previous is not None and self.grace_remaining_s(now) <= 0
+            else ()
+        )
 
-    def grace(self, now: float) -> float:
+    def grace_remaining_s(self, now: float) -> float:
         """Return how many seconds the previous key is still valid."""
         return max(0.0, self.previous_until - now) if self.previous is not None else 0.0
 
@@ -144,12 +148,12 @@ class Keyring(msgspec.Struct, frozen=True, kw_only=True):
             previous_until=until,
         )
 
-    def accepts(self, other: "Keyring") -> bool:
+    def is_superseded_by(self, other: "Keyring") -> bool:
         """Return whether `other`, another member's keyring, should replace this one."""
         return other.order > self.order
 
 
-Models = tuple[Count, str, tuple[str, ...], tuple[str, ...]]
+StoredModelChoice = tuple[Count, str, tuple[str, ...], tuple[str, ...]]
 """A `ModelChoice`: stamp, author, names, and the models that they replace."""
 
 
@@ -160,12 +164,12 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """Grows with each start, so that this node's new records win. Must never decrease."""
     term: Count = 0
     """The term of the leader election. Must never decrease."""
-    models: Models | None = None
-    """The cluster's choice of pinned models. Of two choices, the greater stamp is the later."""
+    models: StoredModelChoice | None = None
+    """The cluster's pinned models. A greater stamp means a newer choice."""
     sources: tuple[tuple[str, str], ...] = ()
     """The `sources` of that choice."""
     asked: str | None = None
-    """What `--model` named, until that is part of the choice or people choose something else."""
+    """The value of `--model`, kept until it is pinned or a user pins something else."""
     local_sources: Mapping[str, str] = {}
     """The directory or hub id that people gave on this node for a model, by its name."""
     last_used: tuple[Count, str] = (0, "")
@@ -187,7 +191,7 @@ class StateChanges(TypedDict, total=False):
 
     incarnation: int
     term: int
-    models: Models
+    models: StoredModelChoice
     sources: tuple[tuple[str, str], ...]
     asked: str | None
     local_sources: Mapping[str, str]
@@ -291,12 +295,12 @@ def _open_lock(path: Path) -> BinaryIO:
             raise _unusable_dir_error(path.parent, error) from error
 
 
-def node_key(path: Path) -> bytes:
+def load_or_create_node_key(path: Path) -> bytes:
     """Return the 32-byte seed of this node's Ed25519 key, made at first use."""
     return _read_or_make_key(path)
 
 
-def read_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> Keyring:
+def load_or_create_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> Keyring:
     """Return the cluster's keys: those of the ticket, else the remembered ones, else new ones.
 
     A ticket with a later key of the same cluster replaces the remembered key; one with an earlier
@@ -309,40 +313,47 @@ def read_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> K
     if ticket is None:
         ring = stored or Keyring.first(secrets.token_bytes(KEY_BYTES))
     elif stored is None:
-        ring = _keyring_of(ticket)
-    elif ticket.key in (stored.key, stored.previous):
-        ring = stored
-    elif ticket.cluster and ticket.cluster == stored.cluster:
-        ring = _keyring_of(ticket) if ticket.generation >= stored.generation else stored
-        if ring is stored:
-            log.warning(
-                "the ticket has an earlier key of this cluster (number %d) than this node (number "
-                "%d) and does not replace it; if the other members still use the earlier one, "
-                "stop this node, delete %s and start it with the ticket again",
-                ticket.generation + 1,
-                stored.generation + 1,
-                path,
-            )
-    elif alone:
-        ring = _keyring_of(ticket)
+        ring = _keyring_from_ticket(ticket)
     else:
-        raise IdentityError(
-            f"this node already belongs to another cluster (its key is {path}); "
-            "to move it to the ticket's cluster, delete that file, "
-            "or use another --data-dir"
-        )
+        ring = _choose_keyring(stored, ticket, path, alone=alone)
     if ring != stored:
         write_keyring(path, ring)
     return ring
 
 
+def _choose_keyring(stored: Keyring, ticket: Ticket, path: Path, *, alone: bool) -> Keyring:
+    """Decide between the keyring stored at `path` and the one in a ticket."""
+    if ticket.key in (stored.key, stored.previous):
+        return stored
+    is_same_cluster = bool(ticket.cluster) and ticket.cluster == stored.cluster
+    if not is_same_cluster and not alone:
+        raise IdentityError(
+            f"this node already belongs to another cluster (its key is {path}); "
+            "to move it to the ticket's cluster, delete that file, "
+            "or use another --data-dir"
+        )
+    if is_same_cluster and ticket.generation < stored.generation:
+        log.warning(
+            "the ticket has an earlier key of this cluster (number %d) than this node (number "
+            "%d) and does not replace it; if the other members still use the earlier one, "
+            "stop this node, delete %s and start it with the ticket again",
+            ticket.generation + 1,
+            stored.generation + 1,
+            path,
+        )
+        return stored
+    return _keyring_from_ticket(ticket)
+
+
 def write_keyring(path: Path, ring: Keyring) -> None:
     """Store the keyring: as the raw key if that was never rotated, and otherwise as JSON."""
-    bare = ring == Keyring.first(ring.key)
-    write_private(path, ring.key if bare else msgspec.json.format(msgspec.json.encode(ring)))
+    is_first_key = ring == Keyring.first(ring.key)
+    write_private(
+        path, ring.key if is_first_key else msgspec.json.format(msgspec.json.encode(ring))
+    )
 
 
-def _keyring_of(ticket: Ticket) -> Keyring:
+def _keyring_from_ticket(ticket: Ticket) -> Keyring:
     first = Keyring.first(ticket.key)
     cluster = ticket.cluster or first.cluster
     return msgspec.structs.replace(first, cluster=cluster, generation=ticket.generation)

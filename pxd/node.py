@@ -20,7 +20,7 @@ import msgspec
 import trio
 
 import pxd
-from pxd import identity, startup
+from pxd import identity, memory_budget, startup
 from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
 from pxd.api.http.server import serve as serve_http
@@ -32,6 +32,7 @@ from pxd.executors.client.devices import store_speeds
 from pxd.executors.client.executor_choice import software
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import UNUSED_GPU
+from pxd.memory_budget import assign_memory_offers
 from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.address.announced import parse_announced
 from pxd.p2p.address.link_ends import parse_trusted_links
@@ -42,7 +43,7 @@ from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.listeners import choose_endpoint
 from pxd.page.routes import page_routes
 from pxd.process import log_output
-from pxd.process.notify import announced, notify
+from pxd.process.notify import notify_systemd, publish_daemon_address
 from pxd.serving.cluster import Cluster, StateFile
 from pxd.serving.context import ContextWatcher
 from pxd.serving.data_plane import DataPlane
@@ -90,7 +91,7 @@ from pxd.serving.status.view import (
     with_speeds,
 )
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEMO_MODEL, Settings, StartupError
-from pxd.startup import StoredIdentity, with_offers
+from pxd.startup import StoredIdentity
 from pxd.units import parse_layers
 from pxd.views.events import WARNING_EVENTS, event_sentence, latest
 from pxd.views.formats import unique_names
@@ -154,7 +155,7 @@ class Node:
             announced=parse_announced(settings.announce),
             trusted_links=parse_trusted_links(settings.trusted_link),
         )
-        state_file = StateFile(settings.files, who.state, who.unsaved)
+        state_file = StateFile(settings.files, who.state, who.save_error)
         self.gossip = Gossip(
             self.network,
             self._first_record(who.state, devices),
@@ -250,9 +251,9 @@ class Node:
             name=settings.name,
             incarnation=state.incarnation,
             pxd=pxd.__version__,
-            devices=with_offers(settings, devices),
+            devices=assign_memory_offers(settings, devices),
             software=software(settings, devices) if devices else "",
-            reserved=startup.DAEMON_BYTES,
+            reserved=memory_budget.DAEMON_BYTES,
             max_layers=settings.max_layers,
             tensor_parallel=settings.tensor_parallel,
             fixed_layers=parse_layers(settings.layers) if settings.layers else None,
@@ -277,7 +278,7 @@ class Node:
         Raises:
             StartupError: A port is taken.
         """
-        log_output.name_nodes(self._node_names)
+        log_output.set_node_name_lookup(self._node_names)
         await self._on_access(self.access.ring, self.access.bans.banned)
         closing = trio.Event()
         http_done = trio.Event()
@@ -291,14 +292,14 @@ class Node:
         await self.sharing.restore()
         await self._start_services()
 
-        with announced(self.settings.files, self._http_url, self.control_token):
+        with publish_daemon_address(self.settings.files, self._http_url, self.control_token):
             started(await self.started())
-            notify(f"READY=1\nSTATUS=API at {self._http_url}")
+            notify_systemd(f"READY=1\nSTATUS=API at {self._http_url}")
             await self._stop.wait()
             if not self.will_restart:
                 log.info("stopping")
             # After STOPPING, systemd kills a process that does not end.
-            notify("STATUS=restarting" if self.will_restart else "STOPPING=1")
+            notify_systemd("STATUS=restarting" if self.will_restart else "STOPPING=1")
             await self._shutdown.prepare()
 
         closing.set()
@@ -313,7 +314,7 @@ class Node:
         """Start the HTTP server. It shuts down when `closing` is set, and then sets `done`."""
         http = choose_endpoint(self.settings.http, DEFAULT_HTTP)
         app = create_app(self, page_routes)
-        tls = startup.tls_context(self.settings)
+        tls = startup.load_tls_context(self.settings)
         server = partial(
             serve_http, app, *http, shutdown=closing, tls=tls, network=self.sharing.listener
         )

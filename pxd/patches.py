@@ -1,8 +1,8 @@
-"""All that pxd replaces in libraries, unless it is for one backend: each has its own `patches.py`.
+"""Monkey patches for third-party libraries. Each backend also has a `patches.py` of its own.
 
-No other module changes a library's modules or classes. A function's docstring gives its reason, and
-`CHECKED_ON` the releases on which it was checked. Tests fail with any other release, and if the
-name of a `Patch` is gone. Most patches here keep libraries from importing what pxd does not use.
+No other module may modify a library. Most patches here speed up startup by skipping imports that
+pxd does not need. `CHECKED_ON` lists the library versions with which they were verified. The tests
+fail on any other version, and if a patched attribute no longer exists.
 """
 
 import os
@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-Structure = dict[frozenset[str], dict[str, set[str]]]
+ImportStructure = dict[frozenset[str], dict[str, set[str]]]
 """What transformers' modules define: the names by module, by the packages that they need."""
 
 TRANSFORMERS = ("5.19.0", "5.23.0")
@@ -102,39 +102,39 @@ def accept_llama_cpp_templates() -> None:
     _JINJA_SANDBOX.apply(Sandbox)
 
 
-def download_in_chunks_of(size: int) -> None:
+def set_download_chunk_size(size: int) -> None:
     """Set the hub client's chunk size in bytes. By default, a broken connection loses 10 MB."""
     _CHUNK_SIZE.apply(size)
 
 
-def keep_blobs_unshared() -> None:
+def disable_shared_blobs() -> None:
     """Turn off the blob store that the hub's repositories share, where no file has one owner."""
     _UNSHARED_BLOBS.apply(True)
 
 
 @contextmanager
-def without_torchvision(pillow_module: str) -> Iterator[None]:
+def alias_torchvision_processor(pillow_module: str) -> Iterator[None]:
     """Let a Pillow image processor's module stand in for its torchvision twin within a block.
 
     Some processors import a function from the twin that both modules have.
     """
-    twin = pillow_module.replace("_pil_", "_")
-    is_aliased = twin not in sys.modules
-    sys.modules.setdefault(twin, sys.modules[pillow_module])
+    torchvision_module = pillow_module.replace("_pil_", "_")
+    is_aliased = torchvision_module not in sys.modules
+    sys.modules.setdefault(torchvision_module, sys.modules[pillow_module])
     try:
         yield
     finally:
         if is_aliased:
-            del sys.modules[twin]
+            del sys.modules[torchvision_module]
 
 
-def postpone_libp2p() -> None:
+def defer_libp2p_imports() -> None:
     """Defer libp2p's imports of its transports and discovery, which take half a second."""
-    postpone("libp2p")
-    postpone("libp2p.transport")
+    defer_package_init("libp2p")
+    defer_package_init("libp2p.transport")
 
 
-def without_torch() -> None:
+def hide_torch() -> None:
     """Make PyTorch look uninstalled to this process.
 
     transformers imports it wherever it finds it, even for a tokenizer. That takes longer than the
@@ -143,24 +143,25 @@ def without_torch() -> None:
     sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
 
 
-def with_torch() -> bool:
-    """Undo `without_torch`, and return whether PyTorch is installed.
+def unhide_torch() -> bool:
+    """Undo `hide_torch`, and return whether PyTorch is installed.
 
     transformers remembers that it was not, so it is imported anew. Code that has imported it before
     keeps the old modules.
     """
-    if sys.modules.get("torch", True) is None:  # the entry that `without_torch` has made
+    is_hidden = "torch" in sys.modules and sys.modules["torch"] is None
+    if is_hidden:
         del sys.modules["torch"]
         if find_spec("torch") is None:
-            without_torch()
+            hide_torch()
             return False
         for name in [name for name in sys.modules if name.partition(".")[0] == "transformers"]:
             del sys.modules[name]
-        index_transformers()
+        cache_transformers_index()
     return "torch" in sys.modules or find_spec("torch") is not None
 
 
-def postpone(package: str, **names: object) -> None:
+def defer_package_init(package: str, **names: object) -> None:
     """Defer the `__init__` of `package`, so that its submodules can be imported cheaply.
 
     The `__init__` runs on the first access to an attribute of the package other than `names`.
@@ -171,21 +172,21 @@ def postpone(package: str, **names: object) -> None:
     loader = spec.loader
     module = module_from_spec(spec)
 
-    def run(name: str) -> Any:
+    def load_on_first_access(name: str) -> Any:
         del module.__getattr__  # Run only once.
         loader.exec_module(module)
         return getattr(module, name)
 
     vars(module).update(names)
-    module.__getattr__ = run  # type: ignore[method-assign]
+    module.__getattr__ = load_on_first_access  # type: ignore[method-assign]
     sys.modules[package] = module
 
 
-def index_transformers() -> None:
-    """Have transformers find its models in an index.
+def cache_transformers_index() -> None:
+    """Speed up `import transformers` by caching its list of models on disk.
 
-    Otherwise each import reads the 2,800 files of all models twice, which takes most of its time.
-    The index lies beside Python's bytecode, and is written and left out under the same conditions.
+    Without this, every import scans the 2,800 model files twice, which takes most of its time. The
+    cache is stored in `__pycache__`, and is written only where bytecode would be.
     """
     spec = find_spec("transformers")
     if "transformers" in sys.modules or spec is None or spec.origin is None:
@@ -196,49 +197,49 @@ def index_transformers() -> None:
     package.__version__ = release
     sys.modules["transformers"] = package
     try:
-        read_files = _FIND_MODELS.current()
+        scan_files = _FIND_MODELS.current()
         import_utils: Any = import_module("transformers.utils.import_utils")
     finally:
         del sys.modules["transformers"]
     models = Path(spec.origin).parent / "models"
     models_init = models / "__init__.py"
-    index = Path(cache_from_source(str(models_init))).with_name(f"pxd-index-{release}.json")
+    index_path = Path(cache_from_source(str(models_init))).with_name(f"pxd-index-{release}.json")
 
-    def define(path: str | Path, prefix: str | None = None) -> Structure:
+    def cached_import_structure(path: str | Path, prefix: str | None = None) -> ImportStructure:
         if Path(path) not in (models, models_init):
-            return read_files(path, prefix)  # type: ignore[no-any-return]
-        structure = _read_index(index)
+            return scan_files(path, prefix)  # type: ignore[no-any-return]
+        structure = _read_index(index_path)
         if structure is None:
-            structure = read_files(path)
-            _write_index(index, structure)
+            structure = scan_files(path)
+            _write_index(index_path, structure)
         module_prefix = f"{prefix}." if prefix else ""
         return {
-            needs: {module_prefix + module: names for module, names in modules.items()}
-            for needs, modules in structure.items()
+            required_packages: {module_prefix + module: names for module, names in modules.items()}
+            for required_packages, modules in structure.items()
         }
 
     # Not `Patch.apply`: transformers is out of `sys.modules` again, until its real import.
-    import_utils.define_import_structure = define
+    import_utils.define_import_structure = cached_import_structure
 
 
 _INDEX = list[tuple[frozenset[str], dict[str, set[str]]]]
 
 
-def _read_index(index: Path) -> Structure | None:
+def _read_index(index_path: Path) -> ImportStructure | None:
     try:
-        return dict(msgspec.json.decode(index.read_bytes(), type=_INDEX))
+        return dict(msgspec.json.decode(index_path.read_bytes(), type=_INDEX))
     except (OSError, msgspec.MsgspecError):
         return None
 
 
-def _write_index(index: Path, structure: Structure) -> None:
+def _write_index(index_path: Path, structure: ImportStructure) -> None:
     if sys.dont_write_bytecode:
         return
     # Without write permission there is no index, and each import reads the files.
     with suppress(OSError):
-        index.parent.mkdir(exist_ok=True)
-        descriptor, scratch = tempfile.mkstemp(dir=index.parent)
+        index_path.parent.mkdir(exist_ok=True)
+        descriptor, scratch = tempfile.mkstemp(dir=index_path.parent)
         with open(descriptor, "wb") as file:
             file.write(msgspec.json.encode([*structure.items()]))
         os.chmod(scratch, 0o644)
-        os.replace(scratch, index)
+        os.replace(scratch, index_path)

@@ -8,7 +8,7 @@ thread, when signals are already handled.
 import logging
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -33,11 +33,19 @@ from pxd.settings import Settings, StartupError
 
 if TYPE_CHECKING:
     from pxd.node import Node
+    from pxd.startup import StoredIdentity
     from pxd.views.status_types import Started
 
 log = logging.getLogger("pxd.node")
 
 TRIM_EVERY_S = 10.0
+
+
+class _NodeResources(NamedTuple):
+    identity: "StoredIdentity"
+    devices: tuple[Device, ...]
+    executors: ReadyExecutors
+    unused_gpu_reasons: list[str]
 
 
 async def run(settings: Settings, *, started: Callable[["Started"], None]) -> bool:
@@ -65,47 +73,74 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
         scratch.remove(settings.files.scratch)
         if not settings.kv_offload:
             scratch.remove(settings.files.kv_offload)
-        starting = trio.CancelScope()
-        node: Node | None = None
+        return await _Daemon(settings, started).run()
 
-        def stop(now: bool) -> None:
-            if node is None:
-                starting.cancel()
-            else:
-                node.stop(now=now)
 
+class _Daemon:
+    """Takes the process through startup and then runs a node. A signal can stop either phase."""
+
+    def __init__(self, settings: Settings, on_started: Callable[["Started"], None]) -> None:
+        self._settings = settings
+        self._on_started = on_started
+        self._startup_scope = trio.CancelScope()
+        self._node: Node | None = None
+
+    async def run(self) -> bool:
+        """Run until stopped, and return whether the process should restart."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(stop_on_signal, stop)
-            with starting:
-                # An endpoint (`--memory 0`) has no devices. Others reuse earlier measurements.
-                stored = () if settings.is_endpoint else stored_devices(settings)
-                devices = _with_executors(stored, settings)
-                are_devices_known = bool(devices) or settings.is_endpoint
-                await trio.to_thread.run_sync(import_quickly, "pxd.node")
-                from pxd import node as daemon
-                from pxd import startup
-
-                node_identity = startup.identify(settings)
-                unused_gpu_reasons: list[str] = []
-                if not are_devices_known:
-                    measured = await measure_devices(settings, unused_gpu_reasons.append)
-                    devices = _with_executors(measured, settings)
-                devices = await with_free_memory(devices)
-                executors = _prepare_executors(devices, settings, nursery)
-                memory.release()
-                nursery.start_soon(_trim_memory_regularly)
-            # An import in a thread cannot be cancelled, so the block may finish despite a signal.
-            if not starting.cancel_called:
-                while node is None or node.is_copy:
-                    if node:
-                        # Another machine runs with the same key, so start over with a new one.
-                        node_identity = startup.identify_anew(settings)
-                    async with trio.open_nursery() as tasks:
-                        node = daemon.Node(settings, node_identity, devices, executors, tasks)
-                        node.cluster.report_problem(UNUSED_GPU, "; ".join(unused_gpu_reasons))
-                        await node.run(started)
+            nursery.start_soon(stop_on_signal, self._stop)
+            with self._startup_scope:
+                resources = await _start_up(self._settings, nursery)
+            # An import in a thread cannot be cancelled, so startup may finish despite a signal.
+            if not self._startup_scope.cancel_called:
+                await self._run_node(resources)
             nursery.cancel_scope.cancel()
-    return node is not None and node.will_restart
+        return self._node is not None and self._node.will_restart
+
+    def _stop(self, now: bool) -> None:
+        if self._node is None:
+            self._startup_scope.cancel()
+        else:
+            self._node.stop(now=now)
+
+    async def _run_node(self, resources: _NodeResources) -> None:
+        from pxd import startup
+        from pxd.node import Node
+
+        node_identity = resources.identity
+        while True:
+            async with trio.open_nursery() as tasks:
+                node = Node(
+                    self._settings, node_identity, resources.devices, resources.executors, tasks
+                )
+                self._node = node
+                node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
+                await node.run(self._on_started)
+            if not node.is_copy:
+                return
+            # Another machine runs with the same key, so start over with a new one.
+            node_identity = startup.regenerate_identity(self._settings)
+
+
+async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources:
+    """Load the node's identity, find its devices, and create the executor pool."""
+    # An endpoint (`--memory 0`) has no devices. Others reuse earlier measurements.
+    stored = () if settings.is_endpoint else stored_devices(settings)
+    devices = _apply_executor_choice(stored, settings)
+    are_devices_known = bool(devices) or settings.is_endpoint
+    await trio.to_thread.run_sync(import_quickly, "pxd.node")
+    from pxd import startup
+
+    node_identity = startup.load_identity(settings)
+    unused_gpu_reasons: list[str] = []
+    if not are_devices_known:
+        measured = await measure_devices(settings, unused_gpu_reasons.append)
+        devices = _apply_executor_choice(measured, settings)
+    devices = await with_free_memory(devices)
+    executors = _prepare_executors(devices, settings, nursery)
+    memory.release()
+    nursery.start_soon(_trim_memory_regularly)
+    return _NodeResources(node_identity, devices, executors, unused_gpu_reasons)
 
 
 async def _trim_memory_regularly() -> None:
@@ -115,7 +150,7 @@ async def _trim_memory_regularly() -> None:
         await trio.to_thread.run_sync(memory.trim)
 
 
-def _with_executors(devices: tuple[Device, ...], settings: Settings) -> tuple[Device, ...]:
+def _apply_executor_choice(devices: tuple[Device, ...], settings: Settings) -> tuple[Device, ...]:
     """Apply `--executor` to each device's list of engines."""
     return tuple(with_preferred(settings.executor, device) for device in devices)
 

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Literal, NamedTuple, get_args
 
 import msgspec
 import platformdirs
@@ -89,7 +89,7 @@ def expand_home(path: Path) -> Path:
         raise NoHome(f"cannot expand {path}; use the full path") from error
 
 
-def keep_caches_below(data_dir: Path) -> None:
+def ensure_usable_home(data_dir: Path) -> None:
     """Set `HOME` to `data_dir` if this user has no usable home, so that libraries can cache files.
 
     A read-only home is usable if it already has caches.
@@ -353,7 +353,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_endpoint(self) -> bool:
-        """Whether the node offers nothing, and so has neither devices nor executors."""
+        """Whether the node only serves the API (`--memory 0`), without devices or executors."""
         return self.memory == 0
 
     @property
@@ -394,10 +394,10 @@ class DataFiles:
         self.daemon = root / "daemon.json"
         self.log = root / "pxd.log"
         self.events = root / "events.json"
-        # `daemon_elsewhere` stands in for `daemon.json` if the data directory accepts no new files.
+        # `daemon_fallback` stands in for `daemon.json` if the data directory accepts no new files.
         digest = hashlib.sha256(os.fsencode(root.absolute())).hexdigest()[:16]
         runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())
-        self.daemon_elsewhere = runtime / f"pxd-{os.getuid()}-{digest}.json"
+        self.daemon_fallback = runtime / f"pxd-{os.getuid()}-{digest}.json"
         self.cache = root / "cache"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"
@@ -420,8 +420,13 @@ def parse_fast_paths(value: str) -> list[str]:
     return names
 
 
-def parse_devices(value: str) -> tuple[tuple[int, ...], int] | None:
-    """Parse `--devices` into (GPU indices, number of CPU devices), or None for `auto`.
+class DeviceSelection(NamedTuple):
+    gpu_indices: tuple[int, ...]
+    num_cpus: int
+
+
+def parse_devices(value: str) -> DeviceSelection | None:
+    """Parse `--devices`, such as "cuda:0,cuda:1,cpu". Returns None for `auto`.
 
     Raises ValueError with a helpful message.
     """
@@ -442,7 +447,7 @@ def parse_devices(value: str) -> tuple[tuple[int, ...], int] | None:
         if int(match[1]) in gpus:
             raise ValueError(f"{name} is listed twice")
         gpus.append(int(match[1]))
-    return tuple(gpus), names.count("cpu")
+    return DeviceSelection(tuple(gpus), names.count("cpu"))
 
 
 def parse_endpoint(value: str) -> tuple[str, int]:

@@ -8,19 +8,15 @@ MAX_LAYERS = 4096
 _NUMBER = r"(?:[0-9]{1,15}(?:\.[0-9]{0,25})?|\.[0-9]{1,25})"
 _PREFIXES = "kmgt"
 _SECONDS_PER_UNIT = {
-    name: seconds
-    for seconds, names in (
-        (1e-9, "ns"),
-        (1e-6, "us µs"),
-        (1e-3, "ms"),
-        (1, "s sec secs second seconds"),
-        (60, "m min mins minute minutes"),
-        (3600, "h hr hrs hour hours"),
-        (86400, "d day days"),
-        (7 * 86400, "w week weeks"),
-    )
-    for name in names.split()
-}
+    "ns": 1e-9,
+    "us": 1e-6, "µs": 1e-6,
+    "ms": 1e-3,
+    "s": 1, "sec": 1, "secs": 1, "second": 1, "seconds": 1,
+    "m": 60, "min": 60, "mins": 60, "minute": 60, "minutes": 60,
+    "h": 3600, "hr": 3600, "hrs": 3600, "hour": 3600, "hours": 3600,
+    "d": 86400, "day": 86400, "days": 86400,
+    "w": 604800, "week": 604800, "weeks": 604800,
+}  # fmt: skip
 
 
 def parse_size(text: str) -> float:
@@ -58,15 +54,17 @@ def parse_duration(text: str) -> float:
 
 
 def parse_signed_duration(text: str) -> float:
-    """Like `parse_duration`, but any negative duration is -1, as Ollama's clients mean it."""
+    """Like `parse_duration`, but any negative duration gives -1, which is Ollama's "forever"."""
     cleaned = text.strip()
     seconds = parse_duration(cleaned[1:] if cleaned.startswith(("-", "+")) else cleaned)
     return -1.0 if cleaned.startswith("-") and seconds else seconds
 
 
 def parse_layers(text: str) -> tuple[int, int]:
-    """Parse 1-16, 5 or 17- into layers [start, end). End 0 stands for the model's last layer.
-    Raises ValueError."""
+    """Parse a 1-based, inclusive range of layers into 0-based [start, end). Raises ValueError.
+
+    "1-16" gives (0, 16), and "5" gives (4, 5). An open range has the end 0: "17-" gives (16, 0).
+    """
     match = re.fullmatch(r"([0-9]{1,4}) ?(?:([-–]) ?([0-9]{1,4})?)?", text.strip())
     if match:
         first_text, dash, last_text = match.groups()
@@ -86,7 +84,7 @@ def _parse_bare_number(text: str) -> float | None:
     return float(text) if match else None
 
 
-def layer_range(start: int, end: int) -> str:
+def format_layer_range(start: int, end: int) -> str:
     """Format layers [start, end) as people count them: from 1, and including the last."""
     return f"{end}" if end == start + 1 else f"{start + 1}–{end}"
 

@@ -23,7 +23,7 @@ import httpx
 from rich.console import Console
 from rich.text import Text
 
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.tables import BLUE, GREEN, RED
 
 NAMES = ("anna", "ben", "carl")
@@ -207,7 +207,7 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
     by_id = {status["self"]: node for status, node in zip(statuses, nodes, strict=True)}
     pipeline = statuses[0]["models"][0]["pipelines"][0]
     for stage in pipeline:
-        layers = layer_range(stage["start"], stage["end"])
+        layers = format_layer_range(stage["start"], stage["end"])
         noun = "layers" if stage["end"] - stage["start"] > 1 else "layer"
         console.print(f"    [{BLUE}]{by_id[stage['node']].name}[/] runs {noun} {layers}")
     victim = by_id[pipeline[0]["node"]]

@@ -24,7 +24,7 @@ from importlib import import_module, reload
 from pathlib import Path
 from typing import Any
 
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 from pxd.process.child_process import worker_environment
 
 FORKED = {
@@ -143,8 +143,8 @@ def _preload(kind: str) -> None:
 
     gc.disable()
     if kind != "torch":
-        without_torch()
-    index_transformers()
+        hide_torch()
+    cache_transformers_index()
     for part in ("loader:load_runner", "describe:describe"):
         Backend("torch" if kind == "torch" else "mlx")._load(part)
     for module in (

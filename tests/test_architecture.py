@@ -21,7 +21,7 @@ LAYERS = (
     "views",
     "executors",
     "serving",
-    "startup",
+    "startup memory_budget",
     "doctor bench",
     "api",
     "page",
@@ -238,7 +238,7 @@ def test_nothing_imports_from_a_test_file() -> None:
 
 
 MEANT_TO_BE_SET = ("os.environ", "tempfile.tempdir")
-MEANS_OF_PATCHING = ("pxd.patches.Patch", "pxd.patches.postpone", "unittest.mock")
+MEANS_OF_PATCHING = ("pxd.patches.Patch", "pxd.patches.defer_package_init", "unittest.mock")
 MUTATORS = ("update", "setdefault", "pop", "append", "insert")
 
 

@@ -105,7 +105,7 @@ def test_memory_where_no_cgroup_can_be_seen(monkeypatch: pytest.MonkeyPatch) -> 
 def test_measured_speeds_are_remembered_for_the_same_machine_only(tmp_path: Path) -> None:
     path = tmp_path / "hardware.json"
     assert hardware.load_cached(path, "here", Device) is None
-    hardware.store(path, "here", DEVICE)
+    hardware.save_cached(path, "here", DEVICE)
     assert hardware.load_cached(path, "here", Device) == DEVICE
     assert hardware.load_cached(path, "elsewhere", Device) is None
     assert path.stat().st_mode & 0o777 == 0o600
@@ -126,7 +126,7 @@ def test_an_old_cache_of_another_shape_is_measured_again(tmp_path: Path) -> None
         tflops: str
 
     path = tmp_path / "hardware.json"
-    hardware.store(path, "here", Older(tflops="fast"))
+    hardware.save_cached(path, "here", Older(tflops="fast"))
     assert hardware.load_cached(path, "here", Device) is None
 
 

@@ -23,21 +23,21 @@ def test_keys_are_made_once_and_private(tmp_path: Path) -> None:
     files = DataFiles(tmp_path)
     os.umask(0o022)
     seed, key = (
-        identity.node_key(files.node_key),
-        identity.read_keyring(files.cluster_key, None).key,
+        identity.load_or_create_node_key(files.node_key),
+        identity.load_or_create_keyring(files.cluster_key, None).key,
     )
     assert len(seed) == len(key) == 32
     assert seed != key
     assert mode(files.node_key) == mode(files.cluster_key) == 0o600
-    assert identity.node_key(files.node_key) == seed
-    assert identity.read_keyring(files.cluster_key, None) == Keyring.first(key)
+    assert identity.load_or_create_node_key(files.node_key) == seed
+    assert identity.load_or_create_keyring(files.cluster_key, None) == Keyring.first(key)
 
 
 def test_a_key_that_others_can_read_is_made_private(tmp_path: Path) -> None:
     path = tmp_path / "node.key"
     path.write_bytes(bytes(32))
     path.chmod(0o644)
-    identity.node_key(path)
+    identity.load_or_create_node_key(path)
     assert mode(path) == 0o600
 
 
@@ -45,7 +45,7 @@ def test_a_damaged_key_is_not_replaced(tmp_path: Path) -> None:
     path = tmp_path / "node.key"
     path.write_bytes(b"short")
     with pytest.raises(IdentityError, match="damaged"):
-        identity.node_key(path)
+        identity.load_or_create_node_key(path)
     assert path.read_bytes() == b"short"
 
 
@@ -69,13 +69,13 @@ def test_a_ticket_is_remembered_and_another_cluster_refused(tmp_path: Path) -> N
     path = tmp_path / "cluster.key"
     first, second = Ticket(b"a" * 32, (ADDRESS,)), Ticket(b"b" * 32, ())
     for ticket in (first, first, None):
-        assert identity.read_keyring(path, ticket) == Keyring.first(b"a" * 32)
+        assert identity.load_or_create_keyring(path, ticket) == Keyring.first(b"a" * 32)
     # As every release before keyrings stored it.
     assert path.read_bytes() == b"a" * 32
     with pytest.raises(IdentityError, match="another cluster"):
-        identity.read_keyring(path, second)
+        identity.load_or_create_keyring(path, second)
     # A cluster of its own that nobody ever joined is no loss.
-    assert identity.read_keyring(path, second, alone=True) == Keyring.first(b"b" * 32)
+    assert identity.load_or_create_keyring(path, second, alone=True) == Keyring.first(b"b" * 32)
 
 
 def ticket_of(ring: Keyring) -> Ticket:
@@ -89,18 +89,18 @@ def test_a_later_ticket_of_the_same_cluster_replaces_the_key_and_an_older_one_do
     rings = [Keyring.first(b"a" * 32)]
     for letter in (b"b", b"c", b"d"):
         rings.append(rings[-1].rotated(letter * 32, 0.0))
-    assert identity.read_keyring(path, ticket_of(rings[0])) == rings[0]
-    later = identity.read_keyring(path, ticket_of(rings[2]))
+    assert identity.load_or_create_keyring(path, ticket_of(rings[0])) == rings[0]
+    later = identity.load_or_create_keyring(path, ticket_of(rings[2]))
     assert (later.key, later.generation, later.cluster) == (b"c" * 32, 2, rings[0].cluster)
-    assert identity.read_keyring(path, None) == later
-    assert identity.read_keyring(path, ticket_of(rings[2])) == later
+    assert identity.load_or_create_keyring(path, None) == later
+    assert identity.load_or_create_keyring(path, ticket_of(rings[2])) == later
     assert caplog.text == ""
     for ticket in (ticket_of(rings[0]), ticket_of(rings[1])):
-        assert identity.read_keyring(path, ticket) == later
+        assert identity.load_or_create_keyring(path, ticket) == later
         # Should this node alone have got a later key, that is the way back.
         assert f"delete {path}" in caplog.text
         caplog.clear()
-    assert identity.read_keyring(path, ticket_of(rings[3])).key == b"d" * 32
+    assert identity.load_or_create_keyring(path, ticket_of(rings[3])).key == b"d" * 32
     assert mode(path) == 0o600
 
 
@@ -110,20 +110,20 @@ def test_keyrings_survive_a_restart_and_damage_is_not_guessed_around(tmp_path: P
     identity.write_keyring(path, ring)
     assert mode(path) == 0o600
     path.chmod(0o640)
-    assert identity.read_keyring(path, None) == ring
+    assert identity.load_or_create_keyring(path, None) == ring
     assert mode(path) == 0o600
     for damage in (b"", b"short", path.read_bytes()[:-9], b'{"key": "\xff"}', b"[" * 100_000):
         path.write_bytes(damage)
         with pytest.raises(IdentityError, match="damaged"):
-            identity.read_keyring(path, None)
+            identity.load_or_create_keyring(path, None)
         assert path.read_bytes() == damage
 
 
 def test_the_previous_key_counts_until_its_time() -> None:
     ring = Keyring.first(b"a" * 32).rotated(b"b" * 32, 100.0)
-    assert (ring.keys(99.9), ring.retired(99.9)) == ((b"b" * 32, b"a" * 32), ())
-    assert (ring.keys(100.0), ring.retired(100.0)) == ((b"b" * 32,), (b"a" * 32,))
-    assert ring.grace(40.0) == 60.0
+    assert (ring.keys(99.9), ring.retired_keys(99.9)) == ((b"b" * 32, b"a" * 32), ())
+    assert (ring.keys(100.0), ring.retired_keys(100.0)) == ((b"b" * 32,), (b"a" * 32,))
+    assert ring.grace_remaining_s(40.0) == 60.0
     assert Keyring.first(b"a" * 32).keys(0.0) == (b"a" * 32,)
 
 
@@ -132,7 +132,7 @@ def test_keyrings_merge_to_the_same_in_any_order(rotations: list[tuple[int, byte
     def merge(rings: list[Keyring]) -> Keyring:
         held = rings[0]
         for ring in rings:
-            held = ring if held.accepts(ring) else held
+            held = ring if held.is_superseded_by(ring) else held
         return held
 
     rings = [Keyring(key=key, generation=number) for number, key in rotations]

@@ -11,7 +11,7 @@ from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.worker_process import open_executor
 from pxd.node import Node
 from pxd.settings import Settings
-from pxd.startup import identify
+from pxd.startup import load_identity
 
 
 async def test_a_disk_that_cannot_be_written_to_is_a_problem_of_the_node(
@@ -22,7 +22,7 @@ async def test_a_disk_that_cannot_be_written_to_is_a_problem_of_the_node(
         [Device(executors=("mlx",))], lambda kind, _: open_executor(kind), tmp_path, nursery
     )
     device = Device(executors=("mlx",))
-    node = Node(settings, identify(settings), [device], executors, nursery)
+    node = Node(settings, load_identity(settings), [device], executors, nursery)
     node.cluster.report_problem("audit", "plan 1.1@x: it makes less of its objective")
     write = identity.write_state
 

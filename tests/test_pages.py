@@ -20,7 +20,7 @@ def test_what_a_page_points_to_exists(page: Path) -> None:
         target = page.parent / (path or page.name)
         assert target.exists(), path
         if anchor:
-            sections = docs.sections_of("", target.read_text())
+            sections = docs.split_sections("", target.read_text())
             assert anchor in {each.anchor for each in sections}, f"{path}#{anchor}"
         if page.parent == ROOT / "pxd/docs":
             assert target.stem in docs.titles(), "only the guides ship with pxd"

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 from pxd.executors.client.environments import is_in_this_environment
-from pxd.patches import Patch, postpone
+from pxd.patches import Patch, defer_package_init
 from tests.patched_names import check
 
 SHOW = """
 import sys
 from pxd import patches
-patches.without_torch()
+patches.hide_torch()
 if len(sys.argv) > 1:
     patches.cache_from_source = lambda _: sys.argv[1]
-    patches.index_transformers()
+    patches.cache_transformers_index()
 from transformers import AutoTokenizer, LlamaConfig, models
 import transformers
 for lazy in (transformers, models):
@@ -71,7 +71,7 @@ def test_a_package_runs_when_a_name_of_it_is_needed(
     (package / "heavy_part.py").write_text("size = 7\n")
     (package / "light_part.py").write_text("size = 1\n")
     monkeypatch.syspath_prepend(tmp_path)
-    postpone("heavy_package", color="red")
+    defer_package_init("heavy_package", color="red")
     import_module("heavy_package.light_part")
     heavy = sys.modules["heavy_package"]
     assert (heavy.light_part.size, heavy.color) == (1, "red")

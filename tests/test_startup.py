@@ -13,7 +13,7 @@ from pxd.cluster.model_choice import latest_choice
 from pxd.cluster.records import ModelChoice
 from pxd.serving.operations.served_models import from_state
 from pxd.settings import Settings, StartupError
-from pxd.startup import identify, tls_context
+from pxd.startup import load_identity, load_tls_context
 
 
 def fill(patch: pytest.MonkeyPatch, number: int = errno.ENOSPC) -> None:
@@ -28,7 +28,7 @@ def test_a_first_start_needs_disk_space_for_the_keys(
 ) -> None:
     fill(monkeypatch)
     with pytest.raises(identity.IdentityError, match=r"No space left on device; .*--data-dir"):
-        identify(Settings(data_dir=tmp_path, name="anna", mdns=False))
+        load_identity(Settings(data_dir=tmp_path, name="anna", mdns=False))
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS])
@@ -36,21 +36,23 @@ def test_a_later_one_needs_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
-    before = identify(settings)
+    before = load_identity(settings)
     fill(monkeypatch, number)
-    after = identify(settings)
-    assert after.unsaved == os.strerror(number)
+    after = load_identity(settings)
+    assert after.save_error == os.strerror(number)
     assert (after.node_seed, after.ring) == (before.node_seed, before.ring)
     assert after.state.incarnation == before.state.incarnation + 1
 
 
 def test_what_was_chosen_alone_gives_way_to_the_choice_of_a_cluster(tmp_path: Path) -> None:
     settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
-    state = msgspec.structs.replace(identify(settings).state, models=(7, "anna", ("tiny",), ()))
+    state = msgspec.structs.replace(
+        load_identity(settings).state, models=(7, "anna", ("tiny",), ())
+    )
     identity.write_state(settings.files.state, state)
-    assert identify(settings).state.models == (7, "anna", ("tiny",), ())
+    assert load_identity(settings).state.models == (7, "anna", ("tiny",), ())
     ticket = str(identity.Ticket(b"k" * 32, ()))
-    joining = identify(msgspec.structs.replace(settings, join=ticket)).state
+    joining = load_identity(msgspec.structs.replace(settings, join=ticket)).state
     alone, theirs = from_state(joining), ModelChoice(1, "ben", ("large",))
     assert latest_choice([alone, None], 10) == alone
     assert latest_choice([alone, theirs], 10) == theirs
@@ -84,4 +86,4 @@ def test_a_certificate_that_cannot_be_used(tmp_path: Path) -> None:
         if content:
             (tmp_path / "cert.pem").write_text(content)
         with pytest.raises(StartupError, match=r"cannot use the certificate .*cert\.pem"):
-            tls_context(settings)
+            load_tls_context(settings)

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 from tests.tiny_configs import CONFIGS, VOCABULARY
 
 __all__ = ["VOCABULARY", "make_in_process", "make_tiny_model", "save_tokenizer"]
@@ -215,6 +215,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    without_torch()
-    index_transformers()
+    hide_torch()
+    cache_transformers_index()
     main()

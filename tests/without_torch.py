@@ -6,10 +6,10 @@ python -m tests.without_torch MODULE [ARGUMENT …]
 import runpy
 import sys
 
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 
 if __name__ == "__main__":
-    without_torch()
-    index_transformers()
+    hide_torch()
+    cache_transformers_index()
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

@@ -171,7 +171,7 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         NoDaemon: The file is unreadable or corrupt.
     """
     files = DataFiles(data_dir)
-    path = files.daemon_elsewhere if _is_owned_by_user(files.daemon_elsewhere) else files.daemon
+    path = files.daemon_fallback if _is_owned_by_user(files.daemon_fallback) else files.daemon
     start = f"pxd start{data_dir_option(data_dir)}"
     try:
         daemon = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)

@@ -28,7 +28,7 @@ from pxd.cli.commands.models import listing, pin, pull, search, settings
 from pxd.cli.commands.node import config, installation, logs, restart, service, start, stop
 from pxd.cli.options import CommandError, PlainHelp, fail, with_examples
 from pxd.cli.other_names import check_known, translated
-from pxd.patches import without_torch
+from pxd.patches import hide_torch
 from pxd.settings import NoHome
 from pxd.views.formats import clean
 
@@ -166,7 +166,7 @@ def main() -> None:
             # A terminal that lacks a character gets a question mark, not a traceback.
             stream.reconfigure(errors="replace")
     # The daemon needs only tokenizers; models run in processes of their own.
-    without_torch()
+    hide_torch()
     try:
         app(prog_name="pxd")
     finally:

@@ -16,7 +16,7 @@ from rich.text import Text
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, fail
 from pxd.cluster.records import StageReport
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.formats import clean, listed
 from pxd.views.progress import Progress
 from pxd.views.status_types import ClusterStatus, NodeView
@@ -196,6 +196,6 @@ def loading(status: ClusterStatus) -> str:
 
 def _format_loading_stage(node: NodeView, stage: StageReport) -> str:
     name = f"{node.name} {node.label(stage.device)}".strip()
-    who = f"{clean(name)} {layer_range(stage.start, stage.end)}"
+    who = f"{clean(name)} {format_layer_range(stage.start, stage.end)}"
     why = f" ({clean(stage.reason)})" if stage.reason else ""
     return f"{who} loading, {stage.progress:.0%}{why}"

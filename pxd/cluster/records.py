@@ -88,7 +88,8 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def carve_out(self) -> int:
-        """The bytes that an integrated GPU has beyond the host's; see `hardware.carve_out`."""
+        """The bytes that an integrated GPU has beyond the host's; see
+        `hardware.estimate_carve_out`."""
         return max(0, self.memory_limit - self.memory) if self.integrated else 0
 
     @property

@@ -14,12 +14,19 @@ DIRECTORY = Path(__file__).parent
 INDEX = "README"
 MAX_TERMS = 12
 MAX_RESULTS = 10
-EXCERPT = 200
+EXCERPT_CHARS = 200
 """The approximate length of a search result's text, in characters."""
 
-_LISTED = re.compile(r"^- \[(.+?)\]\(([\w-]+)\.md\)", re.MULTILINE)
+_INDEX_ENTRY = re.compile(r"^- \[(.+?)\]\(([\w-]+)\.md\)", re.MULTILINE)
 _FENCE_OR_HEADING = re.compile(r"^```.*?^```$|^#+ ([^\n]+)", re.MULTILINE | re.DOTALL)
-_MARKUP = re.compile(r"```\w*|\[(?=[^\]]*\]\()|\]\([^)]*\)|\| ---|[`*|]")
+"""Captures a heading's text. It also matches code blocks, to skip the # comments in them."""
+_MARKUP = re.compile(
+    r"```\w*"  # a code fence
+    r"|\[(?=[^\]]*\]\()"  # the "[" of a link
+    r"|\]\([^)]*\)"  # the "](target)" of a link
+    r"|\| ---"  # the rule below a table's header
+    r"|[`*|]"  # inline code, emphasis, and table cells
+)
 _STOP_WORDS = re.compile("an?|and|are|can|do|does|for|how|i|in|is|it|my|of|on|the|to|use|what")
 
 
@@ -37,7 +44,7 @@ class Section(NamedTuple):
 @cache
 def titles() -> dict[str, str]:
     """Return the guides' titles by topic, in reading order."""
-    return {topic: title for title, topic in _LISTED.findall(read(INDEX))}
+    return {topic: title for title, topic in _INDEX_ENTRY.findall(read(INDEX))}
 
 
 def read(topic: str) -> str:
@@ -51,7 +58,8 @@ def anchor_of(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
-def sections_of(topic: str, markdown: str) -> Iterator[Section]:
+def split_sections(topic: str, markdown: str) -> Iterator[Section]:
+    """Split a guide at its headings."""
     headings = [match for match in _FENCE_OR_HEADING.finditer(markdown) if match[1]]
     ends = [*(match.start() for match in headings[1:]), len(markdown)]
     for heading, end in zip(headings, ends, strict=False):
@@ -68,17 +76,20 @@ def search(query: str) -> list[Section]:
     terms = [_stem(term) for term in query_terms if not _STOP_WORDS.fullmatch(term)][:MAX_TERMS]
     scores: dict[Section, float] = {}
     for term in terms:
-        matches = [section for section, text in _searchable() if re.search(rf"\b{term}", text)]
+        matches = [
+            section for section, text in _build_search_index() if re.search(rf"\b{term}", text)
+        ]
         for section in matches:
             weight = 3 if term in section.heading.lower() else 1
             scores[section] = scores.get(section, 0.0) + weight / len(matches) ** 0.5
     best = sorted(scores, key=lambda section: -scores[section])[:MAX_RESULTS]
-    return [section._replace(text=_excerpt(section.text, terms)) for section in best]
+    return [section._replace(text=_cut_excerpt(section.text, terms)) for section in best]
 
 
 @cache
-def _searchable() -> list[tuple[Section, str]]:
-    sections = (section for topic in titles() for section in sections_of(topic, read(topic)))
+def _build_search_index() -> list[tuple[Section, str]]:
+    """Return every section that has text, with the lowercase string to search in."""
+    sections = (section for topic in titles() for section in split_sections(topic, read(topic)))
     return [
         (section, f"{section.heading} {section.text}".lower())
         for section in sections
@@ -87,13 +98,15 @@ def _searchable() -> list[tuple[Section, str]]:
 
 
 def _stem(term: str) -> str:
+    """Drop an English suffix, so that "sharing" and "shared" both become "shar"."""
     return re.sub(r"(?<=\w{4})(ing|ed|es|e|s)$", "", term)
 
 
-def _excerpt(text: str, terms: list[str]) -> str:
+def _cut_excerpt(text: str, terms: list[str]) -> str:
+    """Cut `text` down to the whole words around the first occurrence of any term."""
     offsets = [text.lower().find(term) for term in terms]
-    first = min((offset for offset in offsets if offset >= 0), default=0)
-    start = text.rfind(" ", 0, max(0, first - EXCERPT // 3)) + 1
-    end = text.find(" ", start + EXCERPT)
+    first_match = min((offset for offset in offsets if offset >= 0), default=0)
+    start = text.rfind(" ", 0, max(0, first_match - EXCERPT_CHARS // 3)) + 1
+    end = text.find(" ", start + EXCERPT_CHARS)
     excerpt = f"{text[start:end]} …" if end >= 0 else text[start:]
     return f"… {excerpt}" if start else excerpt

@@ -3,7 +3,7 @@
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views import formats
 from pxd.views.status_text import model_sentence, model_sentence_with_reason, node_state
 from pxd.views.status_types import ModelView
@@ -66,7 +66,7 @@ def models(facts: Facts) -> list[Finding]:
     results = [_check_model(view) for view in facts.status.models]
     for stage in facts.own_record.stages:
         if stage.state in ("failed", "relinking", "restarting"):
-            layers = layer_range(stage.start, stage.end)
+            layers = format_layer_range(stage.start, stage.end)
             text = f"layers {layers} of {stage.model} here: {stage.state}"
             if stage.reason:
                 text += f" ({stage.reason})"

@@ -16,7 +16,7 @@ from pxd.executors.client.executor_choice import missing_for_images
 from pxd.executors.client.unusable_gpu import ADD_LLAMA_CPP, explain_unused
 from pxd.executors.protocol import ExecutorError
 from pxd.install_advice import how_to_add
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.formats import gib
 from pxd.views.speeds import device_speed
 
@@ -126,7 +126,9 @@ def several_devices(record: NodeRecord) -> list[Finding]:
     lost = []
     for index, (label, device) in enumerate(zip(labels, record.devices, strict=True)):
         stages = (stage for stage in record.stages if stage.device == index)
-        held = ", ".join(f"{stage.model} {layer_range(stage.start, stage.end)}" for stage in stages)
+        held = ", ".join(
+            f"{stage.model} {format_layer_range(stage.start, stage.end)}" for stage in stages
+        )
         # A spare device is the last resort for every model format that it can run.
         is_spare = all(
             record.is_fallback_cpu(index, gguf)

@@ -5,13 +5,13 @@ from pathlib import Path
 
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.process.sandbox import VARIABLE, is_turned_off, landlock_version, system_paths
+from pxd.process.sandbox import ENV_VAR, is_turned_off, landlock_version, system_paths
 
 
 def sandbox(data_dir: Path) -> list[Finding]:
     no_sandbox = "models are read without a sandbox"
     if is_turned_off():
-        return [findings.note("sandbox", f"{no_sandbox}: {VARIABLE} is off", f"unset {VARIABLE}")]
+        return [findings.note("sandbox", f"{no_sandbox}: {ENV_VAR} is off", f"unset {ENV_VAR}")]
     version = landlock_version()
     if not version:
         remedy = "use Linux 5.13 or later, with landlock in the kernel's option `lsm`"

@@ -14,7 +14,7 @@ from pxd.executors.kv_cache.offload_thread import Report
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.torch.patches import without_compiler
 from pxd.install_advice import how_to_add
-from pxd.patches import with_torch
+from pxd.patches import unhide_torch
 from pxd.process.lean_imports import import_quickly
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
@@ -66,7 +66,7 @@ class Backend:
             return self
         if not kind.encoders:
             raise ModelRefused(f"pxd runs no encoders on {kind.title}")
-        if not with_torch():
+        if not unhide_torch():
             raise ModelRefused(
                 f"{kind.title} has no code for {family} encoders, but PyTorch has: "
                 f"{how_to_add('torch')}, then run `pxd restart`"

@@ -18,6 +18,6 @@ stream handler ends them, a stranger can fill their inbound slots for good, some
 unbounded, and they do not notice a dead peer.
 """
 
-from pxd.patches import postpone_libp2p
+from pxd.patches import defer_libp2p_imports
 
-postpone_libp2p()
+defer_libp2p_imports()

@@ -14,7 +14,7 @@ import msgspec
 
 from pxd.cluster.records import StageReport
 from pxd.page.model_list import DiskItem, ModelListItem, disk_items, model_items
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.events import EventLine, event_lines
 from pxd.views.formats import (
@@ -330,7 +330,7 @@ class _Builder:
             size=stage.end - stage.start,
             name=self._name(node.id),
             layers=", ".join(
-                filter(None, (layer_range(stage.start, stage.end), format_shard(stage)))
+                filter(None, (format_layer_range(stage.start, stage.end), format_shard(stage)))
             ),
             hue=self._hues[node.id],
             state=_segment_state(stage.state),

@@ -85,7 +85,7 @@ class MarkdownRenderer:
                 return self._idle.pop()
             if self._server is None:
                 threading.Thread(target=self._end_when_idle, daemon=True).start()
-            if self._server is None or self._server.ended:
+            if self._server is None or self._server.has_exited:
                 self._server = ForkServer("pxd.page.markdown_worker")
             return FrameSocket(self._server.fork(), msgspec.msgpack.Decoder(Rendered), FRAMES)
 

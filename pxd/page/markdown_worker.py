@@ -12,7 +12,7 @@ import msgspec
 
 from pxd.page.markdown import render, render_guide
 from pxd.page.markdown_process import FRAMES, Rendered, Style
-from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import WireError
 
@@ -33,7 +33,7 @@ def main(descriptor: int) -> None:
         with suppress(MemoryError, WireError):
             while True:
                 (text, style), _ = frames.receive()
-                kill_after(RENDER_S + len(text) / CHARACTERS_PER_S)
+                set_cpu_time_alarm(RENDER_S + len(text) / CHARACTERS_PER_S)
                 if style == "guide":
                     frames.send(Rendered(render_guide(text), "", len(text)))
                 else:

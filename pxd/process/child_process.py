@@ -33,7 +33,7 @@ READ_AHEAD_BYTES = 64 << 10
 STDERR_LINES = 20
 STDERR_LINE_CHARACTERS = 1000
 
-_SECRETS = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "PXD_API_KEY", "PXD_JOIN")
+_SECRET_VARIABLES = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "PXD_API_KEY", "PXD_JOIN")
 _STACK_DUMP = re.compile("Fatal Python error: (Aborted|Segmentation|Bus error|Illegal|Floating)")
 """The first line of what `faulthandler` prints."""
 _SIGNAL_HINTS: dict[int, str] = {
@@ -52,8 +52,8 @@ class ChildProcess:
         self._process = process
         self.stream = trio.SocketStream(trio.socket.from_stdlib_socket(connection))
         self._read_buffer = bytearray()
-        self._reaped = False
-        self._output = _LineTail(f"{label} {process.pid}")
+        self._is_reaped = False
+        self._output = _OutputLogger(f"{label} {process.pid}")
 
     @classmethod
     async def start(
@@ -94,7 +94,7 @@ class ChildProcess:
         await self.stream.send_all(data[sent:])
 
     async def read_exactly(self, size: int) -> bytearray:
-        """Read `size` bytes, and more in advance to save system calls. Raises `EOFError`."""
+        """Read exactly `size` bytes, buffered to save system calls. Raises `EOFError`."""
         while len(self._read_buffer) < min(size, READ_AHEAD_BYTES):
             await trio.lowlevel.wait_readable(self.socket)
             with suppress(BlockingIOError):
@@ -120,7 +120,7 @@ class ChildProcess:
         return data
 
     @property
-    def resident(self) -> int:
+    def resident_bytes(self) -> int:
         """Bytes of memory that the process uses now; 0 once it has ended."""
         try:
             return int(psutil.Process(self.pid).memory_info().rss)
@@ -137,10 +137,10 @@ class ChildProcess:
         return status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
 
     @property
-    def signal(self) -> int:
-        """The number of the signal that ended the process; 0 if none did."""
-        # A process that signal N has ended has the return code -N.
-        return max(0, -(self._process.returncode or 0))
+    def exit_signal(self) -> int | None:
+        """The number of the signal that ended the process, if one did."""
+        code = self._process.returncode
+        return -code if code is not None and code < 0 else None
 
     @property
     def exit_code(self) -> int | None:
@@ -148,24 +148,24 @@ class ChildProcess:
 
     @property
     def exit_reason(self) -> str:
-        return _exit_reason(self._process.returncode)
+        return _describe_exit_code(self._process.returncode)
 
     @property
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         return self._process.returncode is not None
 
     async def wait(self) -> None:
         await self._process.wait()
 
     def kill(self) -> None:
-        if not self.ended:
+        if not self.has_exited:
             self._process.kill()
 
     async def reap(self) -> None:
         """Kill the process if it still runs, and collect its last output; safe to call twice."""
-        if self._reaped:
+        if self._is_reaped:
             return
-        self._reaped = True
+        self._is_reaped = True
         self.kill()
         with trio.move_on_after(REAP_TIMEOUT_S):
             await self._process.wait()
@@ -175,14 +175,14 @@ class ChildProcess:
                 await self._process.stdout.aclose()
         await self.stream.aclose()
 
-    def explain(self, reason: str = "") -> str:
+    def describe_exit(self, reason: str = "") -> str:
         """Say why a reaped process ended: `reason` or its exit code, and its last output."""
         reason = reason or self.exit_reason
         lines = self._output.finish()
         return f"{reason}; its last output: {' | '.join(lines)}" if lines else reason
 
 
-class _LineTail:
+class _OutputLogger:
     """Splits output into lines, logs them, and keeps those that may say why the process ends."""
 
     def __init__(self, prefix: str) -> None:
@@ -190,7 +190,7 @@ class _LineTail:
         self._partial_line = b""
         self._level = logging.INFO
         self._lines: deque[str] = deque(maxlen=STDERR_LINES)
-        self._last_activity = ""
+        self._last_routine_line = ""
         self._is_dumping = False
         """Whether a stack dump has begun. No later line is kept."""
 
@@ -202,19 +202,19 @@ class _LineTail:
         for line in lines:
             text = line.decode(errors="replace").strip()[:STDERR_LINE_CHARACTERS]
             if text:
-                self._keep(text)
+                self._keep_for_crash_report(text)
                 self._log(text)
 
-    def _keep(self, text: str) -> None:
+    def _keep_for_crash_report(self, text: str) -> None:
         """Keep a line if it may explain a crash.
 
-        Reports are cut short, so neither routine lines nor a stack dump may bury the reason.
+        A crash report has limited space, so routine log lines and stack dumps are left out.
         """
         if self._is_dumping or _STACK_DUMP.match(text):
             self._is_dumping = True
         elif text.startswith(("INFO ", "WARNING ")):
             # The process was still working, so earlier output does not explain its end.
-            self._last_activity = text
+            self._last_routine_line = text
             self._lines.clear()
         else:
             self._lines.append(text)
@@ -234,12 +234,12 @@ class _LineTail:
         """Return the lines that may explain the exit, or else the last routine line."""
         # Complete a last line that has no newline.
         self.add(b"\n")
-        if self._last_activity and not self._lines:
-            return [self._last_activity]
+        if self._last_routine_line and not self._lines:
+            return [self._last_routine_line]
         return list(self._lines)
 
 
-def _exit_reason(code: int | None) -> str:
+def _describe_exit_code(code: int | None) -> str:
     if code is None:
         return "it cannot be killed; the system does not release it"
     if code >= 0:
@@ -255,19 +255,18 @@ def worker_environment() -> dict[str, str]:
     inherited = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     python_path = [str(PACKAGE_ROOT), *inherited]
     environment = {
-        **{name: value for name, value in os.environ.items() if name not in _SECRETS},
+        **{name: value for name, value in os.environ.items() if name not in _SECRET_VARIABLES},
         "PYTHONPATH": os.pathsep.join(python_path),
         "HF_HUB_OFFLINE": "1",
         "HF_TOKEN_PATH": os.devnull,
-        # tiktoken would keep vocabularies among the temporary files, by their paths alone.
+        # tiktoken would cache vocabularies in the temporary directory, keyed only by their path.
         "TIKTOKEN_CACHE_DIR": "",
         # ggml would print a backtrace ahead of the message of an uncaught exception.
         "GGML_NO_BACKTRACE": "1",
         "TRANSFORMERS_VERBOSITY": "error",
         "TOKENIZERS_PARALLELISM": "false",
-        # How long PyTorch's threads wait for each other at full speed. By default it is so long
-        # that several nodes on one machine keep each other from computing. With much less, they
-        # fall asleep between the products of one token.
+        # How long PyTorch's OpenMP threads spin before they sleep. The default starves other nodes
+        # on this machine. With a much lower value, they sleep between the matmuls of one token.
         "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", "30000"),
     }
     try:

@@ -1,8 +1,8 @@
 """Watches and limits the compilers that an executor starts for its kernels.
 
 GPU engines compile kernels when they first need them. That takes much memory, and makes the
-executor process look hung. `limit_jobs` bounds the memory, and `CompilerWatch` shows that there is
-progress.
+executor process look hung. `limit_compile_jobs` bounds the memory, and `CompilerWatch` shows that
+there is progress.
 """
 
 import os
@@ -12,24 +12,26 @@ import psutil
 
 from pxd import hardware
 
-JOB_BYTES = 8 << 30
+BYTES_PER_JOB = 8 << 30
 """The memory that nvcc needs for the largest of FlashInfer's MoE kernels."""
 _COMPILER_NAMES = frozenset(
     {"cc1", "cc1plus", "cicc", "clang", "clang++", "cudafe++", "nvcc", "ptxas"}
 )
 _JOBS_VARIABLE = "MAX_JOBS"
 _USERS_JOBS = os.environ.get(_JOBS_VARIABLE)
-"""Read at import, before `limit_jobs` overwrites the variable."""
+"""Read at import, before `limit_compile_jobs` overwrites the variable."""
 
 
-def limit_jobs(coming: int = 0) -> None:
+def limit_compile_jobs(reserved_bytes: int = 0) -> None:
     """Limit SGLang and FlashInfer to as many parallel compilers as fit into free memory.
 
-    By default they run one per core. `coming` is the bytes that are about to be allocated for
+    By default they run one per core. `reserved_bytes` are about to be allocated for
     something else. A `MAX_JOBS` that the user has set wins.
     """
-    num_fitting = (hardware.memory_available() - coming) // JOB_BYTES
-    os.environ[_JOBS_VARIABLE] = _USERS_JOBS or str(max(1, min(num_fitting, os.cpu_count() or 1)))
+    num_fitting = (hardware.memory_available() - reserved_bytes) // BYTES_PER_JOB
+    num_cores = os.cpu_count() or 1
+    num_jobs = max(1, min(num_fitting, num_cores))
+    os.environ[_JOBS_VARIABLE] = _USERS_JOBS or str(num_jobs)
 
 
 class CompilerWatch:
@@ -41,7 +43,7 @@ class CompilerWatch:
         self._cpu_seconds: dict[int, float] = {}
         """The CPU time of each compiler at the last check, by process id."""
 
-    def have_worked(self) -> bool:
+    def poll_progress(self) -> bool:
         """Return whether a compiler has started or used CPU time since the last call."""
         before = self._cpu_seconds
         self._cpu_seconds = {}
@@ -55,7 +57,7 @@ class CompilerWatch:
         return any(seconds != before.get(pid) for pid, seconds in self._cpu_seconds.items())
 
     def kill(self) -> None:
-        """End the descendants that `have_worked` last saw. They would outlive their parent."""
+        """End the descendants that `poll_progress` last saw. They would outlive their parent."""
         for process in self._descendants:
             with suppress(psutil.Error):
                 process.kill()

@@ -20,7 +20,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 
-from pxd.process.worker_socket import limit_time
+from pxd.process.worker_socket import limit_cpu_time
 
 PID = struct.Struct(">I")
 TIMEOUT_S = 25.0
@@ -34,7 +34,7 @@ def serve_forks(connection: socket.socket, work: Callable[[socket.socket], None]
     # The system then reaps the workers.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     # Lift any limit on CPU time, since the server runs indefinitely.
-    limit_time(None)
+    limit_cpu_time(None)
     # A collection in a worker would copy every page that holds an object.
     gc.freeze()
     with suppress(ConnectionError):
@@ -61,7 +61,7 @@ def _run_worker(work: Callable[[socket.socket], None], connection: socket.socket
         os._exit(0)
 
 
-def kill_after(seconds: float) -> None:
+def set_cpu_time_alarm(seconds: float) -> None:
     """Have the system end this process after `seconds` more of processor time, whatever it runs."""
     signal.setitimer(signal.ITIMER_PROF, seconds)
 
@@ -85,13 +85,13 @@ class ForkServer:
                 stdout=subprocess.DEVNULL,
                 env=worker_environment(),
             )
-        self._end = weakref.finalize(self, _end, self._process, self.connection)
+        self._kill_server = weakref.finalize(self, _kill_server, self._process, self.connection)
         """Kills the server: when called, when this object is collected, or at exit."""
         self._fork_lock = threading.Lock()
         """Held from a request to its reply, so that threads do not read each other's replies."""
 
     @property
-    def ended(self) -> bool:
+    def has_exited(self) -> bool:
         return self._process.poll() is not None
 
     def fork(self) -> socket.socket:
@@ -107,12 +107,12 @@ class ForkServer:
                     raise ConnectionError("the fork server has ended")
             except OSError:
                 ours.close()
-                self._end()
+                self._kill_server()
                 raise
         return ours
 
 
-def _end(process: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
+def _kill_server(process: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
     connection.close()
     process.kill()
     process.wait()

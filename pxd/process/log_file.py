@@ -20,10 +20,12 @@ MAX_BYTES = 4 << 20
 """The size limit of the log file, and of its rotated copy."""
 CHUNK_BYTES = 128 << 10
 MAX_LINES = 1_000_000
+_NO_FILE = 0
+"""The id of a missing file. It is also the checksum of an empty one."""
 
 
 class LogFileHandler(logging.Handler):
-    """Appends to `path`. Lines that the disk does not take are counted, and nothing else fails."""
+    """Appends to `path`. On a full disk it drops lines, and later logs how many."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -47,13 +49,10 @@ class LogFileHandler(logging.Handler):
     def _append(self, data: bytes) -> None:
         with open(self._path, "a+b", buffering=0, opener=_open_private) as file:
             if file.tell() + len(data) > MAX_BYTES:
-                # Without space for the copy, new lines are worth more than old ones.
-                with (
-                    contextlib.suppress(OSError),
-                    open(_rotated_path(self._path), "wb", opener=_open_private) as copy,
-                ):
-                    _, tail = _read_tail(self._path)
-                    copy.write(tail)
+                # If the disk has no space for the copy, drop the old lines rather than the new
+                # ones.
+                with contextlib.suppress(OSError):
+                    _copy_to_rotated_file(self._path)
                 file.truncate(0)
             size = file.seek(0, os.SEEK_END)
             if file.write(data) < len(data):
@@ -65,11 +64,11 @@ class LogFileHandler(logging.Handler):
 class LogPosition(msgspec.Struct, frozen=True):
     """A position in the log.
 
-    `file` identifies the file by a checksum of its first line, which survives a rotation. It is 0
-    for an empty or missing file. `offset` is in bytes.
+    `file` identifies the file by a checksum of its first line, which survives a rotation.
+    `offset` is in bytes.
     """
 
-    file: int = 0
+    file: int = _NO_FILE
     offset: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)] = 0
 
 
@@ -92,23 +91,25 @@ def read_log(path: Path, query: LogQuery) -> LogChunk:
     """Read up to `CHUNK_BYTES`. A missing file counts as empty. Raises `OSError`."""
     start = query.after or _find_last_lines(path, query.last)
     current_file_id = _read_file_id(path)
-    if (
-        start.file
-        and start.file != current_file_id
-        and start.file == _read_file_id(_rotated_path(path))
-    ):
+    if start.file == current_file_id:
+        return _read_chunk(path, start)
+    if start.file != _NO_FILE and start.file == _read_file_id(_rotated_path(path)):
         # The position is in the rotated copy. Finish that, then go on with the current file.
         chunk = _read_chunk(_rotated_path(path), start)
         end = chunk.end if chunk.more else LogPosition(current_file_id)
         return LogChunk(chunk.text, end, more=True)
-    if start.file != current_file_id:
-        # The position's file no longer exists, so start at the top of the current one.
-        start = LogPosition(current_file_id)
-    return _read_chunk(path, start)
+    # The position's file no longer exists, so start at the top of the current one.
+    return _read_chunk(path, LogPosition(current_file_id))
 
 
 def _rotated_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.1")
+
+
+def _copy_to_rotated_file(path: Path) -> None:
+    with open(_rotated_path(path), "wb", opener=_open_private) as copy:
+        _, tail = _read_tail(path)
+        copy.write(tail)
 
 
 def _open_private(path: str, flags: int) -> int:
@@ -116,10 +117,10 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _read_file_id(path: Path) -> int:
-    """Return the checksum of the file's first line; 0 for an empty or missing file."""
+    """Return the checksum of the file's first line, or `_NO_FILE`."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         return zlib.crc32(file.readline(256))
-    return 0
+    return _NO_FILE
 
 
 def _read_tail(path: Path) -> tuple[int, bytes]:

@@ -18,7 +18,7 @@ from pxd.process.log_file import MAX_BYTES, LogFileHandler
 from pxd.settings import LAUNCHD_LABEL, LogLevel
 
 BURST = 100.0
-REQUESTS = "pxd.requests"
+REQUEST_LOGGER = "pxd.requests"
 """The logger of `pxd start --log-requests`. It is exempt from the rate limit."""
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
@@ -34,10 +34,10 @@ _SECRET = re.compile(
 )
 
 _node_names: Callable[[], Mapping[str, str]] = dict
-"""Returns the nodes' names by peer id; none until `name_nodes` is called."""
+"""Returns the nodes' names by peer id; none until `set_node_name_lookup` is called."""
 
 
-def name_nodes(names: Callable[[], Mapping[str, str]]) -> None:
+def set_node_name_lookup(names: Callable[[], Mapping[str, str]]) -> None:
     """From now on, ask `names` for the nodes' names by peer id. Any thread may call it."""
     global _node_names
     _node_names = names
@@ -46,7 +46,9 @@ def name_nodes(names: Callable[[], Mapping[str, str]]) -> None:
 def _redact_and_name_nodes(text: str) -> str:
     """Hide secrets, and replace each peer id with the node's name or else the id's suffix."""
     text = _SECRET.sub("[hidden]", text)
-    names = _node_names() if _PEER_ID.search(text) or _EPOCH_LEADER.search(text) else {}
+    if not (_PEER_ID.search(text) or _EPOCH_LEADER.search(text)):
+        return text
+    names = _node_names()
     names_by_suffix = {peer[-6:]: name for peer, name in names.items()}
     text = _EPOCH_LEADER.sub(lambda match: names_by_suffix.get(match[0], match[0]), text)
     return _PEER_ID.sub(lambda peer: names.get(peer[0]) or f"~{peer[0][-5:]}", text)
@@ -60,17 +62,17 @@ def _escape_unprintable(text: str) -> str:
 class TextFormatter(logging.Formatter):
     """Formats a line as `2026-11-21 10:00:30.123 WARNING pxd.node: message`.
 
-    With `watched`, for a terminal, the format is `10:00:30 message`. A traceback follows, indented.
+    For a terminal, the format is `10:00:30 message`. A traceback follows, indented.
     """
 
     default_msec_format = "%s.%03d"
 
-    def __init__(self, *, watched: bool = False) -> None:
+    def __init__(self, *, is_terminal: bool = False) -> None:
         super().__init__()
-        self._watched = watched
+        self._is_terminal = is_terminal
 
     def format(self, record: logging.LogRecord) -> str:
-        if self._watched:
+        if self._is_terminal:
             level = f"{record.levelname.lower()}: " if record.levelno != logging.INFO else ""
             prefix = f"{self.formatTime(record, '%H:%M:%S')} {level}"
         else:
@@ -87,24 +89,24 @@ class LogRateLimiter(logging.Filter):
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
         self._clock = clock
-        self._allowances: dict[tuple[str, int], TokenBucket] = {}
-        self._withheld: Counter[tuple[str, int]] = Counter()
+        self._buckets: dict[tuple[str, int], TokenBucket] = {}
+        self._num_suppressed: Counter[tuple[str, int]] = Counter()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if record.name == REQUESTS:
+        if record.name == REQUEST_LOGGER:
             return True
         call_site = (record.pathname, record.lineno)
-        allowance = self._allowances.setdefault(call_site, TokenBucket(1.0, BURST))
-        if not allowance.take(self._clock()):
-            self._withheld[call_site] += 1
+        bucket = self._buckets.setdefault(call_site, TokenBucket(1.0, BURST))
+        if not bucket.take(self._clock()):
+            self._num_suppressed[call_site] += 1
             return False
-        if withheld := self._withheld.pop(call_site, 0):
-            record.msg = f"{record.getMessage()} [{withheld} more like it not shown]"
+        if num_suppressed := self._num_suppressed.pop(call_site, 0):
+            record.msg = f"{record.getMessage()} [{num_suppressed} more like it not shown]"
             record.args = ()
         return True
 
 
-class _Outputs(logging.Handler):
+class _TeeHandler(logging.Handler):
     """Writes to stderr and, once there is one, to the log file."""
 
     def __init__(self) -> None:
@@ -115,7 +117,7 @@ class _Outputs(logging.Handler):
         self.stderr_is_file = False
         """Whether stderr is the log file itself, so that writing to both would double each line."""
         self._stderr = logging.StreamHandler(sys.stderr)
-        self._stderr.setFormatter(TextFormatter(watched=sys.stderr.isatty()))
+        self._stderr.setFormatter(TextFormatter(is_terminal=sys.stderr.isatty()))
         self._in_launchd = os.environ.get("XPC_SERVICE_NAME") == LAUNCHD_LABEL
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -137,9 +139,11 @@ def set_up(level: LogLevel = "info") -> None:
     Libraries never log below warnings, because their debug output has keys and request bodies.
     """
     level_number = logging.getLevelNamesMapping()[level.upper()]
-    logging.basicConfig(handlers=[_Outputs()], level=max(level_number, logging.WARNING), force=True)
+    logging.basicConfig(
+        handlers=[_TeeHandler()], level=max(level_number, logging.WARNING), force=True
+    )
     logging.getLogger("pxd").setLevel(level_number)
-    logging.getLogger(REQUESTS).setLevel(logging.INFO)
+    logging.getLogger(REQUEST_LOGGER).setLevel(logging.INFO)
     # zeroconf logs a stack for every packet sent to an interface that went away.
     logging.getLogger("zeroconf").setLevel(logging.ERROR)
     logging.captureWarnings(capture=True)
@@ -147,21 +151,21 @@ def set_up(level: LogLevel = "info") -> None:
 
 def add_log_file(path: Path) -> None:
     """Write the log of `set_up` to `path`, too, for `pxd logs`."""
-    for outputs in _installed_outputs():
-        outputs.file = LogFileHandler(path)
-        outputs.file.setFormatter(outputs.formatter)
+    for handler in _find_tee_handlers():
+        handler.file = LogFileHandler(path)
+        handler.file.setFormatter(handler.formatter)
         with contextlib.suppress(OSError):  # There is no such file yet.
-            outputs.stderr_is_file = os.path.samestat(os.fstat(sys.stderr.fileno()), path.stat())
+            handler.stderr_is_file = os.path.samestat(os.fstat(sys.stderr.fileno()), path.stat())
 
 
 def log_fatal(message: str, error: BaseException | None = None) -> None:
     """Write the error that ends the daemon to the log file. The caller prints it on stderr."""
     trace = (type(error), error, error.__traceback__) if error else None
-    for outputs in _installed_outputs():
-        if outputs.file and not outputs.stderr_is_file:
+    for handler in _find_tee_handlers():
+        if handler.file and not handler.stderr_is_file:
             record = logging.LogRecord("pxd.node", logging.ERROR, "", 0, message, None, trace)
-            outputs.file.handle(record)
+            handler.file.handle(record)
 
 
-def _installed_outputs() -> Iterator[_Outputs]:
-    return (handler for handler in logging.getLogger().handlers if isinstance(handler, _Outputs))
+def _find_tee_handlers() -> Iterator[_TeeHandler]:
+    return (handler for handler in logging.getLogger().handlers if isinstance(handler, _TeeHandler))

@@ -1,6 +1,6 @@
 """Measures the memory of this process, and returns to the system what it no longer needs.
 
-glibc's malloc keeps freed blocks in its heap for reuse, here called the *pool*. Blocks that it got
+glibc's malloc keeps freed blocks in its heap for reuse. Blocks that it got
 with mmap go back to the system at once. Most of this module does nothing with another C library.
 """
 
@@ -20,19 +20,24 @@ _IS_GLIBC = hasattr(_LIBC, "malloc_trim")
 _M_TRIM_THRESHOLD = -1  # Shrink the heap once this many bytes at its top are free; -1 for never.
 _M_MMAP_THRESHOLD = -3  # Use mmap for blocks of at least this many bytes.
 _M_MMAP_MAX = -4  # Use mmap for at most this many blocks.
-_POOLED = {_M_TRIM_THRESHOLD: 64 << 20, _M_MMAP_THRESHOLD: 32 << 20, _M_MMAP_MAX: 1 << 16}
+_STEADY_STATE_OPTIONS = {
+    _M_TRIM_THRESHOLD: 64 << 20,
+    _M_MMAP_THRESHOLD: 32 << 20,
+    _M_MMAP_MAX: 1 << 16,
+}
 """The options that glibc converges on by itself in a process that frees large blocks."""
 
 _UNCHANGED_LIBRARY = re.compile(
-    rb"^(\w+)-(\w+) r-[-x]p .*\.so[.\d]*\n(?:[A-Z].*\n)*?"
-    rb"Anonymous: +0 kB\n(?:[A-Z].*\n)*?Swap: +0 kB$",
+    rb"^(\w+)-(\w+) r-[-x]p .*\.so[.\d]*\n"  # 7f10a000-7f10c000 r-xp ... /usr/lib/libm.so.6
+    rb"(?:[A-Z].*\n)*?Anonymous: +0 kB\n"
+    rb"(?:[A-Z].*\n)*?Swap: +0 kB$",
     re.MULTILINE,
 )
 """Matches a read-only mapping of a library in smaps, and captures its start and end address. With
 no anonymous or swapped pages it equals the file, so dropping its pages loses nothing."""
 
 
-def resident() -> int:
+def resident_bytes() -> int:
     """Return the bytes that this process has in memory; on Linux without mapped files."""
     info = psutil.Process().memory_info()
     return int(info.rss - getattr(info, "shared", 0))
@@ -60,36 +65,36 @@ def release() -> None:
 
 
 @contextmanager
-def unpooled() -> Iterator[None]:
+def free_large_blocks_eagerly() -> Iterator[None]:
     """Make glibc release large blocks as soon as they are freed, within a `with` block.
 
     Converting weights would otherwise fragment the heap by up to half their size. This is not the
-    default, because steps are faster with a pool.
+    default, because steps are faster when they reuse heap memory.
     """
     with _malloc_options({_M_MMAP_THRESHOLD: 128 << 10}):
         yield
 
 
-def peak_bytes(run: Callable[[], None]) -> int:
+def measure_peak_bytes(run: Callable[[], None]) -> int:
     """Call `run` and return its peak temporary memory, with fragmentation; 0 without glibc."""
     trim()
     # With these options glibc releases nothing, so the final size is the peak.
     with _malloc_options({_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1}):
         run()
-        peak = resident()
+        peak = resident_bytes()
     trim()
-    return max(0, peak - resident()) if _IS_GLIBC else 0
+    return max(0, peak - resident_bytes()) if _IS_GLIBC else 0
 
 
 @contextmanager
 def _malloc_options(options: Mapping[int, int]) -> Iterator[None]:
-    """Set `options` within a `with` block, and `_POOLED` after it: glibc cannot report old
-    values."""
+    """Set `options` within a `with` block, and `_STEADY_STATE_OPTIONS` after it: glibc cannot
+    report old values."""
     _set_malloc_options(options)
     try:
         yield
     finally:
-        _set_malloc_options(_POOLED)
+        _set_malloc_options(_STEADY_STATE_OPTIONS)
 
 
 def _set_malloc_options(options: Mapping[int, int]) -> None:

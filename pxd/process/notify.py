@@ -16,7 +16,7 @@ from pxd.settings import SERVICE_ADDRESS, DataFiles
 log = logging.getLogger("pxd.node")
 
 
-def notify(state: str) -> bool:
+def notify_systemd(state: str) -> bool:
     """Send `state`, such as ``READY=1``, as systemd's sd_notify does; False if nobody listens."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address or address[0] not in "@/":
@@ -31,24 +31,14 @@ def notify(state: str) -> bool:
 
 
 @contextlib.contextmanager
-def announced(files: DataFiles, url: str, token: str) -> Iterator[None]:
+def publish_daemon_address(files: DataFiles, url: str, token: str) -> Iterator[None]:
     """Publish the daemon's URL and token to other pxd commands within a `with` block.
 
     They go into a file in the data directory, or among the system's temporary files if that is not
     writable.
     """
     content = {"pid": os.getpid(), "http": url, "started": time.time(), "token": token}
-    with contextlib.suppress(OSError):  # left by a killed process, or another user's
-        files.daemon_elsewhere.unlink()
-    written_path = None
-    for path in (files.daemon, files.daemon_elsewhere):
-        try:
-            write_private(path, msgspec.json.encode(content))
-        except OSError as error:
-            log.warning("cannot write %s, where other pxd commands look for this: %s", path, error)
-        else:
-            written_path = path
-            break
+    written_path = _write_daemon_file(files, msgspec.json.encode(content))
     if runtime_directory := os.environ.get("RUNTIME_DIRECTORY"):
         # systemd sets this for a system-wide service. Other users get the URL, but not the token.
         address_file = Path(runtime_directory) / SERVICE_ADDRESS.name
@@ -60,3 +50,17 @@ def announced(files: DataFiles, url: str, token: str) -> Iterator[None]:
         if written_path:
             with contextlib.suppress(OSError):  # A leftover file names a process that has ended.
                 written_path.unlink()
+
+
+def _write_daemon_file(files: DataFiles, data: bytes) -> Path | None:
+    """Write `data` to the first location that is writable, and return that path."""
+    with contextlib.suppress(OSError):  # left by a killed process, or another user's
+        files.daemon_fallback.unlink()
+    for path in (files.daemon, files.daemon_fallback):
+        try:
+            write_private(path, data)
+        except OSError as error:
+            log.warning("cannot write %s, where other pxd commands look for this: %s", path, error)
+        else:
+            return path
+    return None

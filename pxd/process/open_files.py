@@ -2,16 +2,16 @@
 
 import resource
 
-WANTED = 65536
+TARGET_LIMIT = 65536
 MACOS_MAX = 10240
 """The maximum that macOS accepts if the hard limit is infinite (OPEN_MAX)."""
 
-RESERVED = 96
+RESERVED_DESCRIPTORS = 96
 """Descriptors set aside for the daemon itself: libraries, state, executors, listening sockets."""
 MIN_CONNECTIONS = 8
 """Each kind gets this many connections, however low the limit is."""
 ALL_CONNECTIONS = 5120
-"""The maxima of HTTP, libp2p and data channels together."""
+"""The sum of the connection limits for HTTP, libp2p and data channels."""
 
 
 def raise_limit() -> None:
@@ -21,7 +21,7 @@ def raise_limit() -> None:
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     # Stop at the first limit that the system accepts.
-    for limit in (WANTED, MACOS_MAX):
+    for limit in (TARGET_LIMIT, MACOS_MAX):
         wanted = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
         if soft == resource.RLIM_INFINITY or soft >= wanted:
             return
@@ -32,7 +32,7 @@ def raise_limit() -> None:
         return
 
 
-def connections_allowed(maximum: int) -> int:
+def scale_connection_limit(maximum: int) -> int:
     """Return how many connections of one kind are allowed, at most `maximum`.
 
     HTTP, libp2p and data channels share the unreserved descriptors in proportion to their maxima.
@@ -40,5 +40,5 @@ def connections_allowed(maximum: int) -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return maximum
-    share = (soft - RESERVED) * maximum // ALL_CONNECTIONS
+    share = (soft - RESERVED_DESCRIPTORS) * maximum // ALL_CONNECTIONS
     return min(maximum, max(MIN_CONNECTIONS, share))

@@ -21,11 +21,11 @@ from pathlib import Path
 import pxd
 from pxd.process import scratch
 
-VARIABLE = "PXD_SANDBOX"
+ENV_VAR = "PXD_SANDBOX"
 """The environment variable that turns the sandbox off, with the value `off`."""
 
 _PACKAGE = Path(pxd.__file__).resolve().parent
-_SYSTEM = (
+_SYSTEM_PATHS = (
     "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/usr", "/opt", "/nix/store", "/gnu/store",
     "/run/opengl-driver", "/proc", "/sys", "/dev/random", "/dev/urandom", "/dev/zero",
     "/etc/ld.so.conf.d", "/etc/ssl/certs", "/etc/ssl/openssl.cnf", "/etc/crypto-policies",
@@ -65,7 +65,7 @@ _FILE_ACCESS = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE
 
 
 def is_turned_off() -> bool:
-    return os.environ.get(VARIABLE) == "off"
+    return os.environ.get(ENV_VAR) == "off"
 
 
 def landlock_version() -> int:
@@ -76,10 +76,10 @@ def landlock_version() -> int:
         return 0
 
 
-def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool = False) -> None:
+def confine(read: Iterable[Path], write: Iterable[Path] = (), *, is_executor: bool = False) -> None:
     """Let this process open only `read`, `write` and `system_paths()`.
 
-    The directories in `write` are created. With `computes`, the process also gets its scratch
+    The directories in `write` are created. With `is_executor`, the process also gets its scratch
     directory, compile caches and GPUs.
 
     Does nothing without Landlock. Raises `OSError`.
@@ -91,8 +91,9 @@ def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool 
     with suppress(OSError):
         tempfile.gettempdir()
     writable = list(write)
-    if computes:
-        writable.extend(_prepare_executor_paths())
+    if is_executor:
+        writable += _list_gpu_and_cache_paths()
+        writable += _redirect_temporary_files()
     for path in writable:
         # Whoever needs the directory reports that it is missing.
         with suppress(OSError):
@@ -106,11 +107,16 @@ def confine(read: Iterable[Path], write: Iterable[Path] = (), *, computes: bool 
         *((path, _READ) for path in (*system_paths(), *read)),
         *((path, full_access) for path in (Path(os.devnull), *writable)),
     ]
-    ruleset_attr = struct.pack("=Q", full_access)  # The rights to deny unless a rule grants them.
+    _apply_rules(rules, full_access, version)
+
+
+def _apply_rules(rules: list[tuple[Path, int]], handled_access: int, version: int) -> None:
+    """Deny this process the rights in `handled_access`, except where a rule grants them."""
+    ruleset_attr = struct.pack("=Q", handled_access)
     ruleset = _syscall(_CREATE_RULESET, ruleset_attr, len(ruleset_attr), 0)
     try:
         for path, access in rules:
-            _allow(ruleset, path, access)
+            _add_rule(ruleset, path, access)
         # Landlock requires that the process can gain no privileges, for example through setuid.
         ctypes.CDLL(None).prctl(_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
         _syscall(_RESTRICT_SELF, ruleset, _ALL_THREADS if version >= 8 else 0)
@@ -131,15 +137,15 @@ def system_paths() -> list[Path]:
         # A copy of the repository may hold data directories, too.
         directories.discard(_PACKAGE.parent)
     public = (path for path in Path("/etc").glob("*") if _is_public_file(path))
-    return [*map(Path, _SYSTEM), *public, *directories, _PACKAGE]
+    return [*map(Path, _SYSTEM_PATHS), *public, *directories, _PACKAGE]
 
 
 def _is_public_file(path: Path) -> bool:
     return os.path.isfile(path) and bool(path.stat().st_mode & stat.S_IROTH)
 
 
-def _prepare_executor_paths() -> Iterator[Path]:
-    """Yield what an executor may write, and move its temporary files to its scratch directory."""
+def _list_gpu_and_cache_paths() -> Iterator[Path]:
+    """Yield the devices, shared memory and kernel caches to which an executor may write."""
     home = Path(os.path.expanduser("~"))
     caches = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
     yield Path("/dev/shm")
@@ -151,21 +157,29 @@ def _prepare_executor_paths() -> Iterator[Path]:
         yield from (caches / name for name in _GPU_CACHES)
     if os.path.exists(_VULKAN_DEVICES):
         yield from (Path(_VULKAN_DEVICES), caches / "mesa_shader_cache")
-    # MLX keeps compiled kernels among the temporary files, which hold others' secrets, too.
+
+
+def _redirect_temporary_files() -> list[Path]:
+    """Point TMPDIR at a directory of this executor, and return the paths that must be writable.
+
+    The usual temporary directory stays closed, because it may hold other programs' secrets. The
+    exception is MLX's cache of compiled kernels in it.
+    """
     mlx_cache = Path(os.environ.get("TMPDIR") or "/tmp", "mlx")
-    temporary = mlx_cache
-    yield mlx_cache
-    if os.environ.get(scratch.VARIABLE):
+    temporary = mlx_cache  # Unless there is a scratch directory.
+    writable = [mlx_cache]
+    if os.environ.get(scratch.ENV_VAR):
         # The data directory may accept no new files.
         with suppress(OSError):
             # TMPDIR is about to change. The link lets MLX still find its kernels in $TMPDIR/mlx.
-            (scratch.own_directory() / "mlx").symlink_to(mlx_cache)
-            temporary = scratch.own_directory()
-            yield temporary
+            (scratch.ensure_directory() / "mlx").symlink_to(mlx_cache)
+            temporary = scratch.ensure_directory()
+            writable.append(temporary)
     os.environ["TMPDIR"] = tempfile.tempdir = str(temporary)
+    return writable
 
 
-def _allow(ruleset: int, path: Path, access: int) -> None:
+def _add_rule(ruleset: int, path: Path, access: int) -> None:
     """Add a rule that grants the rights in the bit mask `access` on `path` and all beneath it."""
     flags = os.O_CLOEXEC
     if sys.platform == "linux":
@@ -189,6 +203,6 @@ def _syscall(*arguments: int | bytes) -> int:
     result: int = libc.syscall(*c_arguments)
     if result < 0:
         error = ctypes.get_errno()
-        remedy = f"{VARIABLE}=off starts a node without it"
+        remedy = f"{ENV_VAR}=off starts a node without it"
         raise OSError(error, f"the sandbox cannot be set up ({os.strerror(error)}); {remedy}")
     return result

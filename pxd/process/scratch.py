@@ -15,20 +15,20 @@ from pathlib import Path
 
 log = logging.getLogger("pxd.executors")
 
-VARIABLE = "PXD_SCRATCH"
+ENV_VAR = "PXD_SCRATCH"
 """The environment variable that tells an executor its directory."""
 
 
-def name_directory(root: Path | None) -> Path:
+def choose_directory_path(root: Path | None) -> Path:
     """Choose a new name in `root`, or among the system's temporary files. Creates nothing."""
     root = Path(tempfile.gettempdir()) if root is None else root
     return root.absolute() / f"pxd-executor-{secrets.token_hex(8)}"
 
 
-def own_directory() -> Path:
+def ensure_directory() -> Path:
     """Return this executor's directory, creating it on first use; without one, return the system's
     directory for temporary files. Raises `OSError`."""
-    directory = Path(os.environ.get(VARIABLE) or tempfile.gettempdir())
+    directory = Path(os.environ.get(ENV_VAR) or tempfile.gettempdir())
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     return directory
 

@@ -11,15 +11,15 @@ from typing import NoReturn
 
 from pxd.settings import StartupError
 
-PURPOSE = "PXD_RESTART"
+RESTART_MODE_VAR = "PXD_RESTART"
 """The environment variable that tells `pxd start` that it is part of a restart. Its value is "run"
-for the restart itself, or `CHECK`."""
-CHECK = "check"
-"""The value of `PURPOSE` for a dry run. It fails if no node could start, and otherwise prints the
-saved options that are overridden."""
+for the restart itself, or `DRY_RUN`."""
+DRY_RUN = "check"
+"""The value of `RESTART_MODE_VAR` for a dry run. It fails if no node could start, and otherwise
+prints the saved options that are overridden."""
 
 
-def command() -> list[str]:
+def build_command() -> list[str]:
     """Return the command line that starts this daemon again."""
     # Run a single-file build itself: after an update, it unpacks to another directory.
     if single_file := os.environ.get("PXD_FILE"):
@@ -32,13 +32,13 @@ def replace_process(ticket: str | None) -> NoReturn:
 
     `ticket` is that of a cluster which the node has yet to join. Raises `StartupError`.
     """
-    environment = {**os.environ, PURPOSE: "run"}
+    environment = {**os.environ, RESTART_MODE_VAR: "run"}
     if ticket:
         environment["PXD_JOIN"] = ticket
     # The exit handlers end and reap helper processes, which would otherwise stay as zombies.
     atexit._run_exitfuncs()
     sys.stdout.flush()
-    arguments = command()
+    arguments = build_command()
     try:
         os.execve(arguments[0], arguments, environment)
     except OSError as error:

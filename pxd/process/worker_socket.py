@@ -1,8 +1,8 @@
 """A worker process's side of the socket to its parent. Everything here blocks.
 
 `FrameSocket` exchanges *frames*: a prefix with two sizes, a msgpack header and a binary body. Open
-sockets can arrive along with a frame. `limit_time` and `exit_with_parent` make sure that a worker
-neither computes forever nor outlives its parent.
+sockets can arrive along with a frame. `limit_cpu_time` and `exit_with_parent` make sure that a
+worker neither computes forever nor outlives its parent.
 """
 
 import array
@@ -26,7 +26,7 @@ HeaderT = TypeVar("HeaderT")
 
 PARENT_CHECK_MS = 1000
 READ_AHEAD_BYTES = 64 << 10
-COALESCE = 16 << 10
+COALESCE_BYTES = 16 << 10
 """A body of up to this many bytes is sent in one system call with its header."""
 
 SOCKET_BUFFERS = (4 << 20, 1 << 20, 256 << 10)
@@ -125,7 +125,7 @@ class FrameSocket(Generic[HeaderT]):
     def send(self, header: Any, body: Buffer = b"") -> None:
         data = encode(header, len(body), self._limits)
         with self._send_lock:
-            if len(body) <= COALESCE:
+            if len(body) <= COALESCE_BYTES:
                 self._connection.sendall(b"".join((data, body)))
             else:
                 self._connection.sendall(data)
@@ -146,7 +146,7 @@ class FrameSocket(Generic[HeaderT]):
         return data
 
 
-def limit_time(seconds: int | None) -> None:
+def limit_cpu_time(seconds: int | None) -> None:
     """Have the system end this process with SIGXCPU after `seconds` more of CPU time.
 
     None lifts the limit. A watchdog thread could not do this: one long operation, such as a huge

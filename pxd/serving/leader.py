@@ -20,7 +20,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.describer import Describer
 from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.serving.plan_sync import PlanSync
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.causes import explain
 
 log = logging.getLogger("pxd.serving.planner")
@@ -161,7 +161,7 @@ class Leader:
 def _format_placement(model: ModelPlan) -> str:
     return " | ".join(
         " -> ".join(
-            f"{stage.device_or_group_id} {layer_range(stage.start, stage.end)}"
+            f"{stage.device_or_group_id} {format_layer_range(stage.start, stage.end)}"
             for stage in pipeline.stages
         )
         for pipeline in model.pipelines

@@ -7,7 +7,7 @@ from pxd.cluster.causes import Cause, StageStatus, Support
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.records import FormerMember
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.formats import listed
 from pxd.views.shortage import explain_shortage
 
@@ -108,7 +108,7 @@ def _unsupported_reason(support: Support) -> str:
 def _explain_stage(stage: StageStatus) -> str:
     name = stage.machine
     noun = "layers" if stage.end - stage.start > 1 else "layer"
-    layers = f"{noun} {layer_range(stage.start, stage.end)}"
+    layers = f"{noun} {format_layer_range(stage.start, stage.end)}"
     match stage.state:
         case "dead":
             return f"{name or 'one of its machines'} is offline"

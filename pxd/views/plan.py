@@ -9,7 +9,7 @@ from pxd.planning.model import Allocation
 from pxd.planning.result import PipelineEstimate, Spare
 from pxd.planning.session import TURNS
 from pxd.planning.tensor_parallel.groups import devices_of
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rough, rough_time
 from pxd.views.groups import explain_no_group, format_group, no_group_note
 from pxd.views.one_more_machine import WhatIfCandidate, adds_context
@@ -132,7 +132,7 @@ class PlanView:
         for placement, speed in (self._query.measured or {}).items():
             if placement not in planned:
                 stages = (
-                    f"{self._name(node)} {layer_range(start, end)}"
+                    f"{self._name(node)} {format_layer_range(start, end)}"
                     for node, start, end in placement
                 )
                 lines = [" → ".join(stages), *(format_speed(speed) if speed else ())]
@@ -186,7 +186,7 @@ class PlanView:
         machines = [clean(self._query.machines.get(node, "")) for node in nodes]
         bars = [
             bar(stage.start, stage.end, total, _bar_width(width)).append(
-                f" {layer_range(stage.start, stage.end)}"
+                f" {format_layer_range(stage.start, stage.end)}"
             )
             for stage in stages
         ]
@@ -266,7 +266,7 @@ def _bar_width(width: int) -> int:
 def _describe_spare(spare: Spare) -> str:
     if spare.end == spare.start:
         return "holds nothing useful"
-    return f"can stand in for {layer_range(spare.start, spare.end)}"
+    return f"can stand in for {format_layer_range(spare.start, spare.end)}"
 
 
 def _render_section(title: str, rows: list[tuple[str, str]]) -> RenderResult:

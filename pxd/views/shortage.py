@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import assert_never
 
 from pxd.planning.model import Shortage
-from pxd.units import cdiv, layer_range
+from pxd.units import cdiv, format_layer_range
 from pxd.views.formats import GIB, listed
 
 
@@ -34,7 +34,7 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
     needed += " of memory"
     if shortage.context:
         needed += f" for a context of {shortage.context:,} tokens"
-    ranges = listed([layer_range(start, end) for start, end in shortage.ranges], 4)
+    ranges = listed([format_layer_range(start, end) for start, end in shortage.ranges], 4)
     fixed_layers = f"{node} has `--layers` {ranges}"
     match shortage.code:
         case "memory" if not shortage.nodes:

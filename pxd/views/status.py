@@ -9,7 +9,7 @@ from rich.text import Text
 
 from pxd.cluster.model_names import join_adapter, split_adapter
 from pxd.cluster.records import StageReport
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.drain import until
 from pxd.views.events import event_lines, event_table, latest
 from pxd.views.formats import GIB, clean, device, gib, seconds
@@ -189,7 +189,7 @@ class Overview:
         total = self._rows.total_layers(stage)
         done = stage.progress if stage.state == "loading" else 1.0
         text = bar(stage.start, stage.end, total, width, color=color, done=done)
-        text.append(f" {layer_range(stage.start, stage.end)} ")
+        text.append(f" {format_layer_range(stage.start, stage.end)} ")
         text.append(f"{format_shard(stage)} " if stage.shard else "")
         # A narrow screen cuts the end, so what matters least comes last.
         text.append(f"{clean(stage.model)} " if named else "")

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from pxd.cluster.records import StageReport
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.formats import clean
 from pxd.views.groups import group_notes, report_key, slowest_name, stage_name
 from pxd.views.speeds import format_speed
@@ -115,7 +115,7 @@ class StatusRows(StatusText):
         report = self._reports.get(report_key(stage.node, model.name, stage))
         state = report.state if report and report.state != "ready" else stage.state
         name = stage_name(stage, self.place)
-        layers = layer_range(stage.start, stage.end)
+        layers = format_layer_range(stage.start, stage.end)
         return StageRow(stage, report, name, layers, state, stage_state(state, report))
 
 

@@ -12,7 +12,7 @@ import msgspec
 from pxd.cluster.model_status import ModelState
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.drain import node_argument
 from pxd.views.fallbacks import left_out
 from pxd.views.formats import clean, listed, plural, seconds, unique_names
@@ -138,7 +138,7 @@ class StatusText:
     def limits(self, node: NodeView) -> list[str]:
         """List the limits that a node's options impose on it."""
         start, end = node.fixed_layers or (0, 0)
-        fixed = layer_range(start, end) if end else f"{start + 1}–last"
+        fixed = format_layer_range(start, end) if end else f"{start + 1}–last"
         limits = {
             "API endpoint only": node.endpoint,
             f"{fixed} of pinned models": node.fixed_layers,
@@ -149,7 +149,7 @@ class StatusText:
     def spares(self, model: ModelView) -> str:
         """Say which machines keep layers loaded that no pipeline uses; empty if none does."""
         held = [
-            f"{self.place(spare.node, spare.device)} {layer_range(spare.start, spare.end)}"
+            f"{self.place(spare.node, spare.device)} {format_layer_range(spare.start, spare.end)}"
             for spare in model.spares
         ]
         return f"spare: {listed(held, 8)}" if held else ""
@@ -159,7 +159,7 @@ class StatusText:
         lines = []
         for standby in model.standby:
             state = "on disk" if standby.on_disk else "not on disk yet"
-            layers = layer_range(standby.start, standby.end)
+            layers = format_layer_range(standby.start, standby.end)
             lines.append(f"standby: {self.name(standby.node)}, {layers} {state}")
         if len(self._status.nodes) == 1 or model.state != "serving":
             return lines
@@ -289,7 +289,7 @@ def _requests_were(count: int) -> str:
 
 
 def _stage_label(stage: StageReport) -> str:
-    return f"{clean(stage.model)} {layer_range(stage.start, stage.end)}"
+    return f"{clean(stage.model)} {format_layer_range(stage.start, stage.end)}"
 
 
 def _label_with_restarts(stage: StageReport) -> str:

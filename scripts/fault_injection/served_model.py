@@ -9,12 +9,12 @@ import msgspec
 
 from pxd.cluster.records import Device
 from pxd.control.inputs import stage_overhead
+from pxd.memory_budget import DAEMON_BYTES
 from pxd.models.describe import describe_files
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import make_plan_settings
-from pxd.startup import DAEMON_BYTES
 from scripts.benchmarks.float32 import copy_in_float32
 
 BUNDLED = "demo"

@@ -22,7 +22,7 @@ from pxd.chat.grammars import LIMITS, ToolConstraint, build_token_table, write_g
 from pxd.chat.message_forms import as_function
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
-from pxd.patches import accept_llama_cpp_templates, index_transformers, without_torch
+from pxd.patches import accept_llama_cpp_templates, cache_transformers_index, hide_torch
 from pxd.serving.requests.outputs.output_text import OutputText
 from scripts.llama_cpp_source import llama_cpp_source
 
@@ -251,8 +251,8 @@ def check_file(path: Path) -> tuple[str, list[str]]:
 
 
 def main(arguments: list[str]) -> int:
-    without_torch()
-    index_transformers()
+    hide_torch()
+    cache_transformers_index()
     totals: Counter[str] = Counter()
     for root in [*map(Path, arguments)] or [llama_cpp_source() / "models/templates"]:
         for path in sorted(root.glob("*.jinja")) if root.is_dir() else [root]:

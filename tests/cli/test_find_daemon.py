@@ -12,7 +12,7 @@ from pxd.cli.find_daemon import (
     find_controlled,
     find_daemon,
 )
-from pxd.process.notify import announced
+from pxd.process.notify import publish_daemon_address
 from pxd.settings import DataFiles, default_data_dir
 from tests.cli.tools import ended_pid, write_daemon_file
 
@@ -78,7 +78,7 @@ def test_the_service_of_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("pxd.cli.find_daemon.SERVICE_DATA_DIR", tmp_path / "hidden")
     with pytest.raises(NotRunning):
         find_daemon(None, None)
-    with announced(service, "http://127.0.0.1:1", "secret"):
+    with publish_daemon_address(service, "http://127.0.0.1:1", "secret"):
         assert find_daemon(None, None) == DaemonAddress("http://127.0.0.1:1")
         assert (tmp_path / "daemon.json").stat().st_mode & 0o777 == 0o644
         with pytest.raises(NoDaemon, match="sudo"):

@@ -13,10 +13,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 
-without_torch()
-index_transformers()
+hide_torch()
+cache_transformers_index()
 
 import mlx_lm  # noqa: E402
 from mlx_lm.utils import load_tokenizer  # noqa: E402

@@ -215,7 +215,7 @@ def _access(data: bytes) -> None:
     if keys.merge((new,), max_count(_NOW + 1)).find("new", _NOW) is None:
         raise AssertionError("an API key that does not count")
     ring = Keyring(key=state.key, generation=state.generation, previous=state.previous)
-    if Keyring.first(KEY).accepts(ring):
+    if Keyring.first(KEY).is_superseded_by(ring):
         ring.keys(_NOW)
 
 
@@ -223,7 +223,7 @@ def _files() -> Iterator[Target]:
     ring = Keyring.first(KEY).rotated(b"x" * 32, _NOW)
     yield Target(
         "keyring file",
-        in_file(lambda path: identity.read_keyring(path, None)),
+        in_file(lambda path: identity.load_or_create_keyring(path, None)),
         (IdentityError,),
         [KEY, msgspec.json.encode(ring)],
     )

@@ -19,5 +19,5 @@ def test_jobs_fit_into_free_memory(
     monkeypatch.setattr(compilers, "_USERS_JOBS", users)
     monkeypatch.setattr(hardware, "memory_available", lambda: free << 30)
     monkeypatch.setattr(os, "cpu_count", lambda: 20)
-    compilers.limit_jobs(coming << 30)
+    compilers.limit_compile_jobs(coming << 30)
     assert os.environ["MAX_JOBS"] == jobs

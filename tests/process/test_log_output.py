@@ -76,7 +76,7 @@ def test_a_message_is_one_line(log: Log) -> None:
 
 def test_people_who_watch_see_short_lines() -> None:
     record = logging.LogRecord("pxd.p2p", logging.WARNING, "", 0, "%s left", (PEER,), None)
-    line = TextFormatter(watched=True).format(record)
+    line = TextFormatter(is_terminal=True).format(record)
     assert line[2] == line[5] == ":"
     assert line[8:] == f" warning: ~{PEER[-5:]} left"
 

@@ -11,7 +11,7 @@ _TELL = """
 import resource
 from pxd.process import open_files
 open_files.raise_limit()
-print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], open_files.connections_allowed(1024))
+print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], open_files.scale_connection_limit(1024))
 """
 
 

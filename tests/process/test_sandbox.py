@@ -15,7 +15,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
-from pxd.process.sandbox import VARIABLE, landlock_version
+from pxd.process.sandbox import ENV_VAR, landlock_version
 
 pytestmark = pytest.mark.skipif(not landlock_version(), reason="needs Linux with Landlock")
 
@@ -27,7 +27,7 @@ from pxd.process.sandbox import confine
 
 older = ThreadPoolExecutor(1)
 older.submit(int).result()
-confine([Path("model")], [Path("copy")], computes=True)
+confine([Path("model")], [Path("copy")], is_executor=True)
 tries = {
     "read model": lambda: open("model/file").read(),
     "write copy": lambda: open("copy/file", "w"),
@@ -52,7 +52,7 @@ def probe(root: Path) -> dict[str, bool]:
     (root / "model" / "file").touch()
     (root / "secret").touch()
     (root / "model" / "link").symlink_to("../secret")
-    environment = worker_environment() | {scratch.VARIABLE: str(root / "scratch")}
+    environment = worker_environment() | {scratch.ENV_VAR: str(root / "scratch")}
     command = [sys.executable, "-P", "-c", PROBE]
     return json.loads(subprocess.check_output(command, cwd=root, env=environment, timeout=60))
 
@@ -66,7 +66,7 @@ def test_a_confined_process_sees_only_what_it_was_given(tmp_path: Path) -> None:
 
 
 def test_it_can_be_turned_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "off")
+    monkeypatch.setenv(ENV_VAR, "off")
     assert probe(tmp_path)["read secret"]
     assert "without a sandbox" in sandbox(tmp_path)[0].text
 

@@ -4,10 +4,10 @@ import gc
 import importlib
 
 from pxd.executors.sglang.architectures import import_sglang
-from pxd.patches import index_transformers
+from pxd.patches import cache_transformers_index
 
 gc.disable()
-index_transformers()
+cache_transformers_index()
 import_sglang()
 for name in (
     "pxd.executors.sglang.loader",

@@ -92,9 +92,9 @@ class RemoteEngine:
         self, kind: str = "sglang", prepare: Sequence[Prepare] = (), report: Report = lambda _: None
     ) -> None:
         self._ours, theirs = socket.socketpair()
-        self._scratch = scratch.name_directory(None)
+        self._scratch = scratch.choose_directory_path(None)
         with theirs:
-            variables = {**os.environ, scratch.VARIABLE: str(self._scratch)}
+            variables = {**os.environ, scratch.ENV_VAR: str(self._scratch)}
             arguments = kind, theirs, variables, prepare
             self.process = _forks.Process(target=_serve, args=arguments, daemon=True)
             self.process.start()

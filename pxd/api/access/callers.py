@@ -24,7 +24,7 @@ from pxd.api.daemon import Daemon
 from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
 from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.process.open_files import connections_allowed
+from pxd.process.open_files import scale_connection_limit
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 
@@ -60,7 +60,7 @@ class CallerQuotas:
 
     def __init__(self) -> None:
         # Some connections stay free, so that the owner always gets one.
-        self.connections = Quota(connections_allowed(MAX_CONNECTIONS) * 7 // 8)
+        self.connections = Quota(scale_connection_limit(MAX_CONNECTIONS) * 7 // 8)
         self.memory = Quota(MAX_MEMORY)
         # These are weak, so an entry disappears when no request uses it any more.
         self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()

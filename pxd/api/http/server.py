@@ -21,7 +21,7 @@ from starlette.types import ASGIApp
 
 from pxd.api.http.http_connection import MAX_CONNECTIONS, HttpConnection
 from pxd.p2p.transport.tcp import DATA_MSS, clamp_mss
-from pxd.process.open_files import connections_allowed
+from pxd.process.open_files import scale_connection_limit
 
 log = logging.getLogger("pxd.api")
 
@@ -86,7 +86,7 @@ class _Server:
         """Serve one connection. Its errors must not reach the others or the daemon."""
         connection = HttpConnection(self._app, self._config, context, stream, self._tls)
         self._connections.add(connection)
-        if len(self._connections) > connections_allowed(MAX_CONNECTIONS):
+        if len(self._connections) > scale_connection_limit(MAX_CONNECTIONS):
             victim = _choose_victim(self._connections)
             self._connections.discard(victim)
             victim.cancel_scope.cancel()

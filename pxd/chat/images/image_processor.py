@@ -28,7 +28,7 @@ from pxd.models.families.record import VisionTraits
 from pxd.models.families.table import family_of
 from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.models.vision import PROCESSOR_CONFIG, read_image_processor, vision_of
-from pxd.patches import without_torchvision
+from pxd.patches import alias_torchvision_processor
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 
 MAX_SETTING = 1 << 14
@@ -184,7 +184,9 @@ def _classes(architecture: str) -> tuple[Any, Any]:
     )
     traits = family_of(architecture).vision or VisionTraits()
     with (
-        without_torchvision(image_class.__module__) if traits.imports_torchvision else nullcontext()
+        alias_torchvision_processor(image_class.__module__)
+        if traits.imports_torchvision
+        else nullcontext()
     ):
         name = PROCESSOR_MAPPING_NAMES[traits.processor or architecture]
         return _import_class(name, "processing"), image_class

@@ -31,12 +31,12 @@ from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import MMPROJ
 from pxd.models.image_inputs import ImageInputs
 from pxd.models.store.containment import model_paths
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 from pxd.process import memory
-from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.process.lean_imports import import_quickly
 from pxd.process.sandbox import confine
-from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
+from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
 from pxd.wire import ImageSpans, Limits
 
 if TYPE_CHECKING:
@@ -206,7 +206,7 @@ class TokenizerWorker:
     """Loads a tokenizer in the fork server. Each forked worker then runs `work`."""
 
     def __init__(self, load: LoadTokenizer) -> None:
-        limit_time(LOAD_S)
+        limit_cpu_time(LOAD_S)
         if not load.run_code:
             confine(model_paths(Path(load.path)))  # Enter the sandbox.
         self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
@@ -216,14 +216,14 @@ class TokenizerWorker:
             with suppress(Exception):
                 _ = self._image_processor
         # Compile the template once for all workers. If it is broken, each job reports that.
-        limit_time(CHAT_S)
+        limit_cpu_time(CHAT_S)
         _ = self.tokenizer.vocabulary
 
     def work(self, connection: socket.socket) -> None:
         frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
         while True:
             job, _ = frames.receive()
-            kill_after(job.seconds + 2)  # a fallback, 2 s after the daemon's own limit
+            set_cpu_time_alarm(job.seconds + 2)  # a fallback, 2 s after the daemon's own limit
             try:
                 reply = self._execute(job.command)
             except Exception as error:  # noqa: BLE001 - whatever a model or a chat contains
@@ -305,8 +305,8 @@ def main(descriptor: int) -> None:
     # Ctrl-C reaches the whole terminal group, but only the daemon decides what to do.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
-    without_torch()
-    index_transformers()
+    hide_torch()
+    cache_transformers_index()
     connection = socket.socket(fileno=descriptor)
     exit_with_parent(connection)
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), LIMITS)

@@ -46,7 +46,7 @@ from pxd.models.infill_templates import infill_template
 from pxd.models.pooling import EmbeddingConfig, read_embedding
 from pxd.models.store.manifest import TOKENIZERS
 from pxd.models.template_files import DEFAULT, read_templates
-from pxd.patches import accept_llama_cpp_templates, index_transformers
+from pxd.patches import accept_llama_cpp_templates, cache_transformers_index
 from pxd.weights.safetensors import check_pointer
 from pxd.wire import ImageSpan
 
@@ -471,7 +471,7 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
 
 
 def _load_from_gguf(path: Path) -> Any:
-    index_transformers()  # llama.cpp's executor has not done that.
+    cache_transformers_index()  # llama.cpp's executor has not done that.
     from pxd.chat.tokenization.gguf_tokenizer import load_gguf_tokenizer
 
     try:

@@ -369,7 +369,9 @@ class TokenizerProcess:
                 nursery.cancel_scope.cancel()
         # A new server has died on its very first request, so do not retry that again.
         if request is first:
-            raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
+            raise TokenizerStopped(
+                f"the process of {self._description} ended: {child.describe_exit()}"
+            )
         return request
 
     @asynccontextmanager
@@ -396,7 +398,7 @@ class TokenizerProcess:
             # Count checks instead of using the clock: a laptop's sleep is not the model's time.
             for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
                 await trio.sleep(POLL_S)
-                if child.resident > MEMORY:
+                if child.resident_bytes > MEMORY:
                     exceeded_limit = f"{MEMORY >> 20} MiB of memory"
                     break
             else:
@@ -416,11 +418,11 @@ class TokenizerProcess:
         if isinstance(reply, JobRefused):
             raise ModelError(reply.reason)
         await child.reap()
-        if child.signal == signal.SIGXCPU:
+        if child.exit_signal == signal.SIGXCPU:
             exceeded_limit = "its share of CPU time"
         if exceeded_limit:
             raise self._limit_error(exceeded_limit)
-        raise TokenizerStopped(f"the process of {self._description} ended: {child.explain()}")
+        raise TokenizerStopped(f"the process of {self._description} ended: {child.describe_exit()}")
 
 
 async def _request_worker(request: _ForkRequest, server: ChildProcess) -> bool:

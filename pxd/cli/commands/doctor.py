@@ -23,8 +23,8 @@ from pxd.settings import (
     Settings,
     data_dir_option,
     default_name,
+    ensure_usable_home,
     expand_home,
-    keep_caches_below,
 )
 
 HELP = with_examples(
@@ -42,7 +42,7 @@ HELP = with_examples(
 def _examine_without_daemon(
     data_dir: Path, first_finding: Finding, *, silent: bool = False
 ) -> DoctorReport:
-    keep_caches_below(data_dir)
+    ensure_usable_home(data_dir)
     import trio
 
     from pxd.doctor.doctor import examine_alone

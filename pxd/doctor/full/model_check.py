@@ -39,7 +39,7 @@ from pxd.doctor.full.requests import Requests, tokens_per_s
 from pxd.executors.client.environments import python_for
 from pxd.executors.protocol import ExecutorError
 from pxd.models.store.local_models import gguf_of
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.formats import rate, seconds
 from pxd.views.status_types import ClusterStatus
 
@@ -218,7 +218,7 @@ class ModelCheck:
                 self._add(warning, f"{layout}: {node.problem}")
             for stage in node.stages:
                 device = node.devices[stage.device]
-                layers = layer_range(stage.start, stage.end)
+                layers = format_layer_range(stage.start, stage.end)
                 paths = ", ".join(path.name for path in stage.fast_paths if not path.reason)
                 where = f"layers {layers} on {device.label} ({device.name})"
                 lines.append(f"{where}, with {paths}" if paths else where)
@@ -335,7 +335,7 @@ class ModelCheck:
         first_failing = bisect_left(depths[:-1], True, key=fails)
         end = depths[first_failing]
         start = end - depths.step
-        layers = f"layer {end}" if depths.step == 1 else f"layers {layer_range(start, end)}"
+        layers = f"layer {end}" if depths.step == 1 else f"layers {format_layer_range(start, end)}"
         if start:
             self._add(problem, f"the fault first appears in {layers}: the layers before that pass")
         elif self._completions:

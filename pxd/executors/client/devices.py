@@ -133,7 +133,7 @@ def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
 
 def _store(settings: Settings, devices: tuple[Device, ...]) -> None:
     try:
-        hardware.store(settings.files.hardware, _cache_key(settings), _Measured(devices))
+        hardware.save_cached(settings.files.hardware, _cache_key(settings), _Measured(devices))
     except OSError as error:
         log.warning("the speed of this machine cannot be saved for the next start: %s", error)
 

@@ -29,7 +29,7 @@ def distribution_of(name: str) -> str:
 def _version(name: str, prefix: Path | None = None) -> str:
     """A package's release in the environment `prefix`, or in this one; empty if it has none."""
     package = distribution_of(name)
-    # Read the metadata, because `without_torch` hides modules from a search.
+    # Read the metadata, because `hide_torch` hides modules from a search.
     path = sys.path if prefix is None else [*map(str, prefix.glob("lib/python3*/site-packages"))]
     return next((dist.version for dist in metadata.distributions(name=package, path=path)), "")
 

@@ -240,7 +240,7 @@ class ReadyExecutors:
             raise ExecutorError(f"{path} could not be described in {DESCRIBE_TIMEOUT_S:g} s")
         try:
             cache_file.parent.mkdir(exist_ok=True)
-            hardware.store(cache_file, key, description)
+            hardware.save_cached(cache_file, key, description)
         except OSError as error:
             log.warning("%s is described again at the next start: %s", path, error)
         return description

@@ -517,7 +517,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             is_silent = bool(self._pending) and (
                 self.compiling or self._silence >= compiler_after_s
             )
-            self.compiling = is_silent and self._compilers.have_worked()
+            self.compiling = is_silent and self._compilers.poll_progress()
             if self.compiling and compiled_s < MAX_COMPILE_S:
                 compiled_s += poll_s
                 self._silence = 0.0
@@ -533,18 +533,18 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     @property
     def crashed(self) -> bool:
         """Whether the process has ended by a fault of its own, such as a failed assertion."""
-        return self._child.signal in (signal.SIGABRT, signal.SIGSEGV, signal.SIGFPE)
+        return self._child.exit_signal in (signal.SIGABRT, signal.SIGSEGV, signal.SIGFPE)
 
     @property
     def was_killed(self) -> bool:
         """Whether a person or the system has ended or suspended the process."""
         from_outside = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-        return self._was_stopped if self.hung else self._child.signal in from_outside
+        return self._was_stopped if self.hung else self._child.exit_signal in from_outside
 
     @property
     def ending(self) -> str:
         """Why the process has ended."""
-        return self._hang or self._child.explain()
+        return self._hang or self._child.describe_exit()
 
     @property
     def hung(self) -> bool:
@@ -553,7 +553,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     @property
     def has_ended(self) -> bool:
         """Whether the process has died or was killed; `wait_died` may not have returned yet."""
-        return self._child.ended or self.hung
+        return self._child.has_exited or self.hung
 
     @property
     def is_stopped(self) -> bool:
@@ -598,7 +598,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             return "it was stopped"
         if self.hung:
             return f"{self._hang}, so it was killed"
-        return self._child.explain(reason)
+        return self._child.describe_exit(reason)
 
 
 def open_executor(
@@ -626,11 +626,11 @@ def open_executor(
     command = [python, "-P", "-X", "faulthandler", "-m", "pxd.executors.worker", kind]
     if other:
         command.append(other)
-    directory = scratch.name_directory(scratch_root)
+    directory = scratch.choose_directory_path(scratch_root)
     return WorkerExecutor(
         command,
         label=f"{kind} engine",
-        environment={**variables, **environment, scratch.VARIABLE: str(directory)},
+        environment={**variables, **environment, scratch.ENV_VAR: str(directory)},
         directory=directory,
         watchdog=watchdog,
     )

@@ -146,7 +146,7 @@ def free_memory() -> int:
     if not gpu_total:
         return host_memory()
     # An integrated GPU uses host memory, plus what the firmware has set aside for it.
-    return min(gpu_free, host_memory() + hardware.carve_out(gpu_total))
+    return min(gpu_free, host_memory() + hardware.estimate_carve_out(gpu_total))
 
 
 def count_cores() -> int:

@@ -16,7 +16,7 @@ from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.rope_scaling import yarn_for
 from pxd.models.vision import Vision, read_vision
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 LISTED_NAMES = 5
@@ -85,7 +85,8 @@ def read_files(spec: LoadSpec) -> ModelFiles:
         )
     if not 0 <= spec.start < spec.end <= model_files.layers:
         raise ExecutorError(
-            f"no layers {layer_range(spec.start, spec.end)}: the model has {model_files.layers}"
+            f"no layers {format_layer_range(spec.start, spec.end)}: "
+            f"the model has {model_files.layers}"
         )
     absent = set(model_files.files_for(spec.start, spec.end)) & set(model_files.missing)
     if absent:
@@ -155,7 +156,7 @@ def check_skip(splits: tuple[int, ...], start: int, end: int, layer: int) -> Non
     # A first stage never skips layers. Others may skip to any split within them.
     if layer != start and not (0 < start < layer < end and layer in splits):
         raise ExecutorError(
-            f"a stage of layers {layer_range(start, end)} cannot begin at layer {layer + 1}"
+            f"a stage of layers {format_layer_range(start, end)} cannot begin at layer {layer + 1}"
         )
 
 

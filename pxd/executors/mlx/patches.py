@@ -1,8 +1,8 @@
 """All that pxd replaces in MLX, mlx-lm and mlx-vlm, and their private names that it uses.
 
 A `Patch` names a library's attribute: `apply` replaces it for good, and `applied` within a block.
-`postpone` defers a package's `__init__`, so that its submodules can be imported without it.
-Functions that wrap the original have `@cache`, so that they do so only once.
+`defer_package_init` defers a package's `__init__`, so that its submodules can be imported without
+it. Functions that wrap the original have `@cache`, so that they do so only once.
 
 Tests fail if an installed release is not in `CHECKED_ON`, or if a listed name is gone.
 """
@@ -16,7 +16,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from pxd.patches import Patch, postpone
+from pxd.patches import Patch, defer_package_init
 
 Call = Callable[..., Any]
 
@@ -93,16 +93,16 @@ def splitting_with(split: Call) -> Iterator[None]:
 
 def postpone_vlm() -> None:
     """Postpone mlx-vlm's `__init__` files, which would import packages that pxd leaves out."""
-    postpone("mlx_vlm")
-    postpone("mlx_vlm.speculative")
+    defer_package_init("mlx_vlm")
+    defer_package_init("mlx_vlm.speculative")
 
 
 def import_drafters() -> Any:
     """Import mlx-vlm's `mtp_split`, without other drafters, and without Qwen's processors."""
-    postpone("mlx_vlm.speculative.drafters")
-    postpone(f"{_VLM}.qwen3_vl", processing_qwen3_vl=None)
-    postpone(f"{_VLM}.qwen3_5")
-    postpone(f"{_VLM}.qwen3_5_moe")
+    defer_package_init("mlx_vlm.speculative.drafters")
+    defer_package_init(f"{_VLM}.qwen3_vl", processing_qwen3_vl=None)
+    defer_package_init(f"{_VLM}.qwen3_5")
+    defer_package_init(f"{_VLM}.qwen3_5_moe")
     import_module("mlx_vlm._generation_stream")  # Drafters would get it by running the package.
     return import_module("mlx_vlm.speculative.drafters.mtp_split")
 
@@ -110,7 +110,7 @@ def import_drafters() -> Any:
 def import_vision_package(package: str) -> Any:
     """Import one of `VISION_PACKAGES` without its processor, which would replace transformers'."""
     for name in (_ENCODERS[package], package):
-        postpone(f"{_VLM}.{name}", **{f"processing_{name}": None})
+        defer_package_init(f"{_VLM}.{name}", **{f"processing_{name}": None})
     if package == "mistral3":  # It imports these from the package, which would then be run.
         pixtral: Any = import_module(f"{_VLM}.pixtral")
         vision = import_module(f"{_VLM}.pixtral.vision")

@@ -20,7 +20,7 @@ from llguidance import LLMatcher, LLTokenizer
 from pxd.chat.grammars import LIMITS, build_token_table, error_of
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.process import memory
-from pxd.process.fork_server import kill_after, serve_forks
+from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import Limits
 
@@ -57,12 +57,12 @@ def _work(table: LLTokenizer, connection: socket.socket) -> None:
     burst_s = BURST_S + 4 * average_s
     credit_s = burst_s
     command, _ = frames.receive()
-    kill_after(BUILD_S + MASK_S * len(command.tokens))
+    set_cpu_time_alarm(BUILD_S + MASK_S * len(command.tokens))
     matcher = LLMatcher(table, command.grammar.decode(errors="replace"), log_level=0, limits=LIMITS)
     matcher.consume_tokens(list(command.tokens))
     tokens: Sequence[int] = ()
     while credit_s > 0:
-        kill_after(credit_s)
+        set_cpu_time_alarm(credit_s)
         began = time.thread_time()
         matcher.consume_tokens(list(tokens))
         masked = Masked(matcher.compute_bitmask(), error_of(matcher))

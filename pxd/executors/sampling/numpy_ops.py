@@ -19,7 +19,7 @@ class NumpyOps:
     """Implements `pxd.executors.sampling.array_ops.ArrayOps`."""
 
     on_cpu = True
-    peak_bytes = staticmethod(memory.peak_bytes)
+    peak_bytes = staticmethod(memory.measure_peak_bytes)
     exp: Any = np.exp
     log: Any = np.log
     log1p: Any = np.log1p

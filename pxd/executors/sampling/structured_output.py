@@ -51,7 +51,7 @@ def _start_server(path: Path) -> ForkServer:
 
 
 def _is_gone(server: "Future[ForkServer]") -> bool:
-    return server.done() and (server.exception() is not None or server.result().ended)
+    return server.done() and (server.exception() is not None or server.result().has_exited)
 
 
 def mask_server(vocabulary: Vocabulary) -> ForkServer:

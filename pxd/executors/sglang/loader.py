@@ -33,8 +33,8 @@ from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import read_vision_cost
 from pxd.planning.model import Sharding
-from pxd.process.compilers import limit_jobs
-from pxd.process.scratch import own_directory
+from pxd.process.compilers import limit_compile_jobs
+from pxd.process.scratch import ensure_directory
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.units import cdiv
 
@@ -70,7 +70,10 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     runtime.check_unused()
     device = torch.device(runtime.choose_device())
     weight_bytes = cdiv(stage_bytes(model_files, spec.start, spec.end), num_ranks)
-    with wrap_library_errors(), tempfile.TemporaryDirectory(dir=own_directory()) as view_directory:
+    with (
+        wrap_library_errors(),
+        tempfile.TemporaryDirectory(dir=ensure_directory()) as view_directory,
+    ):
         encoder = None
         encoding_bytes = 0
         if vision is not None and spec.start == 0 and rank == 0:
@@ -104,7 +107,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         # SGLang compiles kernels in parallel jobs. They must leave room for any weights in host
         # memory.
         has_dedicated_memory = device.type == "cuda" and not is_integrated(device)
-        limit_jobs(0 if has_dedicated_memory else weight_bytes)
+        limit_compile_jobs(0 if has_dedicated_memory else weight_bytes)
         runner = _load(stage_spec, progress)
     if encoder is not None:
         runner.config = runner.config._replace(encode_image=encoder.encode)
@@ -125,7 +128,7 @@ def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
     runner_class = SglangShardedRunner if spec.shard else SglangRunner
     # This allocates the pools for KV and state.
     runner = runner_class(sglang, spec)
-    limit_jobs()  # The pools may have taken the host's memory.
+    limit_compile_jobs()  # The pools may have taken the host's memory.
     validate_stage(runner, spec, progress)
     gc.freeze()  # Capturing graphs has undone the freeze of `import_quickly`.
     return runner

@@ -30,7 +30,7 @@ def free_memory(device: torch.device) -> int:
     free, total = torch.cuda.mem_get_info(device)
     if is_integrated(device):
         # An AMD APU may have RAM set aside for it, which the host does not count. 0 if not.
-        carve_out = hardware.carve_out(total) if torch.version.hip else 0
+        carve_out = hardware.estimate_carve_out(total) if torch.version.hip else 0
         if carve_out:
             free = min(free, hardware.memory_available() + carve_out)
         else:

@@ -24,7 +24,7 @@ class TorchOps:
     def peak_bytes(self, run: Callable[[], None]) -> int:
         """Call `run`, and return the peak of the temporary memory that it took."""
         if self.on_cpu:
-            return memory.peak_bytes(run)
+            return memory.measure_peak_bytes(run)
         torch.cuda.reset_peak_memory_stats()
         run()
         return torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated()

@@ -6,7 +6,7 @@ Importing this module imports neither library.
 from functools import cache
 from typing import Any
 
-from pxd.patches import TRANSFORMERS, Patch, postpone
+from pxd.patches import TRANSFORMERS, Patch, defer_package_init
 
 CHECKED_ON = {"torch": ("2.13.0", "2.14.1"), "transformers": TRANSFORMERS}
 PRIVATE_NAMES = (
@@ -33,7 +33,7 @@ def without_compiler() -> None:
     them only to decorate functions, and to find out whether this process works with others.
     """
     _DISTRIBUTED.apply(lambda: False)
-    postpone("torch._dynamo", **dict.fromkeys(_DECORATORS, _decorate))
+    defer_package_init("torch._dynamo", **dict.fromkeys(_DECORATORS, _decorate))
 
 
 def _decorate(function: Any = None, *_: object, **__: object) -> Any:

@@ -78,10 +78,10 @@ from pxd.executors.worker.step_checks import sample_positions
 from pxd.executors.worker.step_errors import is_out_of_memory
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.store.containment import model_paths
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 from pxd.process import memory
 from pxd.process.sandbox import confine
-from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_time
+from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
 from pxd.scheduler.sampling import ConstraintError
 from pxd.settings import FAST_PATHS
 from pxd.units import cdiv
@@ -176,10 +176,10 @@ def _try_chat(path: Path) -> ToolSupport:
 
     try:
         log.info("testing the tokenizer")
-        limit_time(LOAD_S)
+        limit_cpu_time(LOAD_S)
         tokenizer = ChatTokenizer.load(path)
         log.info("testing the chat template, if it has one")
-        limit_time(CHAT_S)
+        limit_cpu_time(CHAT_S)
         tokenizer.probes()
         tool_format = tokenizer.vocabulary.tool_format
         return ToolSupport(bool(tool_format.refusal), tool_format.describe()[:MAX_REASON])
@@ -189,7 +189,7 @@ def _try_chat(path: Path) -> ToolSupport:
             raise ExecutorError(str(error)) from error
         return ToolSupport()
     finally:
-        limit_time(None)
+        limit_cpu_time(None)
 
 
 class Worker:
@@ -300,7 +300,7 @@ class Worker:
                 engine = self._engine_or_new()
                 if isinstance(engine, EncoderEngine):
                     raise ExecutorError("an encoder has no KV cache")
-                with memory.unpooled():
+                with memory.free_large_blocks_eagerly():
                     return Loaded(engine.rebuild(target))
             case ReadMemory():
                 return Memory(self._engine_or_new().memory())
@@ -347,7 +347,7 @@ class Worker:
         if isinstance(engine, EncoderEngine):
             raise ExecutorError("this process already holds a stage; start another process")
         memory.release()
-        with memory.unpooled():
+        with memory.free_large_blocks_eagerly():
             info = engine.load(spec, self._progress)
         self._health_check = HealthCheck(engine, spec.start, spec.findings.baseline)
         self._group = group
@@ -366,7 +366,7 @@ class Worker:
         return info
 
     def _load_encoder(self, spec: LoadSpec) -> StageInfo:
-        with memory.unpooled():
+        with memory.free_large_blocks_eagerly():
             engine = self._backend.encoder_engine(spec, self._progress)
         self._health_check = HealthCheck(engine, 0, spec.findings.baseline)
         self._engine = engine
@@ -389,14 +389,16 @@ class Worker:
             _try_chat(DEMO_DIRECTORY)
         memory.release()
         # Round up, so that the same `--memory` gives the same capacity after each measurement.
-        process_bytes = cdiv(memory.resident(), OVERHEAD_STEP) * OVERHEAD_STEP
+        process_bytes = cdiv(memory.resident_bytes(), OVERHEAD_STEP) * OVERHEAD_STEP
         overhead = device.overhead + process_bytes + PROCESS_GROWTH
         return msgspec.structs.replace(device, overhead=overhead)
 
     def _confine(self, model: str, writable: str) -> None:
         """Sandbox the process, once: it may read `model`, and write `writable` unless empty."""
         if not self._is_confined:
-            confine(model_paths(Path(model)), [Path(writable)] if writable else [], computes=True)
+            confine(
+                model_paths(Path(model)), [Path(writable)] if writable else [], is_executor=True
+            )
             self._is_confined = True
 
     def _describe(
@@ -457,9 +459,9 @@ def serve(descriptor: int, backend: Backend, other: Backend | None = None) -> in
 def main(arguments: list[str]) -> int:
     kind, *other, descriptor = arguments
     if not EXECUTOR_KINDS[kind].needs_torch:
-        without_torch()
+        hide_torch()
     if kind != LLAMA_CPP:
-        index_transformers()
+        cache_transformers_index()
     return serve(int(descriptor), Backend(kind), *map(Backend, other))
 
 

@@ -31,9 +31,9 @@ from pxd.models.lora.copy_jobs import (
 from pxd.models.lora.copy_tasks import Admit
 from pxd.models.store.containment import model_paths
 from pxd.models.store.disk_space import disk_error
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 from pxd.process.sandbox import confine
-from pxd.process.worker_socket import FrameSocket, limit_time
+from pxd.process.worker_socket import FrameSocket, limit_cpu_time
 
 START_S = 300
 BYTES_PER_S = 4 << 20
@@ -73,10 +73,10 @@ def restrict(job: CopyJob) -> None:
     source = Path(job.source)
     paths = [*model_paths(source), *model_paths(Path(job.adapter))]
     size = sum(path.stat().st_size for path in source.glob("*.safetensors"))
-    without_torch()
-    index_transformers()
+    hide_torch()
+    cache_transformers_index()
     os.nice(NICENESS)
-    limit_time(START_S + size // BYTES_PER_S)
+    limit_cpu_time(START_S + size // BYTES_PER_S)
     os.environ["MLX_DISABLE_COMPILE"] = "1"  # The compiler could write no files.
     confine(paths, [Path(job.target)])
 

@@ -72,7 +72,7 @@ from pxd.executors.worker.step_checks import (
 from pxd.executors.worker.step_errors import code_of
 from pxd.executors.worker.step_size import max_step_samples, max_step_tokens
 from pxd.scheduler.blocks import blocks_for
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
@@ -118,7 +118,7 @@ class Engine:
         forget_fast_paths()  # An earlier load may have failed.
         runner = self._load_runner(spec, progress)
         self.runner = runner
-        self._layers = f"layers {layer_range(spec.start, spec.end)}"
+        self._layers = f"layers {format_layer_range(spec.start, spec.end)}"
         self._sampler = Sampler(
             runner.ops, Path(spec.path), runner.config.vocab_size, spec.scratch_bytes
         )

@@ -21,7 +21,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from pxd.models.store.disk_usage import files_below
-from pxd.patches import keep_blobs_unshared
+from pxd.patches import disable_shared_blobs
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
 
@@ -71,7 +71,7 @@ def write_receipt(repository: str, data: Path, file: str) -> None:
 @contextmanager
 def with_receipts(repository: str, patterns: Collection[str]) -> Iterator[None]:
     """Write receipts for the new files that match `patterns` after the block, even if it fails."""
-    keep_blobs_unshared()
+    disable_shared_blobs()
     root = repository_directory(repository)
     before = {
         *root.glob("blobs/*"),

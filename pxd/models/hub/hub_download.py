@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from pxd.models.hub.hub_cache import repository_directory, with_receipts, write_receipt
-from pxd.patches import download_in_chunks_of
+from pxd.patches import set_download_chunk_size
 
 log = logging.getLogger("pxd.models")
 
@@ -85,7 +85,7 @@ def _finish_blob(url: str, blob: Path, size: int, meter: Any) -> None:
     from huggingface_hub.file_download import http_get
     from huggingface_hub.utils import build_hf_headers
 
-    download_in_chunks_of(BUFFER_BYTES)
+    set_download_chunk_size(BUFFER_BYTES)
     headers = build_hf_headers() | {"Accept-Encoding": "identity"}
     partial = blob.with_name(f"{blob.name}.incomplete")
     # The hub's client leaves these when it is killed.

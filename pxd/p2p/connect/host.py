@@ -28,7 +28,7 @@ from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpStream, Transport
 from pxd.p2p.transport.tcp import find_root_cause
 from pxd.p2p.transport.yamux import MAX_WINDOW, StreamClosed, Yamux, YamuxStream
-from pxd.process.open_files import connections_allowed
+from pxd.process.open_files import scale_connection_limit
 
 log = logging.getLogger("pxd.p2p")
 
@@ -354,7 +354,7 @@ class Host:
         """Return a new connection, and start its key proof in the background. Wait for
         `handshake_done`."""
         connection = Connection(secured, route, dialled=dialled)
-        if self._is_stopping or len(self._connections) >= connections_allowed(CONNECTION_LIMIT):
+        if self._is_stopping or len(self._connections) >= scale_connection_limit(CONNECTION_LIMIT):
             connection.muxer.abort("too many connections")
             connection.handshake_done.set()
         else:

@@ -38,7 +38,7 @@ class Admission:
 
     def retired_keys(self) -> tuple[bytes, ...]:
         """Return the replaced cluster keys. A node that still has one is told so."""
-        return self.ring.retired(self._clock())
+        return self.ring.retired_keys(self._clock())
 
 
 MAC_BYTES = 32

@@ -43,7 +43,7 @@ class CheckResults:
 
     def _write(self, key: str, result: msgspec.Struct) -> None:
         self._directory.mkdir(parents=True, exist_ok=True)
-        hardware.store(self._file(key), key, result)
+        hardware.save_cached(self._file(key), key, result)
         files = sorted(self._directory.glob("*.json"), key=lambda file: file.stat().st_mtime_ns)
         for file in files[:-MAX_RESULTS]:
             file.unlink(missing_ok=True)

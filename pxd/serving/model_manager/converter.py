@@ -128,7 +128,7 @@ class Converter:
             with trio.CancelScope(shield=True):
                 await child.reap()
         if child.exit_code != 0:
-            raise ConversionError(child.explain())
+            raise ConversionError(child.describe_exit())
 
     async def _drive_job(
         self, child: ChildProcess, job: CopyJob, progress: Callable[[float], None]
@@ -144,7 +144,7 @@ class Converter:
                     case Needs(disk, memory) if not report_written:
                         reserve = reserve_disk("the copy", Path(job.target).parent, disk)
                         report_written = stack.enter_context(reserve)
-                        num_threads = await self._choose_num_threads(child.resident, memory)
+                        num_threads = await self._choose_num_threads(child.resident_bytes, memory)
                         await child.stream.send_all(encode(Threads(num_threads), 0))
                     case Progress(done) if report_written:
                         scope.deadline = trio.current_time() + STALL_TIMEOUT_S
@@ -195,8 +195,8 @@ class Converter:
         return (usable_bytes([record]) - reservations)[record.id]
 
     async def _enforce_memory_limit(self, child: ChildProcess) -> None:
-        while not child.ended:
-            if (resident := child.resident) > self._cluster.record.copy_bytes:
+        while not child.has_exited:
+            if (resident := child.resident_bytes) > self._cluster.record.copy_bytes:
                 raise self._out_of_memory_error(resident)
             await trio.sleep(POLL_S)
 

@@ -13,7 +13,7 @@ from pxd.cluster.model_status import model_status
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.source import ModelSource
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 
 log = logging.getLogger("pxd.serving.models")
 
@@ -53,7 +53,7 @@ def _wanted(cluster: Cluster) -> set[_Layers]:
 
 
 async def _fetch(models: ModelSource, layers: _Layers, scope: trio.CancelScope) -> None:
-    what = f"{layers.model} {layer_range(layers.start, layers.end)}"
+    what = f"{layers.model} {format_layer_range(layers.start, layers.end)}"
     with scope:
         while True:
             try:

@@ -90,9 +90,9 @@ class Tokenizers:
 
     async def _take_process(self) -> ChildProcess:
         spare, self._spare = self._spare, None
-        if spare is not None and spare.ended:
+        if spare is not None and spare.has_exited:
             await spare.reap()
-        return await start_process() if spare is None or spare.ended else spare
+        return await start_process() if spare is None or spare.has_exited else spare
 
     @property
     def optional_capabilities(self) -> dict[str, list[str]]:

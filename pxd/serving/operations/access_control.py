@@ -156,7 +156,9 @@ class AccessControl:
 
         It must be a later key of the same cluster, unless this node has always been `alone`.
         """
-        read = partial(identity.read_keyring, self._files.cluster_key, ticket, alone=alone)
+        read = partial(
+            identity.load_or_create_keyring, self._files.cluster_key, ticket, alone=alone
+        )
         async with self._command_lock, self._state_lock:
             before = self.ring.cluster
             try:
@@ -308,7 +310,7 @@ class AccessControl:
             # Contact members while the old key is valid, so that they are connected when it ends.
             await self._publish()
         # A ring holds only one previous key, so this cuts short an earlier grace period.
-        superseded = self.ring.grace(self._cluster.now()) > 0
+        superseded = self.ring.grace_remaining_s(self._cluster.now()) > 0
         ring = self.ring.rotated(
             secrets.token_bytes(identity.KEY_BYTES), self._cluster.now() + grace
         )
@@ -402,7 +404,7 @@ class AccessControl:
 
     def _state(self) -> AccessState:
         ring = self.ring
-        grace = min(ring.grace(self._cluster.now()), MAX_GRACE_S)
+        grace = min(ring.grace_remaining_s(self._cluster.now()), MAX_GRACE_S)
         return AccessState(
             key=ring.key,
             generation=ring.generation,
@@ -433,7 +435,7 @@ class AccessControl:
             self._refuse_if_banned(peer)
             settings = self._cluster.model_settings
             await self._adopt_settings(settings.merge(state.model_settings, max_stamp))
-            if ring.generation <= max_stamp and self.ring.accepts(ring):
+            if ring.generation <= max_stamp and self.ring.is_superseded_by(ring):
                 await self._adopt_keyring(ring)
                 log.warning("the cluster key was replaced by %s", peer)
         entries = *state.api_keys, *state.model_settings.all_entries

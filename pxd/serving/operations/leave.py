@@ -18,7 +18,7 @@ from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.cluster.records import NodeRecord
 from pxd.control.rollout import is_replaced
-from pxd.process.notify import notify
+from pxd.process.notify import notify_systemd
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.requests.generation import NotReady
 
@@ -119,7 +119,7 @@ class GracefulShutdown:
     def _report_waiting(self, pending: str) -> None:
         if pending and pending != self.waits_for:
             log.info("leaving; waiting for %s, at most %g s in all", pending, self._timeout_s)
-            notify(f"STATUS=leaving; waiting for {pending}")
+            notify_systemd(f"STATUS=leaving; waiting for {pending}")
         self.waits_for = pending
 
 

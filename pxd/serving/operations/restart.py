@@ -79,12 +79,15 @@ async def _dry_run_start() -> list[str]:
     Raises:
         CallFailed: The command fails, so the node would not start again.
     """
-    environment = {**os.environ, self_restart.PURPOSE: self_restart.CHECK}
+    environment = {**os.environ, self_restart.RESTART_MODE_VAR: self_restart.DRY_RUN}
     reason = f"pxd did not respond within {CHECK_TIMEOUT_S:g} s"
     with trio.move_on_after(CHECK_TIMEOUT_S):
         try:
             process = await trio.run_process(
-                self_restart.command(), env=environment, capture_stdout=True, capture_stderr=True
+                self_restart.build_command(),
+                env=environment,
+                capture_stdout=True,
+                capture_stderr=True,
             )
         except subprocess.CalledProcessError as error:
             last_line = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]

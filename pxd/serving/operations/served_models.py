@@ -342,7 +342,7 @@ def _is_copied(asked: str) -> bool:
     return bool(adapter)
 
 
-def to_state(choice: ModelChoice) -> identity.Models:
+def to_state(choice: ModelChoice) -> identity.StoredModelChoice:
     """Convert a choice for the state file. `from_state` relies on the order of the fields."""
     return choice.stamp, choice.by, choice.names, choice.outgoing
 

@@ -26,7 +26,7 @@ from pxd.serving.model_manager.source import ModelSource
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
 from pxd.settings import Settings, parse_fast_paths
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.wire import (
     CollectiveKind,
     Nack,
@@ -91,7 +91,7 @@ class Assignment(msgspec.Struct, frozen=True):
         return stage.device, stage.host_layers, weights, self.shard, stage.collective
 
     def __str__(self) -> str:
-        return f"{self.model.name} {layer_range(self.stage.start, self.stage.end)}"
+        return f"{self.model.name} {format_layer_range(self.stage.start, self.stage.end)}"
 
 
 class StageContext(ABC):

@@ -173,6 +173,8 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
 
 def test_the_system_ends_what_python_cannot_interrupt() -> None:
     """No thread of that process runs during a power of integers, and its parent may be gone."""
-    program = "from pxd.process.worker_socket import limit_time; limit_time(1); 9 ** (9 ** 9)"
+    program = (
+        "from pxd.process.worker_socket import limit_cpu_time; limit_cpu_time(1); 9 ** (9 ** 9)"
+    )
     done = subprocess.run([sys.executable, "-c", program], env=worker_environment(), check=False)
     assert done.returncode == -signal.SIGXCPU

@@ -13,7 +13,7 @@ if "pxd.executors.worker" in sys.orig_argv:
     import numpy as np
 
     from pxd.executors.backends import Backend
-    from pxd.process.scratch import own_directory
+    from pxd.process.scratch import ensure_directory
     from pxd.weights import gguf, safetensors
     from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
 
@@ -34,7 +34,7 @@ if "pxd.executors.worker" in sys.orig_argv:
         function = original(self, part)
 
         def load_runner(spec: Any, progress: Any) -> Any:
-            copy = Path(tempfile.mkdtemp(dir=own_directory()), "model")
+            copy = Path(tempfile.mkdtemp(dir=ensure_directory()), "model")
             shutil.copytree(spec.path, copy)
             spoil(next(copy.glob("model*")))
             return function(msgspec.structs.replace(spec, path=str(copy), fingerprint=""), progress)

@@ -33,8 +33,8 @@ from pxd.executors.runner import RunnerConfig
 from pxd.executors.worker import __main__ as worker
 from pxd.executors.worker.engine import Engine
 from pxd.models.image_inputs import ImageInputs
-from pxd.patches import without_torch
-from pxd.process.scratch import own_directory
+from pxd.patches import hide_torch
+from pxd.process.scratch import ensure_directory
 from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import Buffer, CopyDone, Step, Tensor
 
@@ -53,7 +53,7 @@ class FakeEngine:
         if spec.path == "/crash":
             raise IndexError("something unforeseen")
         if spec.path == "/litter":
-            (own_directory() / "view").mkdir()
+            (ensure_directory() / "view").mkdir()
             progress(0.1)
             time.sleep(600)
         if spec.path == "/slow":
@@ -139,6 +139,6 @@ class FakeBackend(Backend):
 
 
 if __name__ == "__main__":
-    without_torch()
+    hide_torch()
     worker.is_encoder = lambda _path: False  # Its models have no files.
     sys.exit(worker.serve(int(sys.argv[1]), FakeBackend("mlx")))

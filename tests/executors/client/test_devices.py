@@ -26,9 +26,9 @@ from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.client.unusable_gpu import REQUIRED
 from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
+from pxd.memory_budget import GPU_MARGIN, assign_memory_offers
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.settings import Settings, StartupError, parse_devices
-from pxd.startup import GPU_MARGIN, with_offers
 from scripts.install_llama_cpp import Unavailable
 from tests.simulated_card.card import SimulatedCard
 
@@ -70,7 +70,9 @@ class Box:
 
     async def offers(self, **options: Any) -> dict[str, float]:
         settings = self.settings(**options)
-        found = with_offers(settings, await measure_devices(settings, self.warnings.append))
+        found = assign_memory_offers(
+            settings, await measure_devices(settings, self.warnings.append)
+        )
         assert len({device.executors for device in found}) == 1
         gib = (round(device.offer / GIB, 1) for device in found)
         return dict(zip(device_labels(found), gib, strict=True))
@@ -155,7 +157,7 @@ async def test_llama_cpp_has_the_devices_that_its_build_can_use(
     if not for_torch:
         box.maker, box.gpus = "", {}
     settings = box.settings(**options)
-    offered = with_offers(settings, await measure_devices(settings, box.warnings.append))
+    offered = assign_memory_offers(settings, await measure_devices(settings, box.warnings.append))
     runs = {("llama.cpp", "torch"): "both", ("torch",): "torch", ("llama.cpp",): "gguf"}
     assert expected == ", ".join(
         f"{label} {runs[device.executors]} {device.offer // GIB}"
@@ -179,9 +181,11 @@ def test_a_gpu_offers_what_its_driver_says_is_free(
     command.chmod(0o755)
     monkeypatch.setenv("PATH", str(box.directory))
     gpu = Device(kind="cuda", memory=24 * GIB, uuid="GPU-f00")
-    [offered] = with_offers(box.settings(), [gpu])
+    [offered] = assign_memory_offers(box.settings(), [gpu])
     assert (offered.offer, offered.uuid) == (23_000 << 20, "")
-    [spark] = with_offers(box.settings(), [Device(kind="cuda", memory=64 * GIB, integrated=True)])
+    [spark] = assign_memory_offers(
+        box.settings(), [Device(kind="cuda", memory=64 * GIB, integrated=True)]
+    )
     assert spark.offer == 48 * GIB
 
 
@@ -196,7 +200,7 @@ async def test_a_gpu_of_any_maker_offers_what_ggml_finds_free(
         monkeypatch.setenv(name, value)
     card.take(3 << 10)
     stored = replace(RADEON, gpu=0, executors=("llama.cpp",))
-    [radeon] = with_offers(box.settings(), await with_free_memory([stored]))
+    [radeon] = assign_memory_offers(box.settings(), await with_free_memory([stored]))
     assert radeon.offer == 13 * GIB - GPU_MARGIN
 
 
@@ -213,7 +217,7 @@ def test_a_strix_halo_offers_more_than_the_hosts_memory(
     box: Box, memory: int | None, free_gib: int, gpu_gib: int
 ) -> None:
     halo = replace(WEAK, memory=64 * GIB, memory_limit=112 * GIB, free=free_gib * GIB + GPU_MARGIN)
-    offered = with_offers(box.settings(memory=memory), [halo, Device(memory=64 * GIB)])
+    offered = assign_memory_offers(box.settings(memory=memory), [halo, Device(memory=64 * GIB)])
     assert [device.offer for device in offered] == [gpu_gib * GIB, 4 * GIB]
 
 

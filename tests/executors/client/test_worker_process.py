@@ -190,10 +190,10 @@ async def test_a_caller_that_is_cancelled_does_not_put_later_replies_out_of_orde
 @pytest.mark.parametrize("end", ["crash", "stop"])
 async def test_what_an_executor_had_on_disk_goes_with_it(end: str, tmp_path: Path) -> None:
     root = tmp_path / "scratch"
-    directory = scratch.name_directory(root)
+    directory = scratch.choose_directory_path(root)
     executor = WorkerExecutor(
         WORKER,
-        environment={**worker_environment(), scratch.VARIABLE: str(directory)},
+        environment={**worker_environment(), scratch.ENV_VAR: str(directory)},
         directory=directory,
     )
     found: list[Path] = []

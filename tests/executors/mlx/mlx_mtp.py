@@ -18,7 +18,7 @@ import numpy as np
 from mlx.utils import tree_flatten
 
 from pxd.models.describe import describe_files
-from pxd.patches import index_transformers, without_torch
+from pxd.patches import cache_transformers_index, hide_torch
 from pxd.wire import MAX_MTP_TOKENS
 
 PROMPT = np.random.default_rng(0).integers(0, 256, 270).tolist()
@@ -135,6 +135,6 @@ def main(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    without_torch()
-    index_transformers()
+    hide_torch()
+    cache_transformers_index()
     main(Path(sys.argv[1]))

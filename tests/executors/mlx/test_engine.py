@@ -89,7 +89,7 @@ def test_a_greedy_token_is_the_same_with_its_log_probabilities(model: Path) -> N
 
 def test_mlx_works_where_the_system_allows_few_open_files() -> None:
     code = (
-        "import resource, pxd.patches; pxd.patches.without_torch(); import pxd.executors.mlx; "
+        "import resource, pxd.patches; pxd.patches.hide_torch(); import pxd.executors.mlx; "
         "print(resource.getrlimit(resource.RLIMIT_NOFILE))"
     )
     command = f"ulimit -n 1024; exec {sys.executable} -c '{code}'"

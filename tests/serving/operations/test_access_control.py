@@ -74,7 +74,7 @@ class House:
 
         async def changed(ring: Keyring, banned: frozenset[str]) -> None:
             # What is in force is on disk.
-            assert identity.read_keyring(files.cluster_key, None) == ring
+            assert identity.load_or_create_keyring(files.cluster_key, None) == ring
             assert read_bans(files.bans).banned == banned
             self.in_force[node].append((ring, banned))
             for peer in banned - {node}:
@@ -165,7 +165,7 @@ async def test_who_was_off_is_reported_and_catches_up(house: House, clock: MockC
     house.gossip()
     await trio.sleep(10)
     assert house.agreed()
-    assert house.controls["c"].ring.grace(house.now) == 40
+    assert house.controls["c"].ring.grace_remaining_s(house.now) == 40
 
 
 async def test_a_member_that_does_not_answer_is_reported(house: House, clock: MockClock) -> None:
@@ -247,7 +247,7 @@ async def test_a_rotation_that_is_cancelled_is_finished_or_never_was(
         monkeypatch.setattr(identity, "write_keyring", write_late)
         await a.rotate(0.0)
     assert a.ring != FIRST
-    assert identity.read_keyring(house.files("a").cluster_key, None) == a.ring
+    assert identity.load_or_create_keyring(house.files("a").cluster_key, None) == a.ring
     assert house.agreed()
 
 

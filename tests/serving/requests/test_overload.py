@@ -37,7 +37,7 @@ async def test_thousands_of_requests_at_once(
 ) -> None:
     """From the JSON body to the last event. One node may fill half of what a head can hold."""
     monkeypatch.setattr(head_module, "MAX_TOKENS", ROOM * MIN_TOKENS)
-    monkeypatch.setattr("pxd.api.access.callers.connections_allowed", lambda _: 1 << 16)
+    monkeypatch.setattr("pxd.api.access.callers.scale_connection_limit", lambda _: 1 << 16)
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         node, head = cluster.nodes["a"], cluster.nodes["b"]

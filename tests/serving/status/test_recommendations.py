@@ -7,10 +7,10 @@ import pytest
 
 from pxd.cluster.records import Device, NodeRecord
 from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.memory_budget import GPU_MARGIN
 from pxd.models.catalog import catalog
 from pxd.planning.machines import find_machine
 from pxd.serving.status import recommendations
-from pxd.startup import GPU_MARGIN
 from pxd.views.status_types import Recommendation, StoredModel
 from tests.serving.status.machines import GIB, machine
 from tests.serving.views import Member

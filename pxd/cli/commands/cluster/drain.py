@@ -16,7 +16,7 @@ from pxd.cli.options import (
     say,
     with_examples,
 )
-from pxd.units import layer_range
+from pxd.units import format_layer_range
 from pxd.views.drain import node_argument, until, why_blocked
 from pxd.views.formats import clean, listed
 from pxd.views.operation_types import MAX_DRAIN_S, DrainResult
@@ -116,7 +116,8 @@ def _drain_progress(status: ClusterStatus, peer: str) -> str:
         raise progress.CannotProceed(why_blocked(target, status))
     if target.stages:
         held = ", ".join(
-            f"{clean(stage.model)} {layer_range(stage.start, stage.end)}" for stage in target.stages
+            f"{clean(stage.model)} {format_layer_range(stage.start, stage.end)}"
+            for stage in target.stages
         )
         return "; ".join(
             filter(None, (f"waiting for it to unload {held}", progress.loading(status)))

@@ -37,8 +37,8 @@ from pxd.settings import (
     complete_endpoint,
     data_dir_option,
     default_name,
+    ensure_usable_home,
     expand_home,
-    keep_caches_below,
     parse_devices,
     parse_fast_paths,
 )
@@ -333,14 +333,14 @@ def command_line(settings: Settings, explicit: Container[str] = ()) -> list[str]
 
 def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
     del options["help_all"]
-    restart_purpose = os.environ.pop(self_restart.PURPOSE, None)
+    restart_purpose = os.environ.pop(self_restart.RESTART_MODE_VAR, None)
     if restart_purpose:
         # The cluster remembers its models, and people may have chosen others since.
         options["model"] = None
     explicit = explicit_options(context, options)
     saved = read_config(expand_home(options["data_dir"] or data_dir_of_environment()))
     settings = build_settings(**options | {name: saved[name] for name in saved.keys() - explicit})
-    if restart_purpose == self_restart.CHECK:
+    if restart_purpose == self_restart.DRY_RUN:
         overridden = {name for name in explicit & saved.keys() if options[name] != saved[name]}
         _check_restart(settings, overridden)
         return
@@ -366,7 +366,7 @@ def _check_restart(settings: Settings, overridden: Container[str]) -> None:
     from pxd import node, startup  # noqa: F401 - an update may have broken them
 
     try:
-        startup.tls_context(settings)
+        startup.load_tls_context(settings)
     except StartupError as error:
         fail(str(error))
     print(*(name for name, entry in config_options().items() if entry.field in overridden))
@@ -399,7 +399,7 @@ def _first_cause(error: BaseException) -> str:
 def _run(settings: Settings) -> None:
     # Executors inherit the environment, and do not need the ticket.
     os.environ.pop(_JOIN_ENV, None)
-    keep_caches_below(settings.data_dir)
+    ensure_usable_home(settings.data_dir)
     open_files.raise_limit()
     log_output.set_up(settings.log_level)
     import trio

@@ -45,7 +45,7 @@ def test_the_check_before_a_restart(
 ) -> None:
     def check(config: str) -> tuple[int, str]:
         (default_instance / "config.toml").write_text(config)
-        monkeypatch.setenv(self_restart.PURPOSE, self_restart.CHECK)
+        monkeypatch.setenv(self_restart.RESTART_MODE_VAR, self_restart.DRY_RUN)
         # The model was chosen at the first start, and its files may be gone since.
         result = pxd("start", "--max-layers=4", "--priority=1", "--model=/gone")
         return result.exit_code, result.output

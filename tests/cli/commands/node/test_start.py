@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from pxd.cli.commands.node.start import build_settings, command_line, resolve_model
 from pxd.identity import IdentityError, Ticket
 from pxd.process import log_output
-from pxd.settings import Settings, StartupError, keep_caches_below
+from pxd.settings import Settings, StartupError, ensure_usable_home
 from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd, run
 
@@ -145,10 +145,10 @@ def test_caches_go_below_the_data_directory_where_there_is_no_home(
     home: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    keep_caches_below(tmp_path / "data")
+    ensure_usable_home(tmp_path / "data")
     assert os.environ["HOME"] == str(tmp_path)
     monkeypatch.setenv("HOME", home)
-    keep_caches_below(tmp_path / "data")
+    ensure_usable_home(tmp_path / "data")
     assert os.environ["HOME"] == str(tmp_path / "data")
 
 
