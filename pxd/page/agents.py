@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, context_warning
+from pxd.views.agents import AGENTS, NO_KEY, AgentTarget
 from pxd.views.status_types import ModelView
 from pxd.wire import Name
 
@@ -27,7 +27,6 @@ class AgentCard(msgspec.Struct, frozen=True):
     launch: str
     settings: str
     install: str
-    warning: str
 
 
 def agent_cards(model: ModelView, url: str, *, needs_key: bool, is_here: bool) -> list[AgentCard]:
@@ -45,7 +44,6 @@ def agent_cards(model: ModelView, url: str, *, needs_key: bool, is_here: bool) -
             launch=key_prefix + shlex.join(["pxd", "launch", name, *options]),
             settings=agent.recipe(target).for_shell(),
             install=agent.install,
-            warning=context_warning(agent, model),
         )
         for name, agent in AGENTS.items()
     ]

@@ -4,10 +4,11 @@ It must show at a glance whether the cluster is healthy and what limits it, with
 fifty.
 
 A model runs as one or more pipelines, and a pipeline consists of stages: ranges of layers on one
-device. A model's card has a bar for each pipeline, and a machine's card one for each of its stages.
+device. A model's card has a bar for each pipeline, and a machine's card one for its memory.
 `clean` makes text from other nodes fit for display.
 """
 
+import math
 from datetime import UTC, datetime
 
 import msgspec
@@ -18,10 +19,8 @@ from pxd.units import format_layer_range
 from pxd.views.chat_models import chat_models, vision_models
 from pxd.views.events import EventLine, event_lines
 from pxd.views.formats import (
-    GIB,
     clean,
     device,
-    gib,
     listed,
     plural,
     rate,
@@ -33,6 +32,7 @@ from pxd.views.status_text import (
     Health,
     condition,
     format_context,
+    format_memory_use,
     model_sentence,
     node_state,
     short_name,
@@ -58,13 +58,13 @@ _ICONS = {"metal": "mac", "cuda": "gpu", "rocm": "gpu"}
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """A piece of a bar. Without a name it is a gap.
+    """A piece of a bar.
 
     `size` is its relative width: layers in a bar of layers, and microseconds in a bar of time.
     """
 
     size: int
-    name: str = ""
+    name: str
     layers: str = ""
     hue: int = 0
     state: str = "ready"
@@ -101,6 +101,13 @@ class ModelCard(msgspec.Struct, frozen=True):
     summary: str
 
 
+class MemoryBar(msgspec.Struct, frozen=True):
+    """How much of a device's memory is in use."""
+
+    percent: int
+    text: str
+
+
 class MachineCard(msgspec.Struct, frozen=True):
     id: str
     name: str
@@ -109,7 +116,7 @@ class MachineCard(msgspec.Struct, frozen=True):
     hue: int
     icon: str
     devices: list[str]
-    memory: str
+    memory: list[MemoryBar]
     roles: list[str]
     is_drained: bool
     """Whether somebody took it out of service."""
@@ -117,9 +124,8 @@ class MachineCard(msgspec.Struct, frozen=True):
     """When the drain ends, in ISO 8601; empty if it has no end."""
     can_drain: bool
     """Whether it is in service, or still holds layers that a forced drain would free."""
-    bars: list[tuple[str, str, list[Segment]]]
-    """For each stage: its model, its device if there are several, and where it lies in the
-    model."""
+    stages: list[str]
+    """A line for each range of layers that the machine holds."""
 
 
 class Dashboard(msgspec.Struct, frozen=True):
@@ -308,39 +314,39 @@ class _Builder:
             hue=self._hues[node.id],
             icon=_ICONS.get(node.device.partition(":")[0], "cpu"),
             devices=_device_labels(node),
-            memory="" if node.endpoint else gib(node.memory_gib * GIB),
+            memory=_build_memory_bars(node),
             roles=self._roles(node),
             is_drained=node.drained,
             drained_until=datetime.fromtimestamp(drain_end, UTC).isoformat() if drain_end else "",
             can_drain=not node.endpoint and (not node.drained or bool(node.stages)),
-            bars=[
-                (
-                    clean(stage.model),
-                    clean(node.label(stage.device)),
-                    self._position_bar(node, stage),
-                )
-                for stage in node.stages
-            ],
+            stages=[_describe_stage(node, stage) for stage in node.stages],
         )
 
-    def _position_bar(self, node: NodeView, stage: StageReport) -> list[Segment]:
-        """Return a bar of all the model's layers, in which only this stage's are filled."""
-        total = self._rows.total_layers(stage)
-        held = Segment(
-            size=stage.end - stage.start,
-            name=self._name(node.id),
-            layers=", ".join(
-                filter(None, (format_layer_range(stage.start, stage.end), format_shard(stage)))
-            ),
-            hue=self._hues[node.id],
-            state=_segment_state(stage.state),
-            label=stage_state(stage.state, stage),
-        )
-        return [
-            part
-            for part in (Segment(stage.start), held, Segment(total - stage.end))
-            if part.size > 0
-        ]
+
+def _build_memory_bars(node: NodeView) -> list[MemoryBar]:
+    bars = []
+    for view in node.shown_devices:
+        if not view.memory_gib:
+            continue
+        percent = min(100, math.ceil(100 * view.memory_used_gib / view.memory_gib))
+        text = format_memory_use(node, view)
+        if view.label:
+            text = f"{clean(view.label)} · {text}"
+        bars.append(MemoryBar(percent, text))
+    return bars
+
+
+def _describe_stage(node: NodeView, stage: StageReport) -> str:
+    """Describe a stage, such as "demo: layers 1–4 on cuda:0, loading 40%"."""
+    text = f"{short_name(stage.model)}: layers {format_layer_range(stage.start, stage.end)}"
+    if device_label := node.label(stage.device):
+        text += f" on {clean(device_label)}"
+    if stage.shard:
+        text += f", {format_shard(stage)}"
+    state = stage_state(stage.state, stage)
+    if state != "ready":
+        text += f", {state}"
+    return text
 
 
 def _device_labels(node: NodeView) -> list[str]:
@@ -350,10 +356,7 @@ def _device_labels(node: NodeView) -> list[str]:
     if len(node.devices) <= 1:
         # `node.device` is "KIND: NAME", or only the kind.
         return [device(node.device.partition(": ")[2] or node.device)]
-    return [
-        f"{clean(view.label)} · {gib(view.memory_gib * GIB)} · {device(view.name)}"
-        for view in node.devices
-    ]
+    return [f"{clean(view.label)} · {device(view.name)}" for view in node.devices]
 
 
 def _segment_state(state: str) -> str:

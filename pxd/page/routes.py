@@ -6,6 +6,7 @@ another node can do no harm even if it got into the page as HTML.
 
 import base64
 import hashlib
+import os
 import shlex
 from collections.abc import Awaitable, Callable
 from datetime import datetime
@@ -34,17 +35,19 @@ from pxd.page.agents import AgentsQuery, agent_cards
 from pxd.page.dashboard import build_dashboard
 from pxd.page.guides import Guides
 from pxd.page.markdown_process import MarkdownRenderer
-from pxd.views.agents import loaded_for_agents
-from pxd.views.formats import clean, clean_output, format_code, gib, rate
+from pxd.views.agents import context_warning, loaded_for_agents
+from pxd.views.formats import clean, clean_output, format_code, gib, rate, rough
 from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
 from pxd.views.operation_types import NewApiKey
 from pxd.views.sharing import sharing_sentences
-from pxd.views.status_types import ClusterStatus
+from pxd.views.status_types import ClusterStatus, SearchResult
 from pxd.wire import MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"
 MAX_LINK = 512
+MAX_RECOMMENDATIONS = 5
+MAX_HUB_RESULTS = 10
 FRESH_S = 1.0
 """However many pages are open, this node polls for changes no more often than this."""
 FORECAST_S = 30.0
@@ -104,6 +107,7 @@ class Page:
             "clean_output": clean_output,
             "gib": gib,
             "rate": rate,
+            "rough": rough,
         }
         self._templates.globals |= {"settings": daemon.settings, "add_slash": ADD_SLASH}
         self._templates.globals["image_limits"] = IMAGE_LIMITS
@@ -139,7 +143,9 @@ class Page:
             RuledRoute("/page/enter", self.enter, PUBLIC),
             self._private_route("doctor", self._daemon.doctor),
             self._private_route("invite", self._invitation),
-            self._private_route("recommendations", self._daemon.recommendations),
+            RuledRoute("/page/search", self.search, CONTROL),
+            RuledRoute("/page/local-models", self.local_models, CONTROL),
+            RuledRoute("/page/recommendations", self.recommendations, CONTROL),
             self._private_route("keys", self._keys),
             RuledRoute("/page/new-key", self.new_key, CONTROL, "POST"),
             *(RuledRoute(f"/page/{file.name}", _static_endpoint(file), PUBLIC) for file in files),
@@ -152,6 +158,28 @@ class Page:
     async def cluster(self, request: Request) -> Response:
         """Serve the parts of the page that show the cluster's state."""
         return _respond(request, await self._render("cluster.html"), "text/html")
+
+    async def search(self, request: Request) -> Response:
+        """Search for models. A path, link or exact name is also offered as it was typed."""
+        words = request.query_params.get("words", "").strip()[:256]
+        result = SearchResult([])
+        # A path on this machine is private, and must not be sent to the hub.
+        is_location = words.startswith(("/", "~", ".", "http://", "https://"))
+        if not is_location and any(character.isalnum() for character in words):
+            result = await self._daemon.search_models(words, MAX_HUB_RESULTS)
+        is_exact = "/" in words or ":" in words
+        is_listed = any(model.name == words for model in result.models)
+        source = os.path.expanduser(words) if is_exact and not is_listed else None
+        return self._html("search_results.html", result=result, source=source)
+
+    async def local_models(self, _: Request) -> Response:
+        return self._html("local_models.html", models=await self._daemon.local_models())
+
+    async def recommendations(self, _: Request) -> Response:
+        """Serve the best few chat models that fit."""
+        models = await self._daemon.recommendations()
+        fitting = [model for model in models if not model.missing and not model.encoder]
+        return self._html("recommendations.html", models=fitting[:MAX_RECOMMENDATIONS])
 
     async def model_settings(self, request: Request) -> Response:
         """Serve the form for the settings of a model."""
@@ -205,6 +233,7 @@ class Page:
             models=models,
             model=model,
             cards=cards,
+            warning=context_warning("a coding agent", model) if model else "",
             needs_key=needs_key,
         )
 

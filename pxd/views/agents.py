@@ -203,7 +203,7 @@ def loaded_for_agents(status: ClusterStatus, usable: Collection[str]) -> list[Mo
     )
 
 
-def context_warning(agent: Agent, model: ModelView) -> str:
+def context_warning(agent_title: str, model: ModelView) -> str:
     """Warn that the context is too short for the agent, with a remedy; empty if it suffices."""
     if model.context >= AGENT_CONTEXT:
         return ""
@@ -237,6 +237,6 @@ def context_warning(agent: Agent, model: ModelView) -> str:
         if model.vision_memory:
             remedy += " `--no-vision` frees memory, too."
     return (
-        f"{model.name} has a context of {model.context:,} tokens, and {agent.title} needs "
+        f"{model.name} has a context of {model.context:,} tokens, and {agent_title} needs "
         f"{AGENT_CONTEXT:,} to work well. {remedy}"
     )

@@ -1,6 +1,7 @@
 """Draws what a node knows of its cluster, for `pxd status`."""
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.padding import Padding
@@ -12,11 +13,17 @@ from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
 from pxd.views.drain import until
 from pxd.views.events import event_lines, event_table, latest
-from pxd.views.formats import GIB, clean, device, gib, seconds
+from pxd.views.formats import clean, device, seconds
 from pxd.views.groups import format_shard
 from pxd.views.speeds import NOT_MEASURED, device_speed
 from pxd.views.status_rows import PipelineRow, StatusRows
-from pxd.views.status_text import condition, format_context, node_state, stage_state
+from pxd.views.status_text import (
+    condition,
+    format_context,
+    format_memory_use,
+    node_state,
+    stage_state,
+)
 from pxd.views.status_types import (
     ClusterStatus,
     DeviceView,
@@ -24,7 +31,7 @@ from pxd.views.status_types import (
     NodeView,
 )
 from pxd.views.stored import download_lines
-from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
+from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table, total_width
 
 _COLORS = {
     **dict.fromkeys(("alive", "ready", "serving"), GREEN),
@@ -38,6 +45,12 @@ _SIGNS = {
     **dict.fromkeys(("suspect", "loading"), "◐"),
     **{state: "✗" for state, color in _COLORS.items() if color == RED},
 }
+
+
+class _DeviceRow(NamedTuple):
+    node: NodeView
+    device_index: int
+    device: DeviceView
 
 
 class Overview:
@@ -121,52 +134,51 @@ class Overview:
 
     def _node_table(self, width: int) -> Table:
         """Build a table with a row for each device. A node's own cells are in its first row."""
-        nodes = self._rows.nodes()
-        models = {stage.model for node in nodes for stage in node.stages}
-        bar_width = min(16, max(5, width // 8))
+        rows = [
+            _DeviceRow(node, device_index, view)
+            for node in self._rows.nodes()
+            for device_index, view in enumerate(node.shown_devices)
+        ]
 
-        rows = [(node, index, view) for node in nodes for index, view in enumerate(_devices(node))]
-        devices = [view for _, _, view in rows]
+        def node_cells(draw: Callable[[NodeView], Text | str]) -> list[Text | str]:
+            return [draw(row.node) if row.device_index == 0 else "" for row in rows]
 
-        def per_node(cell: Callable[[NodeView], Text | str]) -> list[Text | str]:
-            return ["" if index else cell(node) for node, index, _ in rows]
-
-        def roles(node: NodeView) -> str:
-            # A drain is noted beside the layers, as a narrow screen has no room for this column.
-            return ", ".join(role for role in self._rows.roles(node) if role != "drained") or "-"
-
-        def stages(node: NodeView, index: int) -> Text:
-            held = (stage for stage in node.stages if stage.device == index)
-            lines = [self._draw_stage(stage, bar_width, named=len(models) > 1) for stage in held]
-            notes = [f"drained{until(node.drained_until)}"] if node.drained else []
-            notes += self._rows.limits(node)
-            if index == 0 and notes:
-                lines.append(Text(", ".join(notes), GREY))
-            return Text("\n").join(lines) if lines else Text("-", GREY)
-
-        names = [device(f"{view.label} {view.name}".strip()) for view in devices]
+        bar_width = min(16, max(5, width // 10))
+        names = Column(
+            "node", node_cells(lambda node: self.name(node.id)), min_width=12, style="bold"
+        )
+        states = Column("state", node_cells(lambda node: _draw_state(node.state, node_state(node))))
+        layers = Column("layers", [self._draw_layers(row, bar_width) for row in rows], min_width=26)
         return table(
-            Column("node", per_node(lambda node: self.name(node.id)), min_width=12, style="bold"),
-            Column("state", per_node(lambda node: _draw_state(node.state, node_state(node)))),
-            Column(
-                "role",
-                per_node(roles),
-                rank=1,
-                style=GREY,
-            ),
-            Column("device", names, rank=0 if len(rows) > len(nodes) else 3, min_width=12),
-            Column(
-                "memory",
-                [gib(view.memory_gib * GIB) if view.memory_gib else "-" for view in devices],
-                rank=2,
-                right=True,
-            ),
-            Column("layers", [stages(node, index) for node, index, _ in rows], min_width=30),
-            Column("requests", per_node(self._format_requests), rank=4),
-            Column("rtt", per_node(_format_rtt), rank=5, right=True),
-            Column("speed", [_format_device_speed(view) for view in devices], rank=6),
+            names,
+            states,
+            Column("role", node_cells(self._format_roles), rank=2, style=GREY),
+            *_build_device_columns(rows, width - total_width(names, states, layers), width),
+            layers,
+            Column("requests", node_cells(self._format_requests), rank=3),
+            Column("rtt", node_cells(_format_rtt), rank=4, right=True),
+            Column("speed", [_format_device_speed(row.device) for row in rows], rank=5),
             width=width,
         )
+
+    def _format_roles(self, node: NodeView) -> str:
+        # A drain is noted beside the layers, as a narrow screen has no room for this column.
+        return ", ".join(role for role in self._rows.roles(node) if role != "drained") or "-"
+
+    def _draw_layers(self, row: _DeviceRow, bar_width: int) -> Text:
+        """Draw a line for each stage on a device. A node's first row also lists its limits."""
+        models = {stage.model for node in self._status.nodes for stage in node.stages}
+        lines = [
+            self._draw_stage(stage, bar_width, named=len(models) > 1)
+            for stage in row.node.stages
+            if stage.device == row.device_index
+        ]
+        notes = self._rows.limits(row.node)
+        if row.node.drained:
+            notes.insert(0, f"drained{until(row.node.drained_until)}")
+        if row.device_index == 0 and notes:
+            lines.append(Text(", ".join(notes), GREY))
+        return Text("\n").join(lines) if lines else Text("-", GREY)
 
     def _format_requests(self, node: NodeView) -> str:
         """Describe a node's load. Only heads count requests, so other nodes refer to theirs."""
@@ -219,12 +231,20 @@ def _format_rtt(node: NodeView) -> str:
     return "-" if node.rtt_ms is None else f"{node.rtt_ms:.1f} ms"
 
 
-def _devices(node: NodeView) -> list[DeviceView]:
-    """Return a device for each of the node's rows. A single device gets no label."""
-    if len(node.devices) > 1:
-        return node.devices
-    speeds = {"tflops": node.tflops, "bandwidth_gbs": node.bandwidth_gbs}
-    return [DeviceView(label="", name=node.device, memory_gib=node.memory_gib, **speeds)]
+def _build_device_columns(
+    rows: list[_DeviceRow], free_width: int, screen_width: int
+) -> list[Column]:
+    """Show each device's name and memory: side by side if they fit, else stacked."""
+    names = [device(f"{row.device.label} {row.device.name}".strip()) for row in rows]
+    memory = [format_memory_use(row.node, row.device) for row in rows]
+    name_column = Column("device", names)
+    memory_column = Column("memory", memory, right=True)
+    if total_width(name_column, memory_column) <= free_width:
+        return [name_column, memory_column]
+    cells = [f"{name}\n{used}" for name, used in zip(names, memory, strict=True)]
+    # From 80 columns on, the table makes room for this column by narrowing the others.
+    rank = 0 if screen_width >= 80 else 1
+    return [Column("device, memory", cells, rank=rank, min_width=memory_column.width)]
 
 
 def _format_device_speed(view: DeviceView) -> str:

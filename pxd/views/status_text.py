@@ -15,8 +15,8 @@ from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
 from pxd.views.drain import node_argument
 from pxd.views.fallbacks import left_out
-from pxd.views.formats import clean, listed, plural, seconds, unique_names
-from pxd.views.status_types import ClusterStatus, ModelView, NodeView
+from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, seconds, unique_names
+from pxd.views.status_types import ClusterStatus, DeviceView, ModelView, NodeView
 
 Health = Literal["ok", "busy", "error"]
 """`busy`: something is changing or needs attention. `error`: a model cannot answer."""
@@ -261,6 +261,15 @@ def stage_state(state: str, report: StageReport | None, *, brief: bool = True) -
         return f"loading {report.progress:.0%}{what}"
     spare = "spare, " if report and report.pipeline.startswith(SPARE_PREFIX) else ""
     return spare + NODE_STATES.get(state, clean(state))
+
+
+def format_memory_use(node: NodeView, device: DeviceView) -> str:
+    """Format a device's memory as "0.3 of 17.7 GiB", or only its size if the node is offline."""
+    if not device.memory_gib:
+        return "-"
+    if not node.live:
+        return gib(device.memory_gib * GIB)
+    return gib_of(device.memory_used_gib * GIB, device.memory_gib * GIB)
 
 
 def format_context(model: ModelView) -> str:

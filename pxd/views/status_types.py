@@ -94,8 +94,19 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     lost_answers: LostAnswers | None = None
 
     @property
-    def memory_used_gib(self) -> float:
-        return sum(device.memory_used_gib for device in self.devices)
+    def shown_devices(self) -> list[DeviceView]:
+        """The devices to display; at least one. A node's only device gets no label."""
+        if len(self.devices) > 1:
+            return self.devices
+        only_device = DeviceView(
+            label="",
+            name=self.device,
+            memory_gib=self.memory_gib,
+            memory_used_gib=sum(device.memory_used_gib for device in self.devices),
+            tflops=self.tflops,
+            bandwidth_gbs=self.bandwidth_gbs,
+        )
+        return [only_device]
 
     @property
     def live(self) -> bool:

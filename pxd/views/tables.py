@@ -60,6 +60,11 @@ def _fit_columns(columns: Sequence[Column], width: int) -> dict[str, int]:
     return widths
 
 
+def total_width(*columns: Column) -> int:
+    """Return the width in which a table shows all of these columns, uncut."""
+    return sum(column.width + _GAP for column in columns)
+
+
 def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
     """Build a table from the columns that fit into `width`."""
     widths = _fit_columns(columns, width)

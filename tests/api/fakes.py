@@ -57,6 +57,7 @@ from pxd.views.progress import Progress
 from pxd.views.status_types import (
     AddedView,
     ClusterStatus,
+    FoundModel,
     LocalModelView,
     ModelView,
     NodeView,
@@ -64,6 +65,7 @@ from pxd.views.status_types import (
     Recommendation,
     Removed,
     RemovedCopy,
+    SearchResult,
     Started,
 )
 from pxd.wire import ModelOptions, ToolSupport
@@ -519,6 +521,12 @@ class FakeDaemon:
     async def local_models(self) -> list[LocalModelView]:
         await trio.lowlevel.checkpoint()
         return self.other_programs_models
+
+    async def search_models(self, words: str, limit: int) -> SearchResult:
+        await trio.lowlevel.checkpoint()
+        fitting = FoundModel(name=words, size=1 << 30, runs="yes", missing=0, context=8192)
+        too_large = FoundModel(name="acme/huge", size=1 << 40, runs="yes", missing=1 << 39)
+        return SearchResult([fitting, too_large])
 
     async def recommendations(self) -> list[Recommendation]:
         await trio.lowlevel.checkpoint()

@@ -159,7 +159,7 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
         leader="a",
         term=1,
         epoch="1",
-        nodes=node_views(members, 0.0, own_id="a", routes={}, refused=""),
+        nodes=node_views(members, 0.0, own_id="a", routes={}, refused="", plan=leader.plan),
         models=with_speeds(model_views(leader.plan, members), leader.plan, members),
     )
     held = {f"cuda:{stage.device}": f"{stage.start + 1}–{stage.end}" for stage in line.stages}
@@ -171,10 +171,15 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
 
     [machine] = build_dashboard(status).machines
     assert machine.devices == [
-        *(f"cuda:{n} · 4.0 GiB · RTX" for n in "01"),
-        "cpu · 64.0 GiB · Xeon",
+        *(f"cuda:{n} · RTX" for n in "01"),
+        "cpu · Xeon",
     ]
-    assert [label for _, label, _ in machine.bars] == list(held)
+    assert machine.stages == [f"sums: layers {layers} on {label}" for label, layers in held.items()]
+    *gpu_bars, cpu_bar = machine.memory
+    assert all(0 < bar.percent <= 100 for bar in gpu_bars)
+    assert cpu_bar.text == "cpu · 0.0 of 64.0 GiB"
+    used_gib = sum(device.memory_used_gib for device in status.nodes[0].devices)
+    assert status.models[0].size / 2**30 < used_gib <= 8
 
     found = [finding.text for finding in several_devices(members["a"].record)]
     assert found[1] == f"cuda:1 RTX: offers 4.0 GiB; sums {held['cuda:1']}"

@@ -20,7 +20,7 @@ from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright
 
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.views.status_types import Event
+from pxd.views.status_types import Event, LocalModelView
 from tests.api.fakes import TOKEN, FakeDaemon, live_server
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
 from tests.page.chromium import CHROMIUM, QUIET
@@ -89,10 +89,11 @@ def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
         page.goto(sign_in_link(anna.url, token))
         # It loads while the other things are done.
         page.get_by_role("link", name="Models", exact=True).press("Enter")
-        page.get_by_label("From Hugging Face").fill(
+        page.get_by_label("Search Hugging Face").fill(
             str(shutil.copytree(DEMO_DIRECTORY, tmp_path / "copy"))
         )
         page.keyboard.press("Enter")
+        page.locator("#search-results").get_by_role("button").press("Enter")
         expect(page.locator("#toast")).to_contain_text("is pinned")
         page.get_by_role("link", name="Cluster", exact=True).press("Enter")
         page.get_by_role("button", name="Add a machine").press("Enter")
@@ -139,6 +140,9 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
     """With the keyboard alone, and with no serious fault for those who cannot see the page."""
     with live_server() as server:
         choices, keys = server.daemon.served_models, server.daemon.api_keys
+        server.daemon.other_programs_models = [
+            LocalModelView(name=EVIL, program="Ollama", format="GGUF", size=1)
+        ]
         page.goto(f"{server.url}#keys")
         expect(page.get_by_role("button", name="Create a key")).to_be_hidden()
         page.goto(sign_in_link(server.url, TOKEN))
@@ -166,12 +170,15 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_role("button", name="Stop demo").press("Enter")
         expect(page.locator("#toast")).to_contain_text("Unloading demo")
         assert choices.choice.names == ()
-        page.get_by_role("button", name="What fits these machines?").press("Enter")
+        expect(page.locator("#local-models h3")).to_have_text(f"{EVIL} Ollama")
         page.get_by_role("button", name="Pull and pin qwen3:8b").press("Enter")
-        expect(page.locator("#toast")).to_contain_text("pinned and downloading")
+        expect(page.locator("#toast")).to_contain_text("qwen3:8b is pinned")
         assert choices.choice.names == ("qwen3:8b",)
-        page.get_by_label("From Hugging Face").fill("nonsense")
+        page.get_by_label("Search Hugging Face").fill("nonsense")
         page.keyboard.press("Enter")
+        expect(page.locator("#search-results")).to_contain_text("needs 512 GiB more memory")
+        # Only the model that fits has a button.
+        page.locator("#search-results").get_by_role("button").press("Enter")
         expect(page.locator("#toast")).to_contain_text("no such model")
         check_for_all(page)
 
@@ -292,6 +299,24 @@ def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> N
         expect(page.locator(".assistant .foot").last).to_be_in_viewport()
         page.reload()
         expect(page.locator(".user").last).to_contain_text("a.png is no longer storedtwo")
+        page.close()
+
+
+def test_text_files_become_part_of_the_message(page: Page, tmp_path: Path) -> None:
+    (tmp_path / "notes.md").write_text("Grüße\n```\n", "utf-8")
+    (tmp_path / "program").write_bytes(b"ELF\0")
+    (tmp_path / "long.log").write_text("€" * 200_000, "utf-8")
+    with live_server() as server:
+        page.goto(server.url)
+        for name, reason in (("program", "neither an image nor"), ("long.log", "at most 512 KiB")):
+            page.locator("#files").set_input_files(tmp_path / name)
+            expect(page.locator("#toast")).to_contain_text(reason)
+        page.keyboard.type("Translate")
+        page.locator("#files").set_input_files(tmp_path / "notes.md")
+        page.keyboard.press("Enter")
+        expect(page.locator(".assistant .text")).to_contain_text("Grüße")
+        [(_, [message], _)] = server.daemon.ingress.calls
+        assert message.content == "Translate\n\nnotes.md:\n````\nGrüße\n```\n````"
         page.close()
 
 

@@ -75,12 +75,12 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
     ],
 )
 def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: str) -> None:
-    assert remedy in context_warning(AGENTS["claude"], model(**{"max_context": 1 << 18} | fields))
-    assert context_warning(AGENTS["claude"], model(context=65_536)) == ""
+    assert remedy in context_warning("Claude Code", model(**{"max_context": 1 << 18} | fields))
+    assert context_warning("Claude Code", model(context=65_536)) == ""
 
 
 def test_no_longer_context_is_suggested_for_a_gguf_model_at_its_maximum() -> None:
-    warning = context_warning(AGENTS["claude"], model(max_context=8192, is_gguf=True))
+    warning = context_warning("Claude Code", model(max_context=8192, is_gguf=True))
     assert warning.endswith("maximum is 8,192; `pxd search` recommends others.")
 
 

@@ -116,11 +116,17 @@ def test_a_cluster_at_work() -> None:
         "● loaded  demo  8 layers  2,048 tokens of context",
         "  anna 1–3 → ben 4–6 → carl 7–8",
         "",
-        "node  state     role       device                memory  layers",
-        "anna  ● online  this node  cpu: AMD EPYC 9554  15.5 GiB  ━━━─────── 1–3 ready",
-        "ben   ● online  leader     cpu: AMD EPYC 9554  15.5 GiB  ───━━━━─── 4–6 ready",
-        "carl  ● online  -          cpu: AMD EPYC 9554  15.5 GiB  ───────━━━ 7–8 ready",
+        "node  state     device                       memory  layers",
+        "anna  ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ━━━───── 1–3 ready",
+        "ben   ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ───━━━── 4–6 ready",
+        "carl  ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ──────━━ 7–8 ready",
     ]
+
+
+def test_80_columns_keep_the_device_and_its_memory_beside_long_cells() -> None:
+    text = draw(troubled_status(), 80)
+    assert "cpu: AMD EPYC" in text
+    assert "0.0 of 15.5 GiB" in text
 
 
 def test_a_long_heading_of_a_model_is_not_cut_off() -> None:

@@ -108,7 +108,7 @@ def launch(
         warnings.append(
             f"{model_id} is not loaded, so these settings do not include its context length."
         )
-    elif warning := context_warning(agent, loaded):
+    elif warning := context_warning(agent.title, loaded):
         warnings.append(warning)
     if daemon.token and daemon.url.startswith("https:"):
         warnings.append(_TLS_WARNING.format(url=daemon.url))

@@ -12,7 +12,7 @@ const KINDS = { number: Number, flag: Boolean, list: value => [value] }
 
 const shown = new WeakMap()
 
-async function load(url, target) {
+export async function load(url, target) {
   target.innerHTML = await (await request(url)).text()
   shown.set(target, url)
 }
@@ -24,7 +24,7 @@ async function show(url, target) {
 }
 
 // Keep a button from being pressed twice, and say what went wrong.
-async function busy(button, act) {
+export async function busy(button, act) {
   button.disabled = true
   button.ariaBusy = true
   try {
@@ -50,6 +50,7 @@ async function send(form) {
   const done = form.dataset.done || result.message
   if (done) toast(done)
   showKeys()
+  document.dispatchEvent(new Event('posted'))
 }
 
 export function showKeys() {

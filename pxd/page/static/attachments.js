@@ -1,8 +1,9 @@
-// The images of a message: pasting, dropping and choosing them, their thumbnails, and their parts in a request.
+// The files of a message: pasting, dropping and choosing them, the thumbnails of images, and their parts in a request.
 
 import { find, make, toast } from './dom.js'
 import { LIMITS, accepted, dataUrl, fitted } from './image_formats.js'
 import { addImage, blobOf } from './image_store.js'
+import { appendTextFile, readTextFile } from './text_files.js'
 
 const urls = new Map() // By the image's id.
 const trays = new WeakMap() // By form.
@@ -37,6 +38,8 @@ export class Tray {
       const name = file.name || 'image', waiting = make('li', { ariaBusy: true }, make('span', { className: 'gone' }, 'Reading …'))
       this.#list.append(waiting)
       this.ready = this.ready.then(async () => {
+        const text = await readTextFile(file)
+        if (text !== null) return appendTextFile(find('textarea', this.#form), name, text)
         if (this.images.length >= LIMITS.count) throw new Error(`a node takes at most ${LIMITS.count} images`)
         this.#show(addImage(await accepted(file), name), waiting)
       }).catch(error => toast(`${name} is not attached: ${error.message.replace(/\.$/, '')}.`)).finally(() => waiting.remove())

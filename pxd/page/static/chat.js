@@ -119,6 +119,7 @@ function offerModels() {
     models.replaceChildren(...names.map((name, index) => make('option', { value: name }, labels[index])),
       make('option', { value: OTHERS }, 'Other models …'))
   if (models.value !== chosen) models.value = chosen
+  find('[data-choose=camera]').hidden = textOnly.includes(chosen)
   greet()
   warnOfImages()
 }

@@ -33,7 +33,9 @@ export function patch(old, fresh) {
 let fades
 export function toast(words, action = null) {
   const target = find('#toast')
-  target.replaceChildren(words, ...(action ? [' ', action] : []))
+  // The node's messages have commands in backticks.
+  const parts = words.split('`').map((part, index) => index % 2 ? make('code', {}, part) : part)
+  target.replaceChildren(make('span', {}, ...parts), ...(action ? [' ', action] : []))
   clearTimeout(fades)
   fades = setTimeout(() => target.replaceChildren(), action ? 60000 : 8000)
 }

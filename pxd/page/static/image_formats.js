@@ -13,6 +13,7 @@ async function decoded(blob, use) {
   try {
     // decode() fails for large images in some browsers.
     await new Promise((onload, onerror) => Object.assign(image, { onload, onerror })).catch(() => {
+      if (!blob.type.startsWith('image/')) throw new Error('it is neither an image nor UTF-8 text. Paste its text instead')
       throw new Error('this browser cannot read it as an image. Convert it to PNG or JPEG')
     })
     return await use(image)

@@ -7,6 +7,7 @@ import { watchCluster } from './cluster.js'
 import { openMenu } from './frame.js'
 import { isSignedIn, request, showRole } from './node.js'
 import { watchModelSettings } from './model_settings.js'
+import { showModels } from './models.js'
 
 function showView() {
   const asked = location.hash.slice(1)
@@ -16,6 +17,7 @@ function showView() {
     link.toggleAttribute('aria-current', link.hash === `#${view}`)
   openMenu(false)
   showKeys()
+  showModels()
   if (view === 'agents') showAgents()
 }
 

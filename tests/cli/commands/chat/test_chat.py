@@ -297,6 +297,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
     terminal.type("/bye\r")
     assert terminal.process.wait(DEADLINE_S) == 0
     asked = [message.content for message in server.daemon.ingress.calls[-1][1]]
+    assert server.daemon.ingress.calls[-1][2].template_options["enable_thinking"] is False
     assert asked == ["Be kind.", "one\ntwo", "one\ntwo", "/etc/hosts?\nNo."]
     assert "## user\n\none\ntwo\n" in (tmp_path / "said.md").read_text()
     history = default_instance / "chat_history"
