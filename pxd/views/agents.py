@@ -212,10 +212,10 @@ def context_warning(agent_title: str, model: ModelView) -> str:
     is_set = 0 < model.options.context < AGENT_CONTEXT
     if model.max_context < AGENT_CONTEXT and not is_set:
         remedy = f"The model's maximum is {model.max_context:,}; `pxd search` recommends others"
-        if model.is_gguf:
+        if not model.can_extend_context:
             price = None
         else:
-            remedy += f". If the model supports RoPE scaling, {command} extends it"
+            remedy += f". With RoPE scaling, {command} extends it"
     elif is_set:
         remedy = f"That is its current setting; {command} raises it"
     else:

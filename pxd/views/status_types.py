@@ -261,6 +261,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     pipeline."""
     max_context: int = 0
     """The context length that unlimited memory would allow."""
+    can_extend_context: bool = False
+    """Whether `--context` may exceed the native context, by RoPE scaling."""
     context_note: str = ""
     """Sentences on why `context` is not the model's own, and what to do."""
     context_warning: bool = False
@@ -273,7 +275,6 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """The directory or hub id that it was chosen by; empty if that was its name."""
     size: int = 0
     """Bytes of its weights."""
-    is_gguf: bool = False
     capabilities: list[str] = []
     """As Ollama names them."""
     why_no_images: str = ""

@@ -71,6 +71,7 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
             {"max_context": 8192, "options": ModelOptions(context=8192)},
             "That is its current setting",
         ),
+        ({"max_context": 40_960, "can_extend_context": True}, "--context 64k` extends it"),
         ({"max_context": 40_960}, "The model's maximum is 40,960"),
     ],
 )
@@ -79,8 +80,8 @@ def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: s
     assert context_warning("Claude Code", model(context=65_536)) == ""
 
 
-def test_no_longer_context_is_suggested_for_a_gguf_model_at_its_maximum() -> None:
-    warning = context_warning("Claude Code", model(max_context=8192, is_gguf=True))
+def test_no_longer_context_is_suggested_for_a_model_without_rope_scaling() -> None:
+    warning = context_warning("Claude Code", model(max_context=8192))
     assert warning.endswith("maximum is 8,192; `pxd search` recommends others.")
 
 

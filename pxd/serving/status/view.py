@@ -39,6 +39,7 @@ from pxd.control.inputs import (
     timed_all_reduce_s,
     with_fixed_layers,
 )
+from pxd.models.families.table import family_of
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed_layers
 from pxd.planning.model import (
@@ -283,7 +284,7 @@ def model_views(
                 options=model.options,
                 source=model.source,
                 size=_weight_bytes(model),
-                is_gguf=bool(model.cost and model.cost.gguf),
+                can_extend_context=_can_extend_context(model, members),
                 capabilities=_capabilities(
                     model, members, (capabilities or {}).get(model.name, [])
                 ),
@@ -350,6 +351,15 @@ def _image_limitations(model: ModelPlan, members: Members) -> list[str]:
         for support in model.spec.support
         if support.problem == "text-only" and support.software in present
     ]
+
+
+def _can_extend_context(model: ModelPlan, members: Members) -> bool:
+    """Whether pxd knows a RoPE scaling for the model's family and native context."""
+    for member in members.values():
+        for stored in member.record.models:
+            if stored.name == model.name and stored.details.family:
+                return model.spec.context in family_of(stored.details.family).yarn
+    return False
 
 
 def _weight_bytes(model: ModelPlan) -> int:
