@@ -67,6 +67,7 @@ class Segment(msgspec.Struct, frozen=True):
     name: str
     layers: str = ""
     hue: int = 0
+    """The number of the machine's color in the style sheet."""
     state: str = "ready"
     label: str = ""
     slowest: bool = False
@@ -131,9 +132,9 @@ class MachineCard(msgspec.Struct, frozen=True):
 class Dashboard(msgspec.Struct, frozen=True):
     health: Health
     headline: str
-    limit: str
+    bottleneck: str
     """A sentence on what limits the speed most; empty if nothing stands out."""
-    count: str
+    machine_count: str
     """How many machines there are, and how many of them are online."""
     machines: list[MachineCard]
     models: list[ModelCard]
@@ -144,8 +145,8 @@ class Dashboard(msgspec.Struct, frozen=True):
     disks: list[DiskItem]
     disk_notes: list[str]
     describing: str
-    """The model that this node is describing."""
-    me: str
+    """The model whose files this node is checking, and the current step; empty if none."""
+    node_name: str
     """This node's name."""
     served: list[tuple[str, str]]
     """The name and state of each model that can chat."""
@@ -176,8 +177,8 @@ class _Builder:
         return Dashboard(
             health=headline.health,
             headline=headline.text,
-            limit=self._describe_bottleneck(),
-            count=self._rows.count(),
+            bottleneck=self._describe_bottleneck(),
+            machine_count=self._rows.count(),
             machines=[self._machine_card(node) for node in nodes],
             models=models,
             problems=self._rows.problems(),
@@ -186,7 +187,7 @@ class _Builder:
             disks=disk_items(status),
             disk_notes=disk_notes(status),
             describing="" if status.downloads else clean(status.describing),
-            me=self._name(status.self_id),
+            node_name=self._name(status.self_id),
             served=[(clean(name), state) for name, state in chat_models(status).items()],
             vision=[clean(name) for name in vision_models(status)],
         )
@@ -275,21 +276,21 @@ class _Builder:
         if not all(compute_ms) or sum(compute_ms) > 1.2 * token_ms:
             return []
         other_ms = max(token_ms - sum(compute_ms), 0.0)
-        network = min(network_ms, other_ms)
-        times = [
-            (stage.name, ms, self._hues.get(stage.view.node, 0), "ready")
-            for stage, ms in zip(row.stages, compute_ms, strict=True)
-        ]
-        times.append(("network", network, 0, "network"))
-        times.append(("waiting", other_ms - network, 0, "waiting"))
-        return [
-            Segment(
-                size=round(ms * 1000), name=name, label=short_time(ms / 1000), hue=hue, state=state
-            )
-            for name, ms, hue, state in times
+        network_ms = min(network_ms, other_ms)
+        segments = []
+
+        def add_segment(name: str, duration_ms: float, state: str, hue: int = 0) -> None:
             # Leave out slivers below 1%.
-            if ms >= token_ms / 100
-        ]
+            if duration_ms >= token_ms / 100:
+                label = short_time(duration_ms / 1000)
+                size = round(duration_ms * 1000)
+                segments.append(Segment(size=size, name=name, label=label, hue=hue, state=state))
+
+        for stage, stage_ms in zip(row.stages, compute_ms, strict=True):
+            add_segment(stage.name, stage_ms, "ready", self._hues.get(stage.view.node, 0))
+        add_segment("network", network_ms, "network")
+        add_segment("waiting", other_ms - network_ms, "waiting")
+        return segments
 
     def _roles(self, node: NodeView) -> list[str]:
         roles = list(self._rows.roles(node))

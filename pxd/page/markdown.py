@@ -7,7 +7,7 @@ could leak the conversation to its server.
 import html
 import logging
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 from xml.etree.ElementTree import Element, tostring
 
@@ -30,6 +30,7 @@ MAX_COLORED = 16 << 10
 """Code blocks with more characters are not highlighted, since that takes time."""
 MAX_FORMULA = 2000
 
+_NEW_TAB = 'target="_blank" rel="noopener noreferrer"'
 _LINE_END = re.compile(r"\r\n?|\n")
 _WEB = re.compile(r"(https?|mailto):", re.IGNORECASE)
 # Matches $$...$$, \[...\], \(...\) and $...$. To leave prices alone, the last form must have no
@@ -105,7 +106,9 @@ def _find_formula(state: StateInline, silent: bool) -> bool:
 
     This is an inline rule of markdown-it, which passes `silent` to skip without making a token.
     """
-    match = _FORMULA.match(state.src, state.pos) if state.src[state.pos] in "$\\" else None
+    if state.src[state.pos] not in "$\\":
+        return False
+    match = _FORMULA.match(state.src, state.pos)
     if match is None:
         return False
     if not silent:
@@ -144,16 +147,11 @@ class _Renderer(RendererHTML):
     def table_close(self, *_: Any) -> str:
         return "</table></div>"
 
-    def _aligned(self, tag: str, attributes: Iterable[tuple[str, object]]) -> str:
-        """Open a table cell, aligned by a class, because the page's CSP forbids inline styles."""
-        align = str(dict(attributes).get("style", "")).partition(":")[2]
-        return f'<{tag} class="{align}">' if align in ("center", "right") else f"<{tag}>"
-
     def th_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return self._aligned("th", tokens[index].attrs.items())
+        return _open_table_cell(tokens[index])
 
     def td_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return self._aligned("td", tokens[index].attrs.items())
+        return _open_table_cell(tokens[index])
 
 
 class _GuideRenderer(_Renderer):
@@ -167,7 +165,12 @@ class _GuideRenderer(_Renderer):
         return f'<a href="{html.escape(target.replace(".md", ""))}">'
 
 
-_NEW_TAB = 'target="_blank" rel="noopener noreferrer"'
+def _open_table_cell(token: Token) -> str:
+    """Open a table cell, aligned by a class, because the page's CSP forbids inline styles."""
+    align = str(token.attrs.get("style", "")).removeprefix("text-align:")
+    if align in ("center", "right"):
+        return f'<{token.tag} class="{align}">'
+    return f"<{token.tag}>"
 
 
 def _render_code(source: str, language: str, *, colors: bool = False) -> str:

@@ -46,8 +46,8 @@ class MarkdownRenderer:
         self._server: ForkServer | None = None
         self._pool_lock = threading.Lock()
         """Held to take or start a worker, and to shut the pool down; never while rendering."""
-        self._idle: list[FrameSocket[Rendered]] = []
-        self._used_at = 0.0
+        self._idle_workers: list[FrameSocket[Rendered]] = []
+        self._last_used_at = 0.0
 
     def render(self, text: str) -> Rendered:
         """Render a completion in a worker, and block until it is done.
@@ -57,16 +57,16 @@ class MarkdownRenderer:
         styles: tuple[Style, ...] = ("colors", "no colors")
         for style in styles:
             try:
-                return self._ask(text, style)
+                return self._render_in_worker(text, style)
             except (EOFError, OSError) as error:
                 log.debug("a text was not rendered: %s", type(error).__name__)
         return Rendered("", f'<p class="plain">{html.escape(text)}</p>', 0)
 
     def render_guide(self, text: str) -> str:
         """Render a guide in a worker, and block until then. Raises `EOFError` and `OSError`."""
-        return self._ask(text, "guide").done
+        return self._render_in_worker(text, "guide").done
 
-    def _ask(self, text: str, style: Style) -> Rendered:
+    def _render_in_worker(self, text: str, style: Style) -> Rendered:
         worker = self._take_worker()
         try:
             worker.send((text, style))
@@ -75,30 +75,30 @@ class MarkdownRenderer:
             worker.close()
             raise
         # An append is atomic, and needs no lock.
-        self._idle.append(worker)
+        self._idle_workers.append(worker)
         return rendered
 
     def _take_worker(self) -> FrameSocket[Rendered]:
         with self._pool_lock:
-            self._used_at = time.monotonic()
-            if self._idle:
-                return self._idle.pop()
+            self._last_used_at = time.monotonic()
+            if self._idle_workers:
+                return self._idle_workers.pop()
             if self._server is None:
-                threading.Thread(target=self._end_when_idle, daemon=True).start()
+                threading.Thread(target=self._shut_down_when_idle, daemon=True).start()
             if self._server is None or self._server.has_exited:
                 self._server = ForkServer("pxd.page.markdown_worker")
             return FrameSocket(self._server.fork(), msgspec.msgpack.Decoder(Rendered), FRAMES)
 
-    def _end_when_idle(self) -> None:
+    def _shut_down_when_idle(self) -> None:
         """Wait until the pool has been unused for `IDLE_S`, then drop the server and its
         workers."""
         while True:
             with self._pool_lock:
-                remaining_s = self._used_at + IDLE_S - time.monotonic()
+                remaining_s = self._last_used_at + IDLE_S - time.monotonic()
                 if remaining_s <= 0:
                     self._server = None
-                    idle = self._idle
-                    self._idle = []
+                    idle = self._idle_workers
+                    self._idle_workers = []
                     break
             time.sleep(remaining_s)
         for worker in idle:

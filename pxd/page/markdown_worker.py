@@ -23,23 +23,25 @@ MEMORY = 512 << 20
 NICE = 10
 
 
-def main(descriptor: int) -> None:
-    def work(connection: socket.socket) -> None:
-        os.nice(NICE)
-        if sys.platform == "linux":
-            resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
-        frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, Style]), FRAMES)
-        # References to a long link can multiply a text's size.
-        with suppress(MemoryError, WireError):
-            while True:
-                (text, style), _ = frames.receive()
-                set_cpu_time_alarm(RENDER_S + len(text) / CHARACTERS_PER_S)
-                if style == "guide":
-                    frames.send(Rendered(render_guide(text), "", len(text)))
-                else:
-                    frames.send(render(text, colors=style == "colors"))
+def _serve_requests(connection: socket.socket) -> None:
+    """Render texts in a forked worker, until the daemon disconnects or a limit is exceeded."""
+    os.nice(NICE)
+    if sys.platform == "linux":
+        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, Style]), FRAMES)
+    # The HTML may be too large to build or send. Exiting tells the daemon to fall back.
+    with suppress(MemoryError, WireError):
+        while True:
+            (text, style), _ = frames.receive()
+            set_cpu_time_alarm(RENDER_S + len(text) / CHARACTERS_PER_S)
+            if style == "guide":
+                frames.send(Rendered(render_guide(text), "", len(text)))
+            else:
+                frames.send(render(text, colors=style == "colors"))
 
-    serve_forks(socket.socket(fileno=descriptor), work)
+
+def main(descriptor: int) -> None:
+    serve_forks(socket.socket(fileno=descriptor), _serve_requests)
 
 
 if __name__ == "__main__":

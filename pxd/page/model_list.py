@@ -16,7 +16,7 @@ class ModelListItem(msgspec.Struct, frozen=True):
 
     name: str
     state: str
-    tone: str
+    css_class: str
     """The CSS class that colors `state`."""
     facts: str
     copies: str
@@ -26,7 +26,7 @@ class ModelListItem(msgspec.Struct, frozen=True):
     can_pin: bool
     can_unpin: bool
     can_stop: bool
-    removal: str
+    removal_question: str
     """The question that confirms the model's removal; empty if it cannot be removed."""
 
 
@@ -57,22 +57,27 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
     planned = model.planned
     names = stored.machine_names(status)
     note = "" if model.name in status.progress else clean(_note(status, model))
-    is_staying = planned is not None and planned.state != "stopping"
-    is_pinned = is_staying and planned is not None and not planned.on_demand
-    tones = {"serving": "loaded", "failed": "failed", "no_memory": "failed", "on_disk": "idle"}
-    removable = not is_pinned and model.name != DEMO_MODEL
+    can_stop = planned is not None and planned.state != "stopping"
+    is_pinned = can_stop and planned is not None and not planned.on_demand
+    css_classes = {
+        "serving": "loaded",
+        "failed": "failed",
+        "no_memory": "failed",
+        "on_disk": "idle",
+    }
+    can_remove = not is_pinned and model.name != DEMO_MODEL
     return ModelListItem(
         name=model.name,
         state=", ".join(filter(None, (model.label, model.until))),
-        tone=tones.get(model.state, ""),
+        css_class=css_classes.get(model.state, ""),
         facts=" · ".join(_list_facts(status, model)),
         copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
         note=note,
         progress=status.progress.get(model.name, Progress()),
         can_pin=not is_pinned and model.state not in ("downloading", "fetching"),
         can_unpin=is_pinned,
-        can_stop=is_staying,
-        removal=stored.removal_question(status, model.stored) if removable else "",
+        can_stop=can_stop,
+        removal_question=stored.removal_question(status, model.stored) if can_remove else "",
     )
 
 

@@ -8,7 +8,6 @@ import base64
 import hashlib
 import os
 import shlex
-from collections.abc import Awaitable, Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated
@@ -32,15 +31,16 @@ from pxd.api.parsing.fields import decode_body
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
 from pxd.page.agents import AgentsQuery, agent_cards
-from pxd.page.dashboard import build_dashboard
+from pxd.page.dashboard_cache import DashboardCache
 from pxd.page.guides import Guides
 from pxd.page.markdown_process import MarkdownRenderer
+from pxd.settings import Settings
 from pxd.views.agents import context_warning, loaded_for_agents
 from pxd.views.formats import clean, clean_output, format_code, gib, rate, rough
 from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
 from pxd.views.operation_types import NewApiKey
 from pxd.views.sharing import sharing_sentences
-from pxd.views.status_types import ClusterStatus, SearchResult
+from pxd.views.status_types import SearchResult
 from pxd.wire import MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
@@ -48,11 +48,6 @@ TEMPLATES = Path(__file__).parent / "templates"
 MAX_LINK = 512
 MAX_RECOMMENDATIONS = 5
 MAX_HUB_RESULTS = 10
-FRESH_S = 1.0
-"""However many pages are open, this node polls for changes no more often than this."""
-FORECAST_S = 30.0
-"""After this long the page is rendered again in any case, as predictions can change on their
-own."""
 
 ADD_SLASH = "if (!location.pathname.endsWith('/')) location.pathname += '/'"
 """The only inline script. Some proxies serve the page at /pxd, too, where no relative URL works."""
@@ -85,49 +80,55 @@ class MarkdownText(msgspec.Struct):
     text: Annotated[str, msgspec.Meta(max_length=128 << 10)]
 
 
-def page_routes(daemon: Daemon, sign_in: SignIn, others: Endpoint) -> list[RuledRoute]:
+def page_routes(daemon: Daemon, sign_in: SignIn, fallback: Endpoint) -> list[RuledRoute]:
     """Return the page's routes, for `create_app`. See `Page.routes`."""
-    return Page(daemon, sign_in).routes(others)
+    return Page(daemon, sign_in).routes(fallback)
+
+
+def _load_templates(settings: Settings) -> Environment:
+    templates = Environment(
+        # Read all files now, because an update may replace them while this daemon runs.
+        loader=DictLoader({file.name: file.read_text() for file in TEMPLATES.iterdir()}),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    templates.filters |= {
+        "clean": clean,
+        "clean_output": clean_output,
+        "gib": gib,
+        "rate": rate,
+        "rough": rough,
+        "day": lambda timestamp: f"{datetime.fromtimestamp(timestamp):%Y-%m-%d}",
+    }
+    templates.globals |= {
+        "settings": settings,
+        "add_slash": ADD_SLASH,
+        "image_limits": IMAGE_LIMITS,
+    }
+    return templates
 
 
 class Page:
+    """The handlers of the page's routes. Most respond with a fragment of HTML."""
+
     def __init__(self, daemon: Daemon, sign_in: SignIn) -> None:
         self._daemon = daemon
         self._sign_in = sign_in
-        self._templates = Environment(
-            # All at once: an update may replace the files while this daemon runs.
-            loader=DictLoader({file.name: file.read_text() for file in TEMPLATES.iterdir()}),
-            autoescape=True,
-            undefined=StrictUndefined,
-            trim_blocks=True,
-            lstrip_blocks=True,
-        )
-        self._templates.filters |= {
-            "clean": clean,
-            "clean_output": clean_output,
-            "gib": gib,
-            "rate": rate,
-            "rough": rough,
-        }
-        self._templates.globals |= {"settings": daemon.settings, "add_slash": ADD_SLASH}
-        self._templates.globals["image_limits"] = IMAGE_LIMITS
-        self._templates.filters["day"] = lambda at: f"{datetime.fromtimestamp(at):%Y-%m-%d}"
-        self._render_lock = trio.Lock()
-        """Guards the cached dashboard and its HTML, so that concurrent requests build them once."""
-        # Long texts take long, and others need threads, too.
+        self._templates = _load_templates(daemon.settings)
+        self._dashboard = DashboardCache(daemon, self._templates)
+        # Slow Markdown must not use up the threads that the rest of the daemon needs.
         self._markdown_limiter = trio.CapacityLimiter(2)
         self._renderer = MarkdownRenderer()
-        self._rendered: dict[str, str] = {}
-        self._cache_key: object = None
-        self._checked_at = -FRESH_S
 
-    def routes(self, others: Endpoint) -> list[RuledRoute]:
-        """Return all routes. `others` serves the clients at `/` that are not browsers."""
+    def routes(self, fallback: Endpoint) -> list[RuledRoute]:
+        """Return all routes. `fallback` serves the clients at `/` that are not browsers."""
 
         async def root(request: Request) -> Response:
             if _is_browser(request):
                 return await self.page(request)
-            return await others(request)
+            return await fallback(request)
 
         files = [file for file in STATIC.iterdir() if file.suffix in _TYPES]
         guides = Guides(
@@ -141,23 +142,25 @@ class Page:
             RuledRoute("/page/markdown", self.markdown, RENDER, "POST"),
             RuledRoute("/page/agents", self.agents, RENDER, "POST"),
             RuledRoute("/page/enter", self.enter, PUBLIC),
-            self._private_route("doctor", self._daemon.doctor),
-            self._private_route("invite", self._invitation),
+            RuledRoute("/page/doctor", self.doctor, CONTROL),
+            RuledRoute("/page/invite", self.invite, CONTROL),
             RuledRoute("/page/search", self.search, CONTROL),
             RuledRoute("/page/local-models", self.local_models, CONTROL),
             RuledRoute("/page/recommendations", self.recommendations, CONTROL),
-            self._private_route("keys", self._keys),
+            RuledRoute("/page/keys", self.keys, CONTROL),
             RuledRoute("/page/new-key", self.new_key, CONTROL, "POST"),
             *(RuledRoute(f"/page/{file.name}", _static_endpoint(file), PUBLIC) for file in files),
             RuledRoute("/page/model-settings", self.model_settings, CONTROL),
         ]
 
     async def page(self, request: Request) -> Response:
-        return _respond(request, await self._render("page.html"), "text/html")
+        return _respond_with_etag(request, await self._dashboard.render("page.html"), "text/html")
 
     async def cluster(self, request: Request) -> Response:
         """Serve the parts of the page that show the cluster's state."""
-        return _respond(request, await self._render("cluster.html"), "text/html")
+        return _respond_with_etag(
+            request, await self._dashboard.render("cluster.html"), "text/html"
+        )
 
     async def search(self, request: Request) -> Response:
         """Search for models. A path, link or exact name is also offered as it was typed."""
@@ -245,64 +248,45 @@ class Page:
         fields = msgspec.structs.asdict(key)
         return self._html("new_key.html", **fields, qr_code=_qr_code(key.link))
 
+    async def keys(self, _: Request) -> Response:
+        sharing = self._daemon.sharing.status()
+        keys = await self._daemon.api_keys.views()
+        return self._html(
+            "keys.html", api_keys=keys, sharing=sharing, sentences=sharing_sentences(sharing)
+        )
+
+    async def doctor(self, _: Request) -> Response:
+        return self._html("doctor.html", report=await self._daemon.doctor())
+
+    async def invite(self, _: Request) -> Response:
+        line = f"pxd start --join {self._daemon.ticket()}"
+        invitation = self._daemon.invite()
+        return self._html(
+            "invite.html",
+            code=format_code(invitation.code),
+            addresses=[shlex.quote(address) for address in invitation.at],
+            line=line,
+            qr_code=_qr_code(line),
+        )
+
     def _html(self, template: str, status: int = 200, /, **values: object) -> Response:
         """Render a template into a response that browsers must not cache."""
         rendered = self._templates.get_template(template).render(values)
         return Response(rendered, status, HEADERS | NOT_STORED, "text/html")
 
-    async def _keys(self) -> object:
-        sharing = self._daemon.sharing.status()
-        keys = await self._daemon.api_keys.views()
-        return {"api_keys": keys, "sharing": sharing, "sentences": sharing_sentences(sharing)}
-
-    def _private_route(self, name: str, find: Callable[[], Awaitable[object]]) -> RuledRoute:
-        """Return a route for signed-in browsers that renders the result of `find`."""
-
-        async def respond(_: Request) -> Response:
-            return self._html(f"{name}.html", found=await find())
-
-        return RuledRoute(f"/page/{name}", respond, CONTROL)
-
-    async def _invitation(self) -> object:
-        line = f"pxd start --join {self._daemon.ticket()}"
-        invitation = self._daemon.invite()
-        return {
-            "code": format_code(invitation.code),
-            "at": [shlex.quote(address) for address in invitation.at],
-            "line": line,
-            "qr_code": _qr_code(line),
-        }
-
-    async def _render(self, template: str) -> str:
-        """Render a template with the dashboard. The HTML is cached until the status changes."""
-        async with self._render_lock:
-            now = trio.current_time()
-            if now >= self._checked_at + FRESH_S:
-                # The first part changes every `FORECAST_S`, and so forces a rebuild.
-                cache_key = now // FORECAST_S, _without_volatile_fields(self._daemon.status())
-                if cache_key != self._cache_key:
-                    self._dashboard = build_dashboard(await self._daemon.status_with_speeds())
-                    self._cache_key = cache_key
-                    self._rendered.clear()
-                self._checked_at = now
-            if template not in self._rendered:
-                rendered = self._templates.get_template(template).render(dashboard=self._dashboard)
-                self._rendered[template] = rendered
-            return self._rendered[template]
-
 
 class _RootRoute(RuledRoute):
-    """A browser that has shown no key gets `sign_in`, a page that finds one or asks for it."""
+    """The route `/`. If a browser lacks a required API key, it gets a page that asks for one."""
 
-    def __init__(self, endpoint: Endpoint, sign_in: str) -> None:
+    def __init__(self, endpoint: Endpoint, sign_in_html: str) -> None:
         super().__init__("/", endpoint, READ)
-        self._sign_in = sign_in
+        self._sign_in_html = sign_in_html
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope)
         if _is_browser(request) and not self.knows_caller(request):
             headers = HEADERS | NOT_STORED | ASKS_FOR_KEY
-            await Response(self._sign_in, 401, headers, "text/html")(scope, receive, send)
+            await Response(self._sign_in_html, 401, headers, "text/html")(scope, receive, send)
         else:
             await super().handle(scope, receive, send)
 
@@ -315,29 +299,17 @@ def _qr_code(text: str) -> str:
     return segno.make(text, error="l", micro=False).svg_inline(omitsize=True)
 
 
-def _without_volatile_fields(status: ClusterStatus) -> ClusterStatus:
-    """Return the status without what changes all the time and is not on the page."""
-    # The page shows how long a node has been offline. Refresh that only every 10 seconds.
-    nodes = [
-        msgspec.structs.replace(
-            node, rtt_ms=None, since=0.0 if node.state == "alive" else node.since // 10
-        )
-        for node in status.nodes
-    ]
-    return msgspec.structs.replace(status, nodes=nodes, uptime=0.0)
-
-
 def _static_endpoint(path: Path) -> Endpoint:
     content = path.read_text()
     media_type = _TYPES[path.suffix]
 
     async def respond(request: Request) -> Response:
-        return _respond(request, content, media_type)
+        return _respond_with_etag(request, content, media_type)
 
     return respond
 
 
-def _respond(request: Request, text: str, media_type: str) -> Response:
+def _respond_with_etag(request: Request, text: str, media_type: str) -> Response:
     """Respond with `text`, or with 304 if the browser's ETag matches."""
     tag = f'"{hashlib.blake2b(text.encode(), digest_size=12).hexdigest()}"'
     headers = {**HEADERS, "etag": tag, "vary": "accept"}

@@ -52,7 +52,7 @@ class Recipe(msgspec.Struct, frozen=True):
 
     def variables(self, shell: Mapping[str, str]) -> dict[str, str]:
         """Return the environment variables to set on top of those in `shell`."""
-        user_no_proxy = dict.fromkeys(filter(None, map(shell.get, _NO_PROXY)))
+        user_no_proxy = dict.fromkeys(shell[name] for name in _NO_PROXY if shell.get(name))
         proxy_env = dict.fromkeys(_NO_PROXY, ",".join([*user_no_proxy, self.host]))
         if "*" in user_no_proxy:
             # Codex does not apply the wildcard to addresses, and curl knows it only by itself.
@@ -62,9 +62,11 @@ class Recipe(msgspec.Struct, frozen=True):
 
     def for_shell(self) -> str:
         """Format the recipe as one shell command, with a line for each variable and option."""
-        user_no_proxy = "".join(f"${{{name}:+${name},}}" for name in _NO_PROXY)
+        # The shell expands this to the user's own entries, if any, with a trailing comma.
+        user_no_proxy = "${NO_PROXY:+$NO_PROXY,}${no_proxy:+$no_proxy,}"
         lines = [f'{name}="{user_no_proxy}"{shlex.quote(self.host)}' for name in _NO_PROXY]
         lines += [f"{name}={shlex.quote(value)}" for name, value in self.env.items()]
+        # Write each settings file to a temporary path, and put that path in the variable.
         lines += [
             f'{name}="$(f=$(mktemp) && printf %s {shlex.quote(text)} >"$f" && echo "$f")"'
             for name, text in self.files.items()
@@ -207,36 +209,42 @@ def context_warning(agent_title: str, model: ModelView) -> str:
     """Warn that the context is too short for the agent, with a remedy; empty if it suffices."""
     if model.context >= AGENT_CONTEXT:
         return ""
-    command = f"`pxd set {shlex.quote(model.name)} --context {AGENT_CONTEXT >> 10}k`"
+    return (
+        f"{model.name} has a context of {model.context:,} tokens, and {agent_title} needs "
+        f"{AGENT_CONTEXT:,} to work well. {_suggest_longer_context(model)}"
+    )
+
+
+def _suggest_longer_context(model: ModelView) -> str:
+    command = f"`pxd set {shlex.quote(model.name)} --context {AGENT_CONTEXT // 1024}k`"
+    cost = _describe_context_cost(model)
+    is_limited_by_setting = 0 < model.options.context < AGENT_CONTEXT
+    if is_limited_by_setting:
+        return f"That is its current setting; {command} raises it{cost}"
+    if model.max_context >= AGENT_CONTEXT:
+        return f"{command} requests that{cost}"
+    advice = f"The model's maximum is {model.max_context:,}; `pxd search` recommends others."
+    if not model.can_extend_context:
+        return advice
+    return f"{advice} With RoPE scaling, {command} extends it{cost}"
+
+
+def _describe_context_cost(model: ModelView) -> str:
+    """End a sentence with the cost of an agent's context, as in ", at about the same speed."."""
     price = model.agent_context_price
-    is_set = 0 < model.options.context < AGENT_CONTEXT
-    if model.max_context < AGENT_CONTEXT and not is_set:
-        remedy = f"The model's maximum is {model.max_context:,}; `pxd search` recommends others"
-        if not model.can_extend_context:
-            price = None
-        else:
-            remedy += f". With RoPE scaling, {command} extends it"
-    elif is_set:
-        remedy = f"That is its current setting; {command} raises it"
-    else:
-        remedy = f"{command} requests that"
     if price is None:
-        remedy += "."
-    elif price.missing_bytes:
-        remedy += f", but {in_gib(price.missing_bytes)[0]} more memory is needed."
+        return "."
+    if price.missing_bytes:
+        text = f", but {in_gib(price.missing_bytes)[0]} more memory is needed."
     elif price.costs_speed:
-        remedy += (
+        text = (
             f"; responses then take {price.token_slowdown:.1f} times as long, and prompts "
             f"{price.prompt_slowdown:.1f} times (estimated)."
         )
     else:
-        remedy += ", at about the same speed."
-    if price and (price.missing_bytes or price.costs_speed):
-        if model.options.kv_bits != 8:
-            remedy += " With `--kv-bits 8`, the KV cache takes about half as much memory."
-        if model.vision_memory:
-            remedy += " `--no-vision` frees memory, too."
-    return (
-        f"{model.name} has a context of {model.context:,} tokens, and {agent_title} needs "
-        f"{AGENT_CONTEXT:,} to work well. {remedy}"
-    )
+        return ", at about the same speed."
+    if model.options.kv_bits != 8:
+        text += " With `--kv-bits 8`, the KV cache takes about half as much memory."
+    if model.vision_memory:
+        text += " `--no-vision` frees memory, too."
+    return text

@@ -19,7 +19,7 @@ NO_EXECUTOR = (
 
 
 def explain(cause: Cause | None, model: str, members: Members) -> str:
-    """Explain a cause in a clause in which "it" is the `model`; empty without a cause."""
+    """Explain the state of `model`, as in "it is queued behind demo"; empty without a cause."""
     if cause is None:
         return ""
     others = ", ".join(cause.models)
@@ -41,17 +41,9 @@ def explain(cause: Cause | None, model: str, members: Members) -> str:
         case "no-memory":
             return _explain_no_memory(cause, model, members)
         case "crowded":
-            to_unpin = cause.models[0] if len(cause.models) == 1 else "NAME"
-            pinned = f", which {'is' if len(cause.models) == 1 else 'are'} pinned"
-            why = f": {_explain_no_memory(cause, model, members)}" if cause.shortage else pinned
-            return (
-                f"there is no room for it alongside {others}{why}. Add a machine, or make room "
-                f"with `pxd unpin {to_unpin}`"
-            )
+            return _explain_crowded(cause, model, members)
         case "unsupported":
-            reasons = {_unsupported_reason(support) for support in cause.support}
-            per_node = "; ".join(unsupported(cause.support, members)) if len(reasons) > 1 else ""
-            return per_node or "; ".join(sorted(reasons))
+            return _explain_unsupported_model(cause.support, members)
         case "bad-plan":
             return f"its plan is invalid, which is a bug in pxd: {cause.detail}"
         case "text-model":
@@ -97,6 +89,31 @@ def unsupported(support: Iterable[Support], members: Members) -> list[str]:
             names = ", ".join(node.name for node in present[entry.software])
             clauses.append(f"{names} cannot run it: {_unsupported_reason(entry)}")
     return clauses
+
+
+def _explain_crowded(cause: Cause, model: str, members: Members) -> str:
+    """Explain that the pinned models in `cause.models` leave no memory for this one."""
+    if cause.shortage:
+        detail = f": {_explain_no_memory(cause, model, members)}"
+    elif len(cause.models) == 1:
+        detail = ", which is pinned"
+    else:
+        detail = ", which are pinned"
+    to_unpin = cause.models[0] if len(cause.models) == 1 else "NAME"
+    return (
+        f"there is no room for it alongside {', '.join(cause.models)}{detail}. Add a machine, or "
+        f"make room with `pxd unpin {to_unpin}`"
+    )
+
+
+def _explain_unsupported_model(support: Sequence[Support], members: Members) -> str:
+    """Explain why no node runs a model. Name the nodes only if their reasons differ."""
+    reasons = {_unsupported_reason(entry) for entry in support}
+    if len(reasons) > 1:
+        per_node = unsupported(support, members)
+        if per_node:
+            return "; ".join(per_node)
+    return "; ".join(sorted(reasons))
 
 
 def _unsupported_reason(support: Support) -> str:

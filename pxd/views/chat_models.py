@@ -14,9 +14,13 @@ def chat_models(status: ClusterStatus) -> dict[str, str]:
         for model in sorted(status.models, key=lambda model: model.on_demand)
         if model.state != "stopping" and not model.encoder
     }
-    on_disk = [model for model in status.stored if model.complete and model.name not in states]
-    states |= {model.name: "on disk" for model in on_disk if "completion" in model.capabilities}
-    return dict(sorted(states.items(), key=lambda item: item[0] != status.default_model))
+    for stored in status.stored:
+        if stored.complete and "completion" in stored.capabilities:
+            states.setdefault(stored.name, "on disk")
+    default = status.default_model
+    if default in states:
+        return {default: states[default], **states}
+    return states
 
 
 def vision_models(status: ClusterStatus) -> list[str]:

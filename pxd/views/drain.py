@@ -31,7 +31,8 @@ def why_blocked(node: NodeView, status: ClusterStatus) -> str:
     who = node_argument(node.name, node.id, status)
     models = [model for model in status.models if model.name in node.drain_blocked_by]
     names = listed(clean(model.name) for model in models)
-    why = next((f" ({clean(model.shortage)})" for model in models if model.shortage), "")
+    shortages = [clean(model.shortage) for model in models if model.shortage]
+    why = f" ({shortages[0]})" if shortages else ""
     return (
         f"{name} cannot finish draining: {names} cannot stay loaded without it{why}. `pxd drain "
         f"--force{who}` frees its memory anyway; `pxd resume{who}` cancels the drain."

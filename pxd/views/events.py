@@ -26,10 +26,14 @@ def event_sentence(event: Event, names: Mapping[str, str]) -> str:
 
     `names` maps peer ids to current names. Other machines keep the name recorded in the event.
     """
-    who = listed(
-        sorted(names.get(peer) or name or f"~{peer[-5:]}" for peer, name in event.nodes.items())
-    )
-    return clean(_describe_event(event, who) + (f": {event.reason}" if event.reason else ""))
+    node_names = []
+    for peer_id, recorded_name in event.nodes.items():
+        short_id = f"~{peer_id[-5:]}"
+        node_names.append(names.get(peer_id) or recorded_name or short_id)
+    sentence = _describe_event(event, listed(sorted(node_names)))
+    if event.reason:
+        sentence += f": {event.reason}"
+    return clean(sentence)
 
 
 def _describe_event(event: Event, who: str) -> str:
@@ -124,7 +128,7 @@ def event_table(lines: Iterable[EventLine]) -> Table:
 def latest(events: Sequence[Event], notable: int, routine: int) -> tuple[Event, ...]:
     """Return the latest events: up to `routine` routine ones, and up to `notable` others.
 
-    A machine or model that keeps coming and going gets at most `MAX_OF_ONE` of the notable ones.
+    A flapping machine or model gets at most `MAX_OF_ONE` of the notable ones.
     """
     routine_left = routine
     notable_left = notable

@@ -1,4 +1,4 @@
-"""Explains which fast paths a stage has disabled, and why."""
+"""Explains which fast paths (optional optimizations) a stage has disabled, and why."""
 
 from pxd.cluster.records import FailureCause, FastPath
 from pxd.views.formats import clean
@@ -18,9 +18,8 @@ def left_out(paths: tuple[FastPath, ...], resume: str) -> list[str]:
     names_by_reason: dict[tuple[FailureCause | None, str], list[str]] = {}
     for path in paths:
         if path.reason:
-            names_by_reason.setdefault((path.cause, clean(path.reason)), []).append(
-                clean(path.name)
-            )
+            key = (path.cause, clean(path.reason))
+            names_by_reason.setdefault(key, []).append(clean(path.name))
     clauses = []
     for (cause, reason), names in names_by_reason.items():
         explanation = f"{_CAUSES[cause]} ({reason}). `{resume}` tries again" if cause else reason

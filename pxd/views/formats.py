@@ -8,6 +8,7 @@ from pathlib import Path
 GIB = 1 << 30
 SHOWN = 4
 _DEVICE_NOISE = re.compile(r"\((?:R|TM)\)| \d+-Core\b| Processor\b| CPU\b| @ [\d.]+ ?GHz")
+_CONTROL_EXCEPT_TAB_AND_NEWLINE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _BIDIRECTIONAL = {chr(code) for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
 
 
@@ -48,7 +49,8 @@ def gib_of(part: float, whole: float) -> str:
 
 def three_digits(value: float) -> str:
     """Round to three digits, without an exponent: 1310, not 1.31e+03."""
-    return f"{float(f'{value:.3g}'):g}"
+    rounded = float(f"{value:.3g}")
+    return f"{rounded:g}"
 
 
 def path(where: Path) -> str:
@@ -81,9 +83,7 @@ def clean(text: str) -> str:
 
 def clean_output(text: str) -> str:
     """Like `clean`, but keep line breaks, tabs and joined emoji: for a model's output."""
-    return "".join(
-        "\ufffd" if (ord(c) < 32 and c not in "\n\t") or 0x7F <= ord(c) < 0xA0 else c for c in text
-    )
+    return _CONTROL_EXCEPT_TAB_AND_NEWLINE.sub("\ufffd", text)
 
 
 def device(name: str) -> str:
@@ -100,7 +100,8 @@ def rate(value: float) -> str:
 
 def rough(value: float) -> str:
     """Format an estimate with two significant digits."""
-    return f"{float(f'{value:.2g}'):,.10g}"
+    rounded = float(f"{value:.2g}")
+    return f"{rounded:,.10g}"
 
 
 def rough_time(span: float) -> str:

@@ -1,7 +1,11 @@
-"""Plans again with one more machine of each kind, to see what it would change."""
+"""Plans again with one more machine of each kind, to see what it would change.
+
+The planner describes each device as a `DeviceOffer`, so a machine is a list of offers.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -43,6 +47,14 @@ class WhatIfResult(msgspec.Struct, frozen=True):
     """Why there are no candidates."""
 
 
+class _Scenario(NamedTuple):
+    """The planner's inputs with one machine added."""
+
+    machine_kind: str
+    cloned_node: str | None
+    inputs: PlanInputs
+
+
 def one_more(
     inputs: PlanInputs,
     machines: Mapping[str, str],
@@ -58,13 +70,13 @@ def one_more(
     if len({offer.node for offer in inputs.offers}) > MAX_NODES:
         return WhatIfResult([], f"only computed for up to {MAX_NODES} nodes")
     candidates = []
-    for label, like, larger in _larger_clusters(inputs, machines, wanted):
-        new_plan = planner(larger)
+    for scenario in _build_scenarios(inputs, machines, wanted):
+        new_plan = planner(scenario.inputs)
         shortage = new_plan.shortage
         candidates.append(
             WhatIfCandidate(
-                machine=label,
-                like=like,
+                machine=scenario.machine_kind,
+                like=scenario.cloned_node,
                 fits=shortage is None,
                 helps=_helps(plan, new_plan),
                 context=new_plan.context,
@@ -92,21 +104,22 @@ def _sort_key(candidate: WhatIfCandidate) -> tuple[float, int, float, str]:
     return candidate.missing_gib or 0, -context, candidate.session_s or 0, candidate.machine
 
 
-def _larger_clusters(
+def _build_scenarios(
     inputs: PlanInputs, machines: Mapping[str, str], wanted: Sequence[MachineSpec]
-) -> Iterator[tuple[str, str | None, PlanInputs]]:
-    """Yield (the added machine's name, the node it is a copy of, the inputs that include it)."""
-    kinds = {offers[0].node: offers for offers in _distinct_nodes(inputs.offers)}
+) -> Iterator[_Scenario]:
+    """Yield a scenario for each existing kind of machine, then for each of `wanted`."""
+    kinds = {offers[0].node: offers for offers in _pick_one_node_per_kind(inputs.offers)}
     label_counts = Counter(machines.get(node, "") for node in kinds)
     for node, offers in kinds.items():
         label = machines.get(node, "")
-        new_id = _fresh_id(inputs, node)
+        new_id = _make_unique_id(inputs, node)
         larger = _extend_inputs(
             inputs, _copy_offers(offers, new_id), _copy_links(inputs.links, node, new_id)
         )
-        yield label if label_counts[label] == 1 else "", node, larger
+        is_ambiguous = label_counts[label] > 1
+        yield _Scenario("" if is_ambiguous else label, node, larger)
     for machine in wanted:
-        new_id = _fresh_id(inputs, machine.name)
+        new_id = _make_unique_id(inputs, machine.name)
         if inputs.settings.has_ratios:
             offers = [machine.offer(new_id)]
         else:
@@ -115,16 +128,17 @@ def _larger_clusters(
                     "", inputs.model, [make_hypothetical_node(new_id, machine)]
                 ).offers
             ]
-        yield machine.name, None, _extend_inputs(inputs, offers)
+        yield _Scenario(machine.name, None, _extend_inputs(inputs, offers))
 
 
-def _distinct_nodes(offers: Sequence[DeviceOffer]) -> list[list[DeviceOffer]]:
+def _pick_one_node_per_kind(offers: Sequence[DeviceOffer]) -> list[list[DeviceOffer]]:
     """Return the offers of one node of each kind, those with the most memory first."""
     nodes: dict[str, list[DeviceOffer]] = {}
     for offer in sorted(offers, key=lambda offer: (-offer.memory, offer.id)):
         nodes.setdefault(offer.node, []).append(offer)
     kinds: dict[frozenset[DeviceOffer], list[DeviceOffer]] = {}
     for node_offers in nodes.values():
+        # Two nodes are of one kind if they differ only in their ids and measurements.
         anonymous = (
             msgspec.structs.replace(offer, measured=None)
             for offer in _copy_offers(node_offers, "any")
@@ -150,7 +164,7 @@ def _extend_inputs(
     )
 
 
-def _fresh_id(inputs: PlanInputs, base: str) -> str:
+def _make_unique_id(inputs: PlanInputs, base: str) -> str:
     taken = {offer.id for offer in inputs.offers}
     name = f"{base}+1"
     while name in taken:
@@ -168,6 +182,7 @@ def _copy_links(links: Sequence[Link], node: str, added: str) -> list[Link]:
         for link in originals
     ]
     if originals:
+        # A time of 0 means that the link has not been measured.
         rtt = min((link.rtt for link in originals if link.rtt > 0), default=0.0)
         path = min((link.group for link in originals), key=lambda path: (not path.p90, path.p90))
         copies.append(Link(node, added, rtt, max(link.bandwidth for link in originals), path))

@@ -86,7 +86,9 @@ class PlanView:
             for number, pipeline in enumerate(plan.pipelines):
                 yield from self._render_pipeline(number, pipeline, plan.estimates[number], width)
             if plan.spares:
-                rows = [(self._name(spare.node), _describe_spare(spare)) for spare in plan.spares]
+                rows = [
+                    (self._device_name(spare.node), _describe_spare(spare)) for spare in plan.spares
+                ]
                 yield from _render_section("spare", rows)
             yield from self._render_unused()
             yield from self._render_running()
@@ -103,7 +105,9 @@ class PlanView:
             (self._candidate_name(candidate), self._describe_effect(candidate))
             for candidate in what_if.candidates
         ]
-        yield from _render_section("one more machine", rows or [(what_if.skipped or "", "")])
+        if not rows:
+            rows = [(what_if.skipped or "", "")]
+        yield from _render_section("one more machine", rows)
 
     def _render_footnotes(self) -> RenderResult:
         plan = self._plan
@@ -111,7 +115,8 @@ class PlanView:
         offers = self._inputs.offers
         has_cards = any(offer.kind in ("cuda", "rocm") and not offer.reserved for offer in offers)
         lacks_ram = has_cards and not any(offer.fallback for offer in offers)
-        if lacks_ram and self._query.measured is None and not settings.has_ratios:
+        is_from_cluster_file = self._query.measured is None
+        if lacks_ram and is_from_cluster_file and not settings.has_ratios:
             yield Text('A PC\'s RAM counts only if its node has "ram_gib".', AMBER)
         if plan.fastest:
             prompt = f"a prompt of {plan.fastest.prompt_tokens:,} tokens"
@@ -120,7 +125,8 @@ class PlanView:
 
     def _render_unused(self) -> RenderResult:
         used = {spare.node for spare in self._plan.spares}
-        used.update(*(devices_of(pipeline.placement) for pipeline in self._plan.pipelines))
+        for pipeline in self._plan.pipelines:
+            used.update(devices_of(pipeline.placement))
         machines = {offer.node for offer in self._inputs.offers}
         machines -= {offer.node for offer in self._inputs.offers if offer.id in used}
         if names := sorted(clean(self._query.names.get(node, node)) for node in machines):
@@ -132,7 +138,7 @@ class PlanView:
         for placement, speed in (self._query.measured or {}).items():
             if placement not in planned:
                 stages = (
-                    f"{self._name(node)} {format_layer_range(start, end)}"
+                    f"{self._device_name(node)} {format_layer_range(start, end)}"
                     for node, start, end in placement
                 )
                 lines = [" → ".join(stages), *(format_speed(speed) if speed else ())]
@@ -145,11 +151,10 @@ class PlanView:
             yield Text("\n" + no_group_note(why, has_group=bool(choice.basis.inputs.groups)))
 
     def _format_speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
-        """Return the pipeline's heading, followed by the lines below it."""
+        """Return lines with the pipeline's estimated speed and, if it runs, its measured one."""
         reads = rough(estimate.prompt_tokens / estimate.ttft_s)
         writes = rough(1 / estimate.token_s)
         lines = [
-            f"estimated: {rough_time(estimate.session_s)} for a session",
             f"reads {reads} and writes {writes} tokens/s; first token after "
             + rough_time(estimate.ttft_s),
         ]
@@ -163,7 +168,8 @@ class PlanView:
     def _render_pipeline(
         self, number: int, pipeline: Allocation, estimate: PipelineEstimate, width: int
     ) -> RenderResult:
-        heading, *lines = self._format_speeds(pipeline, estimate)
+        heading = f"estimated: {rough_time(estimate.session_s)} for a session"
+        lines = self._format_speeds(pipeline, estimate)
         yield Text()
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(heading)
         yield from (Padding.indent(Text(line), _INDENT) for line in lines)
@@ -182,7 +188,7 @@ class PlanView:
                 times.append(timing)
                 notes.append("◀ bottleneck" if is_bottleneck and rank == 0 else "")
         total = self._inputs.model.layers
-        nodes = (self._query.place(stage.node)["node"] for stage in stages)
+        nodes = (self._query.locate(stage.node).node for stage in stages)
         machines = [clean(self._query.machines.get(node, "")) for node in nodes]
         bars = [
             bar(stage.start, stage.end, total, _bar_width(width)).append(
@@ -196,7 +202,10 @@ class PlanView:
         ]
         columns = [
             Column(
-                "node", [self._name(stage.node) for stage in stages], min_width=12, style="bold"
+                "node",
+                [self._device_name(stage.node) for stage in stages],
+                min_width=12,
+                style="bold",
             ),
             Column("layers", bars),
             Column("memory", memory_used, rank=2, right=True),
@@ -212,12 +221,12 @@ class PlanView:
     def _render_stage_notes(self, pipeline: Allocation) -> RenderResult:
         for stage in pipeline.stages:
             if group := group_called(self._report, stage.node):
-                ranks = [(self._name(offer), share) for offer, share in group.ranks]
+                ranks = [(self._device_name(offer), share) for offer, share in group.ranks]
                 text = format_group(ranks, group.collective, group.all_reduce_s)
                 yield Padding.indent(Text(text, GREY), _INDENT)
             if stage.host_layers:
                 experts = f"the experts of {plural(stage.host_layers, 'layer')}"
-                note = f"{self._name(stage.node)} keeps {experts} in RAM"
+                note = f"{self._device_name(stage.node)} keeps {experts} in RAM"
                 yield Padding.indent(Text(note, GREY), _INDENT)
 
     def _capacity_table(self, width: int) -> Table:
@@ -230,15 +239,23 @@ class PlanView:
             for count in layer_counts
         ]
         return table(
-            Column("node", [self._name(offer.id) for offer in offers], min_width=12, style="bold"),
+            Column(
+                "node",
+                [self._device_name(offer.id) for offer in offers],
+                min_width=12,
+                style="bold",
+            ),
             Column("memory", [gib(offer.memory) for offer in offers], right=True),
             Column("holds at most, without KV", bars),
             width=width,
         )
 
-    def _name(self, offer: str) -> str:
-        node, *device = self._query.place(offer).values()
-        return clean(" ".join((self._query.names.get(node, node), *device)))
+    def _device_name(self, offer: str) -> str:
+        location = self._query.locate(offer)
+        name = self._query.names.get(location.node, location.node)
+        if location.device is not None:
+            name += f" {location.device}"
+        return clean(name)
 
     def _candidate_name(self, candidate: WhatIfCandidate) -> str:
         like = self._query.names.get(candidate.like or "", candidate.like)

@@ -1,8 +1,11 @@
-"""Builds the report of `pxd plan` and converts it to JSON."""
+"""Builds the report of `pxd plan` and converts it to JSON.
+
+The planner describes each device as a `DeviceOffer`. The `node` of a planned stage is the id of an
+offer, or of a tensor-parallel group of offers.
+"""
 
 from collections.abc import Mapping, Sequence
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -11,7 +14,7 @@ from pxd.planning.forecast import forecast
 from pxd.planning.machines import MachineSpec
 from pxd.planning.model import Allocation, DeviceOffer, ModelCost, Placement, parse_device_id
 from pxd.planning.planner import plan_cluster, plan_in_given_order
-from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Strategy
+from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, Strategy
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import GroupingChoice
 from pxd.planning.tensor_parallel.groups import Group, parse_group_id
@@ -26,6 +29,17 @@ from pxd.views.one_more_machine import (
 from pxd.views.shortage import explain_shortage
 from pxd.views.speeds import ESTIMATED
 from pxd.views.status_types import SpeedMetrics
+
+
+class DeviceLocation(NamedTuple):
+    node: str
+    device: str | None = None
+    """A label such as "cuda:1"; None if it is the node's only device."""
+
+    def to_json(self) -> dict[str, str]:
+        if self.device is None:
+            return {"node": self.node}
+        return {"node": self.node, "device": self.device}
 
 
 class PlanQuery(msgspec.Struct, frozen=True):
@@ -54,15 +68,12 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """The model's `vision` setting."""
     replicas: int = 1
 
-    def place(self, offer: str) -> dict[str, str]:
-        """Return an offer's `node`, and its `device` if the node has several.
-
-        For a tensor-parallel group, these are the node and device of rank 0.
-        """
+    def locate(self, offer: str) -> DeviceLocation:
+        """Return where an offer is. A tensor-parallel group is where its rank 0 is."""
         offer = parse_group_id(offer)[0][0]
         if offer not in self.labels:
-            return {"node": offer}
-        return {"node": parse_device_id(offer)[0], "device": self.labels[offer]}
+            return DeviceLocation(offer)
+        return DeviceLocation(parse_device_id(offer)[0], self.labels[offer])
 
 
 class PlanReport(msgspec.Struct, frozen=True):
@@ -130,82 +141,105 @@ def exceeds_own_context(inputs: PlanInputs) -> bool:
     """Whether more than the model's own context is asked for."""
     native_context = inputs.model.context
     settings = inputs.settings
-    return not settings.has_ratios and 0 < blocks_for(native_context) < blocks_for(
-        settings.min_kv_tokens
-    )
+    if settings.has_ratios or not native_context:
+        return False
+    return blocks_for(native_context) < blocks_for(settings.min_kv_tokens)
 
 
 def to_json(report: PlanReport) -> dict[str, Any]:
     """Convert the report to JSON fields. Nodes go by their ids; sizes are in GiB, times in ms."""
-    inputs = report.query.inputs
+    query = report.query
     plan = report.plan
-    place = report.query.place
-    by_ratios = inputs.settings.has_ratios
-    vision = inputs.model.vision
-    grouping = report.grouping
-    names = report.query.names
     shortage = plan.shortage
-    measured = report.query.measured or {}
+    measured = query.measured or {}
+    why_no_group = report.grouping.why_no_group if report.grouping else None
+    used_bytes = _used_bytes_by_offer(plan)
+    return {
+        "model": _model_json(query),
+        "settings": _settings_json(report),
+        "context": None if query.inputs.settings.has_ratios else context_of(report),
+        "pipelines": [_stages_json(report, pipeline) for pipeline in plan.pipelines],
+        "leftovers": [_spare_json(query, spare) for spare in plan.spares],
+        "measured": [measured.get(pipeline.placement) for pipeline in plan.pipelines],
+        "note": f"About `predicted` and `one_more`: {ESTIMATED}",
+        "predicted": _predictions_json(query, plan),
+        "nodes": [
+            _node_json(offer, query, used_bytes.get(offer.id, 0)) for offer in query.inputs.offers
+        ],
+        "one_more": report.one_more,
+        "why_no_group": explain_no_group(why_no_group, query.names),
+        "missing_gib": shortage.missing_bytes / GIB if shortage else None,
+        "reason": explain_shortage(shortage, query.names) if shortage else None,
+    }
+
+
+def _used_bytes_by_offer(plan: ClusterPlan) -> dict[str, int]:
     used_bytes = {}
     for pipeline in plan.pipelines:
         for stage in pipeline.stages:
             for rank in stage.ranks or (stage,):
                 used_bytes[rank.node] = rank.weight_bytes + rank.kv_bytes
-    vision_json = None
-    if vision:
-        vision_json = {
-            "weight_gib": vision.weight_bytes / GIB,
-            "working_gib": vision.working_bytes / GIB,
+    return used_bytes
+
+
+def _model_json(query: PlanQuery) -> dict[str, Any]:
+    model = query.inputs.model
+    if model.vision:
+        vision = {
+            "weight_gib": model.vision.weight_bytes / GIB,
+            "working_gib": model.vision.working_bytes / GIB,
         }
+        why_no_images = ""
+    else:
+        vision = None
+        why_no_images = query.why_no_images or NO_ENCODER
     return {
-        "model": {
-            "name": report.query.model,
-            "files": report.query.files or None,
-            "layers": inputs.model.layers,
-            "weight_gib": inputs.model.total_bytes / GIB,
-            "vision": vision_json,
-            "why_no_images": "" if vision else report.query.why_no_images or NO_ENCODER,
-        },
-        "settings": {
-            "strategy": report.strategy,
-            "kv_bits": report.query.kv_bits,
-            "param_ratio": inputs.settings.weight_share if by_ratios else None,
-            "kv_ratio": inputs.settings.kv_share if by_ratios else None,
-            "prompt_tokens": inputs.workload.prompt,
-            "output_tokens": inputs.workload.output,
-        },
-        "context": None if by_ratios else context_of(report),
+        "name": query.model,
+        "files": query.files or None,
+        "layers": model.layers,
+        "weight_gib": model.total_bytes / GIB,
+        "vision": vision,
+        "why_no_images": why_no_images,
+    }
+
+
+def _settings_json(report: PlanReport) -> dict[str, Any]:
+    inputs = report.query.inputs
+    by_ratios = inputs.settings.has_ratios
+    return {
+        "strategy": report.strategy,
+        "kv_bits": report.query.kv_bits,
+        "param_ratio": inputs.settings.weight_share if by_ratios else None,
+        "kv_ratio": inputs.settings.kv_share if by_ratios else None,
+        "prompt_tokens": inputs.workload.prompt,
+        "output_tokens": inputs.workload.output,
+    }
+
+
+def _stages_json(report: PlanReport, pipeline: Allocation) -> list[dict[str, Any]]:
+    stages = []
+    for offer, start, end in pipeline.placement:
+        location = report.query.locate(offer).to_json()
+        stages.append({**location, "start": start, "end": end, **_group_json(report, offer)})
+    return stages
+
+
+def _spare_json(query: PlanQuery, spare: Spare) -> dict[str, Any]:
+    location = query.locate(spare.node).to_json()
+    if spare.end > spare.start:
+        return {**location, "start": spare.start, "end": spare.end}
+    return {**location, "start": None, "end": None}
+
+
+def _predictions_json(query: PlanQuery, plan: ClusterPlan) -> dict[str, Any]:
+    return {
+        "session_s": plan.fastest.session_s if plan.fastest else None,
+        "tokens_per_s": sum(estimate.tokens_per_s for estimate in plan.estimates),
+        "objective": plan.objective,
         "pipelines": [
-            [
-                {**place(node), "start": start, "end": end, **_group_json(report, node)}
-                for node, start, end in pipeline.placement
-            ]
-            for pipeline in plan.pipelines
+            _metrics_json(query, pipeline, estimate)
+            for pipeline, estimate in zip(plan.pipelines, plan.estimates, strict=True)
         ],
-        # A leftover without a range of layers holds nothing useful.
-        "leftovers": [
-            {**place(spare.node), "start": spare.start, "end": spare.end}
-            if spare.end > spare.start
-            else {**place(spare.node), "start": None, "end": None}
-            for spare in plan.spares
-        ],
-        "measured": [measured.get(pipeline.placement) for pipeline in plan.pipelines],
-        "note": f"About `predicted` and `one_more`: {ESTIMATED}",
-        "predicted": {
-            "session_s": plan.fastest.session_s if plan.fastest else None,
-            "tokens_per_s": sum(estimate.tokens_per_s for estimate in plan.estimates),
-            "objective": plan.objective,
-            "pipelines": list(
-                map(partial(_metrics_json, report.query), plan.pipelines, plan.estimates)
-            ),
-        },
-        "nodes": [
-            _node_json(offer, report.query, used_bytes.get(offer.id, 0)) for offer in inputs.offers
-        ],
-        "one_more": report.one_more,
-        "why_no_group": explain_no_group(grouping.why_no_group if grouping else None, names),
-        "missing_gib": shortage.missing_bytes / GIB if shortage else None,
-        "reason": explain_shortage(shortage, names) if shortage else None,
     }
 
 
@@ -219,7 +253,9 @@ def _group_json(report: PlanReport, name: str) -> dict[str, Any]:
     if (group := group_called(report, name)) is None:
         return {}
     return {
-        "ranks": [{**report.query.place(offer), "share": share} for offer, share in group.ranks],
+        "ranks": [
+            {**report.query.locate(offer).to_json(), "share": share} for offer, share in group.ranks
+        ],
         "collective": group.collective,
         "all_reduce_ms": group.all_reduce_s * 1e3,
     }
@@ -236,10 +272,10 @@ def _metrics_json(
         "token_ms": estimate.token_s * 1e3,
         "tokens_per_s": estimate.tokens_per_s,
         "requests": estimate.requests,
-        "bottleneck": query.place(pipeline.stages[estimate.bottleneck].node)["node"],
+        "bottleneck": query.locate(pipeline.stages[estimate.bottleneck].node).node,
         "stages": [
             {
-                **query.place(stage.node),
+                **query.locate(stage.node).to_json(),
                 "host_layers": stage.host_layers,
                 "decode_ms": times.decode_s * 1e3,
                 "prefill_ms": times.prefill_s * 1e3,
@@ -253,11 +289,11 @@ def _metrics_json(
 def _node_json(offer: DeviceOffer, query: PlanQuery, used_bytes: int) -> dict[str, Any]:
     """Convert an offer to JSON. `capacity` is in layers, by what else the node holds."""
     inputs = query.inputs
-    place = query.place(offer.id)
+    location = query.locate(offer.id).to_json()
     budget = compute_budget(offer, inputs.model, inputs.settings)
     return {
-        "id": place.pop("node"),
-        **place,
+        "id": location.pop("node"),
+        **location,
         "memory_gib": offer.memory / GIB,
         "weight_gib": budget.weight_bytes / GIB,
         "kv_gib": budget.kv_bytes / GIB,

@@ -9,10 +9,12 @@ import msgspec
 CHECKING = "Checking"
 CHECKING_WEIGHTS = "checking the weights"
 QUIET_S = 2.0
-"""Nothing is shown of a shorter wait."""
+"""A bar appears only after this time, so that short tasks do not flicker."""
 WINDOW_S = 30.0
 """The speed is the average over about this time."""
 MIN_ADVANCES = 2
+"""How often a task must advance before its time left is estimated."""
+MAX_ESTIMATE_S = 48 * 3600
 STALLED_S = 5.0
 STALLED_FACTOR = 3.0
 """A task has stalled, and gets no estimate, if it has not advanced for `STALLED_S` and for
@@ -41,9 +43,9 @@ class _Sample(NamedTuple):
 
 
 class ProgressEstimator:
-    """Follows one wait. Times are in seconds, on any one clock.
+    """Tracks one task's progress, and estimates its time left. All times are in seconds.
 
-    Within a phase the bar only moves forward, and it is never full: the wait is not over.
+    Within a phase the bar only moves forward, and it stops at 99%.
     """
 
     def __init__(self, began: float) -> None:
@@ -74,10 +76,12 @@ class ProgressEstimator:
         if not samples:
             return Progress(label)
         percent = min(99, int(samples[-1].done * 100))
-        note = ", ".join(filter(None, (amount or f"{percent}%", self._time_left(now))))
+        note = amount or f"{percent}%"
+        if time_left := self._estimate_time_left(now):
+            note += f", {time_left}"
         return Progress(label, percent, note)
 
-    def _time_left(self, now: float) -> str:
+    def _estimate_time_left(self, now: float) -> str:
         first = self._samples[0]
         last = self._samples[-1]
         window_s = last.time - first.time
@@ -87,8 +91,11 @@ class ProgressEstimator:
             return ""
         if idle_s > max(STALLED_S, STALLED_FACTOR * window_s / num_advances):
             return ""
-        left_s = (1 - last.done) * window_s / (last.done - first.done) - idle_s
-        return f"{_format_time_left(left_s)} left" if 1 <= left_s < 48 * 3600 else ""
+        done_in_window = last.done - first.done
+        left_s = (1 - last.done) * window_s / done_in_window - idle_s
+        if not 1 <= left_s < MAX_ESTIMATE_S:
+            return ""
+        return f"{_format_time_left(left_s)} left"
 
 
 def _format_time_left(seconds: float) -> str:

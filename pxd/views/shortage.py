@@ -1,6 +1,7 @@
 """Puts into words why a model does not fit."""
 
 from collections.abc import Mapping
+from decimal import Decimal
 from typing import assert_never
 
 from pxd.planning.model import Shortage
@@ -84,7 +85,7 @@ def _format_sizes(shortage: Shortage) -> tuple[str, str, str]:
 
 
 def rounded_like(size: int, other: str) -> str:
-    """Format bytes in GiB, with as many decimals as the formatted size `other`."""
+    """Format bytes in GiB, with as many decimals as `other`: two for "0.25 GiB"."""
     decimals = len(other.removesuffix(" GiB").partition(".")[2])
     return f"{size / GIB:.{decimals}f} GiB"
 
@@ -95,7 +96,7 @@ def in_gib(*sizes: int) -> list[str]:
     Sizes are rounded up, so that adding the memory reported as missing is always enough.
     """
     smallest = min((size for size in sizes if size), default=GIB) / GIB
-    exponent = int(f"{smallest:.1e}".partition("e")[2])
+    exponent = Decimal(f"{smallest:.1e}").adjusted()  # For 0.034 GiB, this is -2.
     decimals = min(9, max(1, 1 - exponent))
     scale = 10**decimals
     return [f"{cdiv(size * scale, GIB) / scale:.{decimals}f} GiB" for size in sizes]

@@ -33,18 +33,10 @@ from pxd.views.status_types import (
 from pxd.views.stored import download_lines
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table, total_width
 
-_COLORS = {
-    **dict.fromkeys(("alive", "ready", "serving"), GREEN),
-    **dict.fromkeys(("dead", "failed", "no_memory", "interrupted"), RED),
-    "left": GREY,
-}
-"""All other states are yellow."""
-_HEALTH = {"ok": GREEN, "busy": AMBER, "error": RED}
-_SIGNS = {
-    **dict.fromkeys(("alive", "serving"), "●"),
-    **dict.fromkeys(("suspect", "loading"), "◐"),
-    **{state: "✗" for state, color in _COLORS.items() if color == RED},
-}
+_OK_STATES = ("alive", "ready", "serving")
+_ERROR_STATES = ("dead", "failed", "no_memory", "interrupted")
+_STATE_SYMBOLS = {"alive": "●", "serving": "●", "suspect": "◐", "loading": "◐"}
+_HEALTH_COLORS = {"ok": GREEN, "busy": AMBER, "error": RED}
 
 
 class _DeviceRow(NamedTuple):
@@ -60,7 +52,6 @@ class Overview:
         self._status = status
         self._rows = StatusRows(status)
         self.name = self._rows.name
-        self.place = self._rows.place
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         yield self._heading()
@@ -83,7 +74,8 @@ class Overview:
 
     def models(self) -> RenderableType:
         """List the models with their pipelines, and why those that are waited for have none."""
-        if not (models := (*self._status.models, *self._status.pending)):
+        models = (*self._status.models, *self._status.pending)
+        if not models:
             if self._status.epoch is None:
                 return _draw_state("waiting", "no plan yet")
             return Text("no model is loaded; a request or `pxd pin NAME` loads one")
@@ -97,40 +89,24 @@ class Overview:
             (self.name(status.self_id), "bold"),
             f"  {clean(status.http)}",
             (f"  up {seconds(status.uptime)}  {clean(status.version)}\n", GREY),
-            (headline.text, _HEALTH[headline.health]),
+            (headline.text, _HEALTH_COLORS[headline.health]),
             (f"\n{self._rows.count()} · leader {self.name(status.leader)}", GREY),
         )
 
     def _draw_model(self, model: ModelView) -> list[RenderableType]:
-        state = model.state
-        heading = _draw_state(state, condition(model)).append(f"  {clean(model.name)}", "bold")
-        heading.no_wrap = False
-        if model.layers:
-            heading.append(f"  {model.layers} layers", GREY)
-        if model.context:
-            heading.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
-        base, adapter = split_adapter(model.source)
-        if adapter:
-            heading.append(f"  {clean(join_adapter(base, adapter))}", GREY)
         below: list[RenderableType] = []
         for row in self._rows.pipelines(model):
             below.append(
                 Text("retiring: " if row.retires else "", GREY).append(_draw_pipeline(row))
             )
-            is_ready = all(stage.state == "ready" for stage in row.stages)
-            facts = []
-            if model.metrics and is_ready and not row.speed and not row.retires:
-                facts.append(NOT_MEASURED)
-            facts += row.facts
-            if row.slowest:
-                facts.append(f"{row.slowest} is the slowest")
+            facts = _list_pipeline_facts(model, row)
             if facts:
                 below.append(Padding.indent(Text("; ".join(facts), GREY), 2))
-        styles = {"info": GREY, "warning": AMBER, "reason": _color(state)}
+        styles = {"info": GREY, "warning": AMBER, "reason": _color(model.state)}
         for note in self._rows.notes(model, model.reason):
             prefix = "! " if note.kind == "warning" else ""
             below.append(Text(prefix + note.text, styles[note.kind]))
-        return [heading, *(Padding.indent(line, 2) for line in below)]
+        return [_draw_model_heading(model), *(Padding.indent(line, 2) for line in below)]
 
     def _node_table(self, width: int) -> Table:
         """Build a table with a row for each device. A node's own cells are in its first row."""
@@ -169,7 +145,7 @@ class Overview:
         """Draw a line for each stage on a device. A node's first row also lists its limits."""
         models = {stage.model for node in self._status.nodes for stage in node.stages}
         lines = [
-            self._draw_stage(stage, bar_width, named=len(models) > 1)
+            self._draw_stage(stage, bar_width, show_model=len(models) > 1)
             for stage in row.node.stages
             if stage.device == row.device_index
         ]
@@ -181,7 +157,7 @@ class Overview:
         return Text("\n").join(lines) if lines else Text("-", GREY)
 
     def _format_requests(self, node: NodeView) -> str:
-        """Describe a node's load. Only heads count requests, so other nodes refer to theirs."""
+        """Describe a node's load. Only a pipeline's first node counts; the rest refer to it."""
         if not node.live:
             return "-"
         if node.running or node.waiting:
@@ -195,24 +171,54 @@ class Overview:
                     return f"see {self.name(placement[0].node)}"
         return "idle"
 
-    def _draw_stage(self, stage: StageReport, width: int, *, named: bool) -> Text:
+    def _draw_stage(self, stage: StageReport, width: int, *, show_model: bool) -> Text:
         """Draw the stage's position among all layers, and its state."""
         color = _color(stage.state)
         total = self._rows.total_layers(stage)
         done = stage.progress if stage.state == "loading" else 1.0
         text = bar(stage.start, stage.end, total, width, color=color, done=done)
         text.append(f" {format_layer_range(stage.start, stage.end)} ")
-        text.append(f"{format_shard(stage)} " if stage.shard else "")
+        if stage.shard:
+            text.append(f"{format_shard(stage)} ")
         # A narrow screen cuts the end, so what matters least comes last.
-        text.append(f"{clean(stage.model)} " if named else "")
+        if show_model:
+            text.append(f"{clean(stage.model)} ")
         text.append(stage_state(stage.state, stage, brief=False), color)
-        return text.append(f" {clean(stage.executor)}" if stage.executor else "", GREY)
+        if stage.executor:
+            text.append(f" {clean(stage.executor)}", GREY)
+        return text
+
+
+def _draw_model_heading(model: ModelView) -> Text:
+    state = model.state
+    heading = _draw_state(state, condition(model)).append(f"  {clean(model.name)}", "bold")
+    heading.no_wrap = False
+    if model.layers:
+        heading.append(f"  {model.layers} layers", GREY)
+    if model.context:
+        heading.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
+    base, adapter = split_adapter(model.source)
+    if adapter:
+        heading.append(f"  {clean(join_adapter(base, adapter))}", GREY)
+    return heading
+
+
+def _list_pipeline_facts(model: ModelView, row: PipelineRow) -> list[str]:
+    is_ready = all(stage.state == "ready" for stage in row.stages)
+    facts = []
+    if model.metrics and is_ready and not row.speed and not row.retires:
+        facts.append(NOT_MEASURED)
+    facts += row.facts
+    if row.slowest:
+        facts.append(f"{row.slowest} is the slowest")
+    return facts
 
 
 def _draw_pipeline(row: PipelineRow) -> Text:
     text = Text(style="default")
     for number, stage in enumerate(row.stages):
-        text.append(" → " if number else "", GREY)
+        if number > 0:
+            text.append(" → ", GREY)
         text.append(stage.name, "bold").append(f" {stage.layers}")
         if stage.state != "ready":
             text.append(f" {stage.label}", _color(stage.state))
@@ -220,11 +226,17 @@ def _draw_pipeline(row: PipelineRow) -> Text:
 
 
 def _color(state: str) -> str:
-    return _COLORS.get(state, AMBER)
+    """Return the color for the state of a node, a stage or a model."""
+    if state in _OK_STATES:
+        return GREEN
+    if state in _ERROR_STATES:
+        return RED
+    return GREY if state == "left" else AMBER
 
 
 def _draw_state(state: str, text: str) -> Text:
-    return Text(no_wrap=True).append(f"{_SIGNS.get(state, '○')} {text}", _color(state))
+    symbol = "✗" if state in _ERROR_STATES else _STATE_SYMBOLS.get(state, "○")
+    return Text(no_wrap=True).append(f"{symbol} {text}", _color(state))
 
 
 def _format_rtt(node: NodeView) -> str:

@@ -55,6 +55,8 @@ class PipelineRow(msgspec.Struct, frozen=True):
 
 
 class StatusRows(StatusText):
+    """Joins the planned stages with what their nodes report, as rows for display."""
+
     def __init__(self, status: ClusterStatus) -> None:
         super().__init__(status)
         self._reports = {
@@ -73,12 +75,16 @@ class StatusRows(StatusText):
         return max((stage.end, *layers))
 
     def pipelines(self, model: ModelView) -> list[PipelineRow]:
-        rows = [
-            self._pipeline_row(model, stages, metrics.measured if metrics else None, kv)
-            for stages, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv)
-            if stages
-        ]
-        return rows + [self._pipeline_row(model, stages, retires=True) for stages in model.retiring]
+        """Return a row for each of a model's pipelines, the retiring ones last."""
+        rows = []
+        # `metrics` and `kv` are empty for an encoder.
+        for stages, metrics, kv in zip_longest(model.pipelines, model.metrics, model.kv):
+            if stages:
+                speed = metrics.measured if metrics else None
+                rows.append(self._pipeline_row(model, stages, speed, kv))
+        for stages in model.retiring:
+            rows.append(self._pipeline_row(model, stages, retires=True))
+        return rows
 
     def notes(self, model: ModelView, reason: str) -> list[Note]:
         """Return the lines to show below a model. Pass `model.reason` or `brief_reason(...)`."""
@@ -103,10 +109,12 @@ class StatusRows(StatusText):
         *,
         retires: bool = False,
     ) -> PipelineRow:
-        speed = speed if all(stage.state == "ready" for stage in stages) else None
+        if any(stage.state != "ready" for stage in stages):
+            speed = None
         facts = format_speed(speed) if speed else []
         if kv and kv.free < kv.total:
-            facts.append(f"KV cache {max(1 - kv.free / kv.total, 0.01):.0%} in use")
+            usage = max(1 - kv.free / kv.total, 0.01)  # A cache in use never shows 0%.
+            facts.append(f"KV cache {usage:.0%} in use")
         slowest = slowest_name(speed, stages, self.place) if speed else ""
         rows = [self._stage_row(model, stage) for stage in stages]
         return PipelineRow(rows, retires, speed, slowest, facts)

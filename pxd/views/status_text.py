@@ -1,7 +1,7 @@
 """Puts the cluster's status into words, for the CLI and the page alike. No I/O and no clock.
 
 A model is *loaded*, *loading* or *on disk*. A machine is *online*, *offline* (it died) or *stopped*
-(it said goodbye). `tests/views/test_status_text.py` holds the headline against random histories.
+(a clean exit). `tests/views/test_status_text.py` checks the headline against random histories.
 """
 
 from collections.abc import Iterator, Sequence
@@ -63,12 +63,15 @@ class StatusText:
 
     def name(self, peer: str | None) -> str:
         """Return a node's name, with the end of its id if others have the same name."""
-        return "none yet" if peer is None else clean(self._names.get(peer, f"~{peer[-5:]}"))
+        if peer is None:
+            return "none yet"
+        return clean(self._names.get(peer, f"~{peer[-5:]}"))
 
     def place(self, peer: str, device: int) -> str:
         """Return a node's name, with the device's label if the node has several."""
         node = self._by_id.get(peer)
-        return f"{self.name(peer)} {clean(node.label(device)) if node else ''}".strip()
+        label = clean(node.label(device)) if node else ""
+        return f"{self.name(peer)} {label}".strip()
 
     def headline(self) -> Headline:
         """Summarize the cluster in up to `MAX_CLAUSES` clauses, the most serious first.
@@ -76,18 +79,18 @@ class StatusText:
         The headline says "Healthy" only if there is nothing else to report.
         """
         errors = [*self._model_clauses("failed", "no_memory", "interrupted")]
-        others = [*self._machine_clauses(), *self._model_clauses("loading", "waiting", "stopping")]
+        notices = [*self._machine_clauses(), *self._model_clauses("loading", "waiting", "stopping")]
         if self._status.epoch is None:
-            others.append("the cluster is forming")
-        if not errors and not others:
-            num_warnings = len(self._warnings())
+            notices.append("the cluster is forming")
+        if not errors and not notices:
+            num_warnings = self._count_warnings()
             if num_warnings:
                 verb = "is" if num_warnings == 1 else "are"
-                others.append(f"there {verb} {plural(num_warnings, 'warning')}")
+                notices.append(f"there {verb} {plural(num_warnings, 'warning')}")
         loaded = [*self._model_clauses("serving")]
-        if not errors and not others:
+        if not errors and not notices:
             return Headline("ok", f"Healthy: {loaded[0] if loaded else 'no model is loaded'}")
-        clauses = [*errors, *others, *loaded][:MAX_CLAUSES]
+        clauses = [*errors, *notices, *loaded][:MAX_CLAUSES]
         return Headline("error" if errors else "busy", "; ".join(clauses))
 
     def _model_clauses(self, *states: ModelState) -> Iterator[str]:
@@ -112,8 +115,10 @@ class StatusText:
         yield from _clause(progressing, "is being drained", "are being drained")
         leaving = [self.name(node.id) for node in live if node.leaving]
         yield from _clause(leaving, "is stopping", "are stopping")
-        versions = {"", *(node.version for node in live if node.id == status.self_id)}
-        mismatched = [self.name(node.id) for node in live if node.version not in versions]
+        local_version = {node.id: node.version for node in live}.get(status.self_id)
+        mismatched = [
+            self.name(node.id) for node in live if node.version and node.version != local_version
+        ]
         yield from _clause(
             mismatched, "runs a different pxd version", "run a different pxd version"
         )
@@ -137,22 +142,25 @@ class StatusText:
 
     def limits(self, node: NodeView) -> list[str]:
         """List the limits that a node's options impose on it."""
-        start, end = node.fixed_layers or (0, 0)
-        fixed = format_layer_range(start, end) if end else f"{start + 1}–last"
-        limits = {
-            "API endpoint only": node.endpoint,
-            f"{fixed} of pinned models": node.fixed_layers,
-            f"{plural(node.max_requests or 0, 'request')} at once": node.max_requests,
-        }
-        return [text for text, applies in limits.items() if applies]
+        limits = []
+        if node.endpoint:
+            limits.append("API endpoint only")
+        if node.fixed_layers:
+            start, end = node.fixed_layers
+            is_open_ended = end == 0
+            layers = f"{start + 1}–last" if is_open_ended else format_layer_range(start, end)
+            limits.append(f"{layers} of pinned models")
+        if node.max_requests:
+            limits.append(f"{plural(node.max_requests, 'request')} at once")
+        return limits
 
     def spares(self, model: ModelView) -> str:
         """Say which machines keep layers loaded that no pipeline uses; empty if none does."""
-        held = [
+        spares = [
             f"{self.place(spare.node, spare.device)} {format_layer_range(spare.start, spare.end)}"
             for spare in model.spares
         ]
-        return f"spare: {listed(held, 8)}" if held else ""
+        return f"spare: {listed(spares, 8)}" if spares else ""
 
     def resilience(self, model: ModelView) -> list[str]:
         """Describe a model's standby machines, and the machines that it cannot afford to lose."""
@@ -188,13 +196,10 @@ class StatusText:
                 entries += [(self.place(node.id, stage.device), remark) for remark in remarks]
         return entries
 
-    def _warnings(self) -> list[object]:
-        """List what rules out "Healthy". A slower fallback or a past restart does not."""
-        models = self._status.models
-        return [
-            *self._node_warnings(),
-            *(model for model in models if model.warning or model.is_blocked),
-        ]
+    def _count_warnings(self) -> int:
+        """Count what rules out "Healthy". A slower fallback or a past restart does not."""
+        models = [model for model in self._status.models if model.warning or model.is_blocked]
+        return len(self._node_warnings()) + len(models)
 
     def _node_warnings(self) -> list[tuple[str, str]]:
         warnings = []
@@ -236,7 +241,8 @@ def condition(model: ModelView) -> str:
 
 def model_sentence(model: ModelView) -> str:
     """Describe a model's state, such as "demo is loaded"."""
-    return f"{short_name(model.name)} {_PREDICATES[model.state][0]}"
+    singular, _ = _PREDICATES[model.state]
+    return f"{short_name(model.name)} {singular}"
 
 
 def model_sentence_with_reason(model: ModelView) -> str:

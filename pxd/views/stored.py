@@ -20,7 +20,6 @@ from pxd.views.status_types import (
 )
 
 ListedState = ModelState | Literal["downloading", "fetching", "on_disk", "incomplete"]
-_LABELS: dict[str, str] = dict([*MODEL_STATES.items(), ("on_disk", "on disk")])
 
 
 class ListedModel(msgspec.Struct, frozen=True):
@@ -28,8 +27,10 @@ class ListedModel(msgspec.Struct, frozen=True):
 
     name: str
     planned: ModelView | None
+    """None unless the model is loaded, or about to be."""
     stored: StoredModel
     added: AddedView | None
+    """None unless the model was pulled on this node."""
     downloads: list[DownloadView]
 
     @property
@@ -45,7 +46,10 @@ class ListedModel(msgspec.Struct, frozen=True):
     @property
     def label(self) -> str:
         """The state as it is shown to users."""
-        return _LABELS.get(self.state, self.state)
+        state = self.state
+        if state in MODEL_STATES:
+            return MODEL_STATES[state]
+        return "on disk" if state == "on_disk" else state
 
     @property
     def until(self) -> str:
@@ -153,9 +157,12 @@ def format_download(download: DownloadView) -> str:
     """Format a download as "1.2 of 4.0 GiB, 102 MiB/s, 28 s left"."""
     text = gib_of(download.done, download.total)
     speed = download.bytes_per_s
-    if not speed:
-        return text if speed is None else f"{text}, stalled"
-    return f"{text}, {disk_size(speed)}/s, {seconds((download.total - download.done) / speed)} left"
+    if speed is None:
+        return text
+    if speed == 0:
+        return f"{text}, stalled"
+    left_s = (download.total - download.done) / speed
+    return f"{text}, {disk_size(speed)}/s, {seconds(left_s)} left"
 
 
 def download_lines(status: ClusterStatus) -> list[str]:
@@ -175,13 +182,12 @@ def removal_question(status: ClusterStatus, model: StoredModel) -> str:
         for copy in model.copies
         if copy.size > copy.external
     ]
-    frees = (
-        f"This frees {listed(deletable, len(deletable))}."
-        if deletable
-        else "No files will be deleted."
-    )
     if any(download.model == model.name for download in status.downloads):
         frees = "This cancels its download and deletes the partial files."
+    elif deletable:
+        frees = f"This frees {listed(deletable, len(deletable))}."
+    else:
+        frees = "No files will be deleted."
     stays = " External files are kept." if any(copy.external for copy in model.copies) else ""
     return f"Remove {clean(model.name)} from all machines? {frees}{stays}"
 

@@ -29,7 +29,8 @@ class Column(msgspec.Struct):
     header: str
     cells: Sequence[Text | str]
     rank: int = 0
-    min_width: int = 0
+    min_width: int | None = None
+    """None if the cells must not be cut."""
     right: bool = False
     style: str = ""
 
@@ -38,6 +39,12 @@ class Column(msgspec.Struct):
         lines = [line for cell in self.cells for line in str(cell).split("\n")]
         return max(cell_len(self.header), *map(cell_len, lines)) if lines else len(self.header)
 
+    @property
+    def narrowest_width(self) -> int:
+        if self.min_width is None:
+            return self.width
+        return min(self.min_width, self.width)
+
 
 def _fit_columns(columns: Sequence[Column], width: int) -> dict[str, int]:
     """Return the widths of the columns to show in `width`, by header."""
@@ -45,16 +52,16 @@ def _fit_columns(columns: Sequence[Column], width: int) -> dict[str, int]:
     required = [column for column in columns if column.rank == 0]
     optional = [column for column in columns if column.rank != 0]
     free = width - sum(widths[column.header] + _GAP for column in required)
-    for column in sorted(required, key=lambda column: -column.width):
-        if column.min_width and free < 0:
-            narrowed = max(column.min_width, widths[column.header] + free)
-            free += widths[column.header] - narrowed
-            widths[column.header] = min(widths[column.header], narrowed)
+    for column in sorted(required, key=lambda column: column.width, reverse=True):
+        if free < 0:
+            num_cut = min(-free, column.width - column.narrowest_width)
+            widths[column.header] -= num_cut
+            free += num_cut
     for column in sorted(optional, key=lambda column: column.rank):
-        if column.min_width and column.min_width <= free - _GAP < widths[column.header]:
-            widths[column.header] = free - _GAP
-        if widths[column.header] + _GAP <= free:
-            free -= widths[column.header] + _GAP
+        available = free - _GAP
+        if column.narrowest_width <= available:
+            widths[column.header] = min(column.width, available)
+            free = available - widths[column.header]
         else:
             del widths[column.header]
     return widths

@@ -51,7 +51,7 @@ SLOW_BEN = SpeedMetrics(
     ],
 )
 def test_what_limits_it(status, limit: str) -> None:
-    assert build_dashboard(status).limit == limit
+    assert build_dashboard(status).bottleneck == limit
 
 
 def test_a_model_lies_across_its_machines() -> None:
@@ -104,7 +104,7 @@ def test_models_that_come_that_are_here_and_that_can_go() -> None:
             each.can_pin,
             each.state,
             each.progress.percent,
-            each.removal.partition("? ")[2],
+            each.removal_question.partition("? ")[2],
         )
         for each in build_dashboard(status).model_list
     }
@@ -120,6 +120,6 @@ def test_among_many_machines_those_in_trouble_come_first() -> None:
     many[30] = replace(many[30], state="dead")
     dashboard = build_dashboard(replace(serving_status(), nodes=many))
     assert dashboard.machines[0].name == "n30"
-    assert dashboard.count == "49 of 50 machines online"
+    assert dashboard.machine_count == "49 of 50 machines online"
     assert {machine.hue for machine in dashboard.machines} == {0}
     assert len({each.hue for each in build_dashboard(serving_status()).machines}) == 3 <= HUES

@@ -72,7 +72,7 @@ def test_no_url_leaves_the_path_below_which_a_proxy_serves_the_page() -> None:
 
 
 def test_pages_that_show_the_same_cost_nothing_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.page.routes.FRESH_S", 0.0)
+    monkeypatch.setattr("pxd.page.dashboard_cache.POLL_INTERVAL_S", 0.0)
     daemon = FakeDaemon()
     calls = 0
     of_fake = daemon.status_with_speeds
@@ -112,7 +112,7 @@ def test_a_rendering_that_fails_is_tried_again(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_only_a_machine_that_is_here_can_be_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.page.routes.FRESH_S", 0.0)
+    monkeypatch.setattr("pxd.page.dashboard_cache.POLL_INTERVAL_S", 0.0)
     daemon = FakeDaemon()
     [anna, *_] = daemon.cluster.nodes
     with client_of(daemon) as client:
