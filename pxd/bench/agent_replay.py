@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import trio
 
-from pxd.bench.agent_session import SYSTEM, Kind, Turn, write_session
-from pxd.bench.chat_stream import ChatChunk, RequestFailed, TokenCount, get, list_models
-from pxd.bench.timed_request import BenchRequest, timed, user_message
+from pxd.bench.agent_session import SYSTEM_PROMPT, Turn, TurnKind, write_session
+from pxd.bench.chat_stream import ChatChunk, RequestFailed, TokenCount, get_json, list_models
+from pxd.bench.timed_request import BenchRequest, time_request, user_message
 from pxd.bench.warm_up import WarmServer
 
 SAMPLE_LINES = 60
@@ -31,7 +31,7 @@ class TurnResult(msgspec.Struct, frozen=True, kw_only=True):
         copied: The fraction of the output's characters that are in lines copied from the prompt.
     """
 
-    kind: Kind
+    kind: TurnKind
     seconds: float
     measured_s: float
     ttft_s: float | None
@@ -51,7 +51,7 @@ class _OllamaModels(msgspec.Struct):
     models: list[_Running]
 
 
-async def server_context(warm: WarmServer, timeout_s: float) -> int | None:
+async def fetch_context_length(warm: WarmServer, timeout_s: float) -> int | None:
     """Return the context length of the server's model, or None if the server does not say."""
     root = replace(warm.server, url=warm.server.url.removesuffix("/v1"))
     contexts: dict[str, int | None] = {}
@@ -59,7 +59,7 @@ async def server_context(warm: WarmServer, timeout_s: float) -> int | None:
         contexts = {model.id: model.context for model in await list_models(warm.server)}
         if not any(contexts.values()):
             # Ollama reports contexts only in its own API.
-            running = (await get(root, "api/ps", _OllamaModels)).models
+            running = (await get_json(root, "api/ps", _OllamaModels)).models
             contexts = {model.name: model.context_length for model in running}
     if context := contexts.get(warm.model):
         return context
@@ -67,14 +67,14 @@ async def server_context(warm: WarmServer, timeout_s: float) -> int | None:
     return min(filter(None, contexts.values()), default=None)
 
 
-async def fit_session(warm: WarmServer, context: int, timeout_s: float) -> list[Turn]:
+async def build_calibrated_session(warm: WarmServer, context: int, timeout_s: float) -> list[Turn]:
     """Learn how the server counts the tokens of code, and write a session that fits `context`.
     Raises `RequestFailed`."""
     draft = write_session(context, CHARS_PER_TOKEN)
     lines = "\n".join(turn.message + turn.answer for turn in draft).split("\n")
     sample = "\n".join(lines[:: len(lines) // SAMPLE_LINES + 1])
     request = BenchRequest(messages=user_message(sample), max_tokens=1)
-    tokens = (await timed(warm.server, request, timeout_s)).prompt_tokens or 0
+    tokens = (await time_request(warm.server, request, timeout_s)).prompt_tokens or 0
     if tokens <= warm.sizer.overhead:
         # The server reports no usable token count.
         return draft
@@ -92,8 +92,8 @@ async def replay_session(
     """
     # Not every server knows `cache_salt`, so the text must differ from earlier runs', too.
     salt = str(10**6 + secrets.randbelow(10**6))
-    messages = [{"role": "system", "content": f"Session {salt}. {SYSTEM}"}]
-    fields: dict[str, Any] = NO_REASONING if warm.server.extensions else {}
+    messages = [{"role": "system", "content": f"Session {salt}. {SYSTEM_PROMPT}"}]
+    fields: dict[str, Any] = NO_REASONING if warm.server.supports_extensions else {}
     pieces: list[str] = []
     previous_tokens = 0
 
@@ -103,7 +103,7 @@ async def replay_session(
     for turn in turns:
         messages += user_message(turn.message)
         pieces.clear()
-        # No `ignore_eos`: what a model writes past its end is often a loop, which drafts predict.
+        # No `ignore_eos`: past its EOS a model often loops, which flatters speculative decoding.
         request = BenchRequest(
             messages=messages,
             max_tokens=turn.output_tokens,
@@ -111,13 +111,13 @@ async def replay_session(
             cache_salt=salt,
             fields=fields,
         )
-        timing = await timed(warm.server, request, timeout_s, collect_text)
+        timing = await time_request(warm.server, request, timeout_s, collect_text)
         if timing.prompt_tokens and timing.prompt_tokens <= previous_tokens:
             raise RequestFailed(
                 f"the server truncated the conversation at {previous_tokens:,} tokens"
             )
         previous_tokens = timing.prompt_tokens or 0
-        measured_s = timing.ended - timing.sent
+        measured_s = timing.ended_at - timing.sent_at
         num_missing_tokens = turn.output_tokens - timing.output_tokens
         prompt = "".join(message["content"] for message in messages)
         yield TurnResult(
@@ -141,9 +141,9 @@ def _copied_fraction(output: str, prompt: str) -> float:
     return num_copied / num_chars if num_chars else 0.0
 
 
-def median_seconds(results: Sequence[TurnResult]) -> dict[Kind, float]:
+def median_seconds(results: Sequence[TurnResult]) -> dict[TurnKind, float]:
     """Return the median time of each kind of turn, in the order in which the kinds first occur."""
-    by_kind: dict[Kind, list[float]] = {}
+    by_kind: dict[TurnKind, list[float]] = {}
     for result in results:
         by_kind.setdefault(result.kind, []).append(result.seconds)
     return {kind: statistics.median(seconds) for kind, seconds in by_kind.items()}

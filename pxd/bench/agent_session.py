@@ -17,7 +17,7 @@ from itertools import count
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-FIRST_TOKENS = 30_000
+FIRST_PROMPT_TOKENS = 30_000
 MAX_ROUNDS = 4
 MIN_ROUNDS = 2
 
@@ -28,17 +28,19 @@ TOOL_TOKENS = 875
 EDIT_TOKENS = 450
 OUTPUT_TOKENS = 214
 ROUND_TOKENS = READ_TOKENS + TOOL_TOKENS + EDIT_TOKENS + 3 * OUTPUT_TOKENS
-USABLE = 0.88
+USABLE_CONTEXT_FRACTION = 0.88
 """The share of a context that is planned with, since token counts are estimates."""
-SYSTEM = "You are a coding agent. You read files, run commands and edit code as the user asks."
+SYSTEM_PROMPT = (
+    "You are a coding agent. You read files, run commands and edit code as the user asks."
+)
 
-Kind = Literal["first", "read", "tool", "edit"]
+TurnKind = Literal["first", "read", "tool", "edit"]
 
 
 class Turn(NamedTuple):
     """The user's `message`, and the `answer` that later turns have in their history."""
 
-    kind: Kind
+    kind: TurnKind
     message: str
     answer: str
     output_tokens: int
@@ -88,14 +90,14 @@ def write_session(context: int, chars_per_token: float) -> list[Turn]:
 
     For a small context, it first drops rounds and shortens the first prompt, and then the turns.
     """
-    usable_tokens = USABLE * context
+    usable_tokens = USABLE_CONTEXT_FRACTION * context
     # The rounds get half of the context. If even the fewest exceed three quarters, `scale` shrinks
     # their turns. The first prompt gets the rest.
     num_rounds = max(MIN_ROUNDS, min(MAX_ROUNDS, int(usable_tokens / 2 / ROUND_TOKENS)))
     scale = min(1.0, 0.75 * usable_tokens / (num_rounds * ROUND_TOKENS))
-    first_tokens = min(FIRST_TOKENS, usable_tokens - scale * num_rounds * ROUND_TOKENS)
+    first_tokens = min(FIRST_PROMPT_TOKENS, usable_tokens - scale * num_rounds * ROUND_TOKENS)
     functions = _stdlib_functions()
-    files = _code_block(_take(functions, first_tokens * chars_per_token))
+    files = _format_code_block(_take_functions(functions, first_tokens * chars_per_token))
     turns = [Turn("first", f"This is the project:\n{files}\nAre you ready?", "Yes.", 1)]
     for _ in range(num_rounds):
         turns += _write_round(functions, scale * chars_per_token, round(scale * OUTPUT_TOKENS))
@@ -111,43 +113,54 @@ def _write_round(
     """
     output_chars = OUTPUT_TOKENS * chars_per_token
     # A little longer than an answer may be, so that the answer has its full length.
-    fitting = (
+    answer_sized = (
         function
         for function in functions
         if 1.1 * output_chars < len(function.code) < 1.4 * output_chars + 40
     )
-    edited = next(fitting)
-    new = next(fitting)
-    others = _take(functions, READ_TOKENS * chars_per_token - len(edited.code))
+    edited = next(answer_sized)
+    new = next(answer_sized)
+    others = _take_functions(functions, READ_TOKENS * chars_per_token - len(edited.code))
     file = [*others[: len(others) // 2], edited, *others[len(others) // 2 :]]
     purposes = "\n".join(f"- `{function.name}`: {function.purpose}" for function in file)
-    described = purposes[: int(output_chars)]
-    read = f"$ cat {edited.file}\n{_code_block(file)}\nExplain in detail what each function does."
+    explanation = purposes[: int(output_chars)]
+    read_prompt = (
+        f"$ cat {edited.file}\n{_format_code_block(file)}\n"
+        "Explain in detail what each function does."
+    )
 
-    def grep(tokens: int) -> str:
-        hits = _grep_hits(functions)
-        text = "$ grep -r ' if ' ."
-        # The request that follows, and the answer's excess, take the rest.
-        while len(text) < 0.9 * tokens * chars_per_token - 300:
-            text += f"\n{next(hits)}"
-        return text
-
-    tool = (
-        f"{grep(TOOL_TOKENS)}\n\nWrite a new function `{new.name}` for {new.file}, with thorough "
+    grep_output = _write_grep_output(functions, TOOL_TOKENS, chars_per_token)
+    tool_prompt = (
+        f"{grep_output}\n\nWrite a new function `{new.name}` for {new.file}, with thorough "
         f"error handling. Its purpose: {new.purpose}"
     )
+
+    grep_output = _write_grep_output(functions, EDIT_TOKENS, chars_per_token)
     old = edited.argument
     renamed = f"given_{edited.argument}"
-    edit = (
-        f"{grep(EDIT_TOKENS)}\n\nEdit the function `{edited.name}` of {edited.file} above: rename "
+    edit_prompt = (
+        f"{grep_output}\n\nEdit the function `{edited.name}` of {edited.file} above: rename "
         f"`{old}` to `{renamed}`, and change nothing else. Answer only with the whole function."
     )
     changed = edited._replace(code=re.sub(rf"(?<![\w.]){old}\b", renamed, edited.code))
     return [
-        Turn("read", read, described, output_tokens),
-        Turn("tool", tool, _code_block([new]), output_tokens),
-        Turn("edit", edit, _code_block([changed]), output_tokens),
+        Turn("read", read_prompt, explanation, output_tokens),
+        Turn("tool", tool_prompt, _format_code_block([new]), output_tokens),
+        Turn("edit", edit_prompt, _format_code_block([changed]), output_tokens),
     ]
+
+
+def _write_grep_output(
+    functions: Iterator[_Function], turn_tokens: int, chars_per_token: float
+) -> str:
+    """Write grep output that fills most of a turn."""
+    # Leave room for the instruction that follows, and for the slightly oversized scripted answer.
+    min_chars = 0.9 * turn_tokens * chars_per_token - 300
+    hits = _grep_hits(functions)
+    text = "$ grep -r ' if ' ."
+    while len(text) < min_chars:
+        text += f"\n{next(hits)}"
+    return text
 
 
 def _grep_hits(functions: Iterator[_Function]) -> Iterator[str]:
@@ -157,7 +170,7 @@ def _grep_hits(functions: Iterator[_Function]) -> Iterator[str]:
                 yield f"{function.file}: {line.strip()}"
 
 
-def _take(functions: Iterator[_Function], chars: float) -> list[_Function]:
+def _take_functions(functions: Iterator[_Function], chars: float) -> list[_Function]:
     """Take the next functions that together have almost `chars` characters."""
     taken = []
     # Few functions would fit into a smaller remainder.
@@ -170,5 +183,5 @@ def _take(functions: Iterator[_Function], chars: float) -> list[_Function]:
     return taken
 
 
-def _code_block(functions: list[_Function]) -> str:
+def _format_code_block(functions: list[_Function]) -> str:
     return "```python\n" + "\n\n".join(function.code for function in functions) + "\n```"

@@ -19,7 +19,7 @@ from pxd.wire import DECODE_ERRORS
 
 MAX_BYTES = 1 << 20
 """The maximum size of one event, and of a response that is not a stream."""
-SHOWN_CHARS = 300
+MAX_ERROR_CHARS = 300
 MIN_KEY_CHARS = 6
 """Shorter keys are placeholders, such as "x" or "none"."""
 
@@ -32,14 +32,14 @@ class ChatServer:
     """A server, and what every request to it carries.
 
     `url` is the base URL, which usually ends with /v1. `headers` hold the credentials. An empty
-    `model` leaves the choice to the server. With `extensions`, requests have fields that OpenAI's
-    own API lacks, such as `ignore_eos`. An https URL needs `tls`.
+    `model` leaves the choice to the server. With `supports_extensions`, requests have fields that
+    OpenAI's own API lacks, such as `ignore_eos`. An https URL needs `tls`.
     """
 
     url: str
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
     model: str = ""
-    extensions: bool = True
+    supports_extensions: bool = True
     tls: ssl.SSLContext | None = None
 
 
@@ -129,22 +129,22 @@ class ErrorResponse(RequestFailed):
 
     def __init__(self, server: ChatServer, status: int, body: bytes, retry_after: str = "") -> None:
         where = "error in the stream" if status == 200 else f"HTTP {status}"
-        super().__init__(where, printable(server, _error_message(body)))
+        super().__init__(where, sanitize_server_text(server, _extract_error_message(body)))
         self.status = status
         self.body = body
         self.retry_after = retry_after
 
 
-def printable(server: ChatServer, text: str) -> str:
+def sanitize_server_text(server: ChatServer, text: str) -> str:
     """Shorten a server's text to one line, and hide the API key, which some servers quote."""
     for value in server.headers.values():
         key = value.removeprefix("Bearer ")
         if len(key) >= MIN_KEY_CHARS:
             text = text.replace(key, "[key]")
-    return clean(" ".join(text.split())[:SHOWN_CHARS])
+    return clean(" ".join(text.split())[:MAX_ERROR_CHARS])
 
 
-def _error_message(body: bytes) -> str:
+def _extract_error_message(body: bytes) -> str:
     """Extract the text from JSON such as {"error": {"message": ...}}, or return the whole body."""
     try:
         content = msgspec.json.decode(body)
@@ -163,7 +163,7 @@ async def stream_chat(
 
     Returns whether the stream ended with [DONE]. Raises `RequestFailed`. It has no deadline.
     """
-    async with _request(server, "chat/completions", msgspec.json.encode(body)) as response:
+    async with _open_request(server, "chat/completions", msgspec.json.encode(body)) as response:
         rest = b""
         while data := await response.receive():
             *lines, rest = (rest + data).split(b"\n")
@@ -183,12 +183,12 @@ async def stream_chat(
 
 async def list_models(server: ChatServer) -> list[ListedModel]:
     """Fetch the server's list of models, without a deadline. Raises `RequestFailed`."""
-    return (await get(server, "models", _ModelList)).data
+    return (await get_json(server, "models", _ModelList)).data
 
 
-async def get(server: ChatServer, route: str, kind: type[DecodedT]) -> DecodedT:
+async def get_json(server: ChatServer, route: str, kind: type[DecodedT]) -> DecodedT:
     """GET a route and decode its JSON as `kind`, without a deadline. Raises `RequestFailed`."""
-    async with _request(server, route, b"") as response:
+    async with _open_request(server, route, b"") as response:
         return _decode(server, await response.read(), kind)
 
 
@@ -196,7 +196,7 @@ def _decode(server: ChatServer, data: bytes, kind: type[DecodedT]) -> DecodedT:
     try:
         return msgspec.json.decode(data, type=kind)
     except DECODE_ERRORS as error:
-        reason = printable(server, str(error))
+        reason = sanitize_server_text(server, str(error))
         raise RequestFailed("the response does not follow OpenAI's API", reason) from error
 
 
@@ -249,7 +249,7 @@ def _translate_connection_errors() -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _request(server: ChatServer, route: str, body: bytes) -> AsyncIterator[_Exchange]:
+async def _open_request(server: ChatServer, route: str, body: bytes) -> AsyncIterator[_Exchange]:
     """POST `body`, or GET without one. Redirects are errors: they could lead the key elsewhere."""
     url = urlsplit(server.url)
     headers = {

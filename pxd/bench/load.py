@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from pxd.bench.chat_stream import ChatServer, RequestFailed
-from pxd.bench.timed_request import TIMEOUT_S, BenchRequest, RequestTiming, send
+from pxd.bench.timed_request import TIMEOUT_S, BenchRequest, RequestTiming, send_and_record
 
 MAX_RUNNING = 1024
 PROGRESS_EVERY_S = 0.5
@@ -97,7 +97,7 @@ class _LoadGenerator:
                 nursery.start_soon(self._send, request)
             else:
                 timing = self._record(request)
-                timing.sent = timing.ended = time.monotonic()
+                timing.sent_at = timing.ended_at = time.monotonic()
                 timing.state = "failed"
                 timing.error = RequestFailed("not sent", f"{MAX_RUNNING} were running")
             # Counted from when this one was due, so that delays here do not lower the rate.
@@ -108,7 +108,9 @@ class _LoadGenerator:
     async def _send(self, request: BenchRequest) -> bool:
         """Send a request and record its timing. Return whether it succeeded."""
         try:
-            await send(self._server, request, self._record(request), self._pattern.timeout_s)
+            await send_and_record(
+                self._server, request, self._record(request), self._pattern.timeout_s
+            )
         except RequestFailed:
             return False
         return True

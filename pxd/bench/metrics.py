@@ -12,7 +12,7 @@ from pxd.bench.timed_request import RequestTiming
 from pxd.views.formats import plural, short_time
 
 MAX_ERRORS = 5
-SEVERAL_TOKENS = 1.1
+MULTI_TOKEN_CHUNK_THRESHOLD = 1.1
 """Above this many tokens per chunk, a note says that ITL is not the time between tokens."""
 TOLERANCE = 0.02
 """A deviation in prompt length, or a share of cached tokens, gets a note above this fraction."""
@@ -91,16 +91,18 @@ def summarize(
         prompt_tokens: The intended length of every prompt. A note says if the real ones differ.
         prefix_tokens: How many of those tokens were meant to hit the prefix cache.
     """
-    sent = [timing for timing in run.timings if timing.ended]
+    sent = [timing for timing in run.timings if timing.ended_at]
     completed = [timing for timing in sent if timing.state == "completed"]
     counted = [timing for timing in sent if timing.state != "failed"]
     duration = 0.0
     if sent:
-        duration = max(timing.ended for timing in sent) - min(timing.sent for timing in sent)
+        duration = max(timing.ended_at for timing in sent) - min(timing.sent_at for timing in sent)
     per_s = 1 / duration if duration else 0.0
-    total_prompt = _total([timing.prompt_tokens for timing in completed])
+    total_prompt = _sum_if_known([timing.prompt_tokens for timing in completed])
     total_output = sum(timing.output_tokens for timing in counted)
-    gaps = (later - earlier for timing in counted for earlier, later in pairwise(timing.chunks))
+    gaps = (
+        later - earlier for timing in counted for earlier, later in pairwise(timing.chunk_times)
+    )
     errors = [timing.error for timing in sent if timing.error is not None]
     return LoadResult(
         streams=run.pattern.streams,
@@ -113,7 +115,7 @@ def summarize(
         mean_prompt_tokens=None if total_prompt is None else total_prompt / len(completed),
         mean_output_tokens=_mean([timing.output_tokens for timing in completed]),
         prompt_tokens=total_prompt,
-        cached_tokens=_total([timing.cached_tokens for timing in completed]),
+        cached_tokens=_sum_if_known([timing.cached_tokens for timing in completed]),
         output_tokens=total_output,
         requests_per_s=len(completed) * per_s,
         prompt_tokens_per_s=None if total_prompt is None else total_prompt * per_s,
@@ -121,13 +123,16 @@ def summarize(
         ttft_ms=latency_stats(timing.ttft_s for timing in counted),
         itl_ms=latency_stats(gaps),
         tpot_ms=latency_stats(timing.tpot_s for timing in completed),
-        e2e_ms=latency_stats(timing.ended - timing.sent for timing in completed),
+        e2e_ms=latency_stats(timing.ended_at - timing.sent_at for timing in completed),
         errors=dict(Counter(map(str, errors)).most_common(MAX_ERRORS)),
-        notes=[*_load_notes(run, sent), *_token_notes(completed, prompt_tokens, prefix_tokens)],
+        notes=[
+            *_describe_load_caveats(run, sent),
+            *_describe_token_caveats(completed, prompt_tokens, prefix_tokens),
+        ],
     )
 
 
-def _total(counts: Sequence[int | None]) -> int | None:
+def _sum_if_known(counts: Sequence[int | None]) -> int | None:
     """Return the sum, or None if there is no count or one is unknown."""
     if not counts or None in counts:
         return None
@@ -138,9 +143,9 @@ def _mean(counts: Sequence[int]) -> float | None:
     return statistics.fmean(counts) if counts else None
 
 
-def _load_notes(run: LoadRun, sent: Sequence[RequestTiming]) -> Iterator[str]:
+def _describe_load_caveats(run: LoadRun, sent: Sequence[RequestTiming]) -> Iterator[str]:
     num_running = sum(timing.state == "running" for timing in sent)
-    if num_running and any(timing.chunks for timing in sent):
+    if num_running and any(timing.chunk_times for timing in sent):
         yield (
             f"Interrupted. {plural(num_running, 'unfinished request')} counted one token for each "
             "chunk and no prompt, so throughput is a lower bound."
@@ -163,7 +168,7 @@ def _load_notes(run: LoadRun, sent: Sequence[RequestTiming]) -> Iterator[str]:
             )
 
 
-def _token_notes(
+def _describe_token_caveats(
     completed: Sequence[RequestTiming], expected_tokens: int | None, prefix_tokens: int
 ) -> Iterator[str]:
     if any(timing.completion_tokens is None for timing in completed):
@@ -193,11 +198,11 @@ def _token_notes(
             f"{num_early} of {plural(len(completed), 'response')} ended early: the server does not "
             "support ignore_eos, or the context was full."
         )
-    chunks = sum(len(timing.chunks) for timing in completed)
+    chunks = sum(len(timing.chunk_times) for timing in completed)
     # The token that stops an answer has no text.
     num_stop_tokens = sum(timing.finish_reason == "stop" for timing in completed)
     tokens = sum(timing.output_tokens for timing in completed) - num_stop_tokens
-    if chunks and tokens > SEVERAL_TOKENS * chunks:
+    if chunks and tokens > MULTI_TOKEN_CHUNK_THRESHOLD * chunks:
         yield (
             f"There were {tokens / chunks:.1f} tokens per chunk. ITL is the time between chunks; "
             "TPOT is the time per token."

@@ -28,7 +28,7 @@ class PromptSizer(msgspec.Struct, frozen=True):
     overhead: float = 0.0
     tokens_per_word: float = 1.0
 
-    def words(self, tokens: int) -> int:
+    def count_words_for(self, tokens: int) -> int:
         """Return how many words make a prompt of `tokens`; at least one."""
         return max(1, round((tokens - self.overhead) / self.tokens_per_word))
 
@@ -63,10 +63,10 @@ def random_requests(
     each call gives other prompts, so that no server has seen them.
     """
     rng = random.Random(seed)
-    num_words = sizer.words(prompt_tokens)
-    # `words` subtracts the whole overhead, but its tail is not part of a prefix.
+    num_words = sizer.count_words_for(prompt_tokens)
+    # The sizer subtracts the whole overhead, but its tail is not part of a prefix.
     num_shared_words = (
-        min(num_words, sizer.words(prefix_tokens + TAIL_TOKENS)) if prefix_tokens else 0
+        min(num_words, sizer.count_words_for(prefix_tokens + TAIL_TOKENS)) if prefix_tokens else 0
     )
     prefix = random_words(num_shared_words, rng)
     salt = secrets.token_hex(16) if prefix_tokens else ""

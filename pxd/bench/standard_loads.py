@@ -33,30 +33,32 @@ LONG_PROMPTS = (30_000, 16_000, 8000, 4000, 2000, 1000, 500, 250)
 LONG_OUTPUT_TOKENS = 16
 DURATION_S = 15.0
 """How long each load sends requests. Sizes are chosen so that no request should take longer."""
-TOO_LONG = (400, 413, 422)
+PROMPT_TOO_LONG_STATUSES = (400, 413, 422)
 """The HTTP statuses with which servers refuse a prompt beyond their context."""
 
 
-def prefill_s(sample: RequestTiming, tokens: int) -> float:
+def estimate_prefill_s(sample: RequestTiming, tokens: int) -> float:
     """Estimate the time for a prompt of `tokens` from a request that ran alone."""
-    ttft = sample.ttft_s or sample.ended - sample.sent
+    ttft = sample.ttft_s or sample.ended_at - sample.sent_at
     return ttft * tokens / (sample.prompt_tokens or SIZES[-1].prompt_tokens)
 
 
-def fitting_size(sample: RequestTiming) -> LoadSize:
+def choose_load_size(sample: RequestTiming) -> LoadSize:
     """Return the largest size at which one request for each stream fits into `DURATION_S`."""
     for size in SIZES:
         # On a CPU, a step for all streams takes a few times as long as a step for one.
         decode_s = size.output_tokens * (sample.tpot_s or 0.0) * size.streams**0.5
-        if size.streams * prefill_s(sample, size.prompt_tokens) + decode_s <= DURATION_S:
+        if size.streams * estimate_prefill_s(sample, size.prompt_tokens) + decode_s <= DURATION_S:
             return size
     return SIZES[-1]
 
 
-def long_prompts(sample: RequestTiming) -> list[int]:
+def choose_long_prompt_lengths(sample: RequestTiming) -> list[int]:
     """Return the prompt lengths whose prefill takes at most `DURATION_S`, longest first."""
     # Attention makes long prompts slower than `sample` suggests.
-    return [length for length in LONG_PROMPTS if 1.5 * prefill_s(sample, length) <= DURATION_S]
+    return [
+        length for length in LONG_PROMPTS if 1.5 * estimate_prefill_s(sample, length) <= DURATION_S
+    ]
 
 
 def run_standard_loads(
@@ -71,7 +73,7 @@ def run_standard_loads(
         prompts = random_requests(warm.sizer, size.prompt_tokens, size.output_tokens)
         return run_load(warm.server, prompts, pattern, on_progress)
 
-    size = fitting_size(warm.sample)
+    size = choose_load_size(warm.sample)
     sample = warm.sample
     for streams in (1, size.streams):
         load_run = run(LoadSize(size.prompt_tokens, size.output_tokens, streams))
@@ -81,14 +83,13 @@ def run_standard_loads(
             return
         if streams == 1:
             # Predict the long prompt's time from this load's last request instead of the warm-up.
-            sample = next(
-                timing for timing in reversed(load_run.timings) if timing.state == "completed"
-            )
+            completed = [timing for timing in load_run.timings if timing.state == "completed"]
+            sample = completed[-1]
     # Measure only the longest prompt that the server accepts.
-    for tokens in long_prompts(sample):
+    for tokens in choose_long_prompt_lengths(sample):
         if tokens <= size.prompt_tokens:
             return
         load_run = run(LoadSize(tokens, LONG_OUTPUT_TOKENS, 1), requests=1)
-        if load_run.interrupted or load_run.timings[0].status not in TOO_LONG:
+        if load_run.interrupted or load_run.timings[0].status not in PROMPT_TOO_LONG_STATUSES:
             yield summarize(load_run, prompt_tokens=tokens)
             return

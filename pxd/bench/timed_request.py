@@ -13,13 +13,13 @@ from pxd.bench.chat_stream import (
     ChatServer,
     ErrorResponse,
     RequestFailed,
-    printable,
+    sanitize_server_text,
     stream_chat,
 )
 
 TIMEOUT_S = 600.0
-MAX_NAME = 4096
-CHUNKS_PER_TOKEN = 16
+MAX_MODEL_NAME_CHARS = 4096
+MAX_CHUNKS_PER_TOKEN = 16
 """A stream with more chunks than this per requested token is taken to be endless."""
 
 
@@ -40,7 +40,7 @@ class BenchRequest(msgspec.Struct, frozen=True, kw_only=True):
     def body(self, server: ChatServer) -> dict[str, Any]:
         body: dict[str, Any] = {"model": server.model} if server.model else {}
         body |= {"messages": self.messages, "max_tokens": self.max_tokens, "temperature": 0}
-        if server.extensions:
+        if server.supports_extensions:
             # vLLM, SGLang and pxd know `cache_salt`, llama.cpp knows `cache_prompt`.
             body["cache_salt"] = self.cache_salt or secrets.token_hex(16)
             body["cache_prompt"] = bool(self.cache_salt)
@@ -53,19 +53,20 @@ def user_message(text: str) -> list[dict[str, str]]:
 
 
 class RequestTiming(msgspec.Struct, kw_only=True):
-    """What became of a request. Times are seconds of `time.monotonic`.
+    """The timeline and outcome of one request. Times are seconds of `time.monotonic`.
 
-    `chunks` has the arrival of each chunk with text, reasoning or a tool call, and `finished` that
-    of the finish reason. The token counts are the server's, and None if it gave none. A request
-    that was cancelled stays "running".
+    Token counts are the server's, or None if it gave none. A cancelled request stays "running".
     """
 
     max_tokens: int
     ignore_eos: bool = True
-    sent: float = 0.0
-    chunks: list[float] = []
-    finished: float = 0.0
-    ended: float = 0.0
+    sent_at: float = 0.0
+    chunk_times: list[float] = []
+    """When each chunk with text, reasoning or a tool call arrived."""
+    finished_at: float = 0.0
+    """When the finish reason arrived."""
+    ended_at: float = 0.0
+    """When the request completed, failed or was cancelled."""
     state: Literal["running", "completed", "failed"] = "running"
     error: RequestFailed | None = None
     status: int = 0
@@ -79,15 +80,15 @@ class RequestTiming(msgspec.Struct, kw_only=True):
     @property
     def output_tokens(self) -> int:
         """The server's count, or else one for each chunk."""
-        return len(self.chunks) if self.completion_tokens is None else self.completion_tokens
+        return len(self.chunk_times) if self.completion_tokens is None else self.completion_tokens
 
     @property
     def ttft_s(self) -> float | None:
         """Time to first token, connecting included; None if no output showed when that was."""
-        if self.chunks:
-            return self.chunks[0] - self.sent
-        if self.finished and self.output_tokens == 1:
-            return self.finished - self.sent
+        if self.chunk_times:
+            return self.chunk_times[0] - self.sent_at
+        if self.finished_at and self.output_tokens == 1:
+            return self.finished_at - self.sent_at
         return None
 
     @property
@@ -96,13 +97,15 @@ class RequestTiming(msgspec.Struct, kw_only=True):
 
         It counts up to the finish reason, because the last tokens may have had no text.
         """
-        if len(self.chunks) < 2 or self.output_tokens < 2:
+        if len(self.chunk_times) < 2 or self.output_tokens < 2:
             return None
-        return (max(self.finished, self.chunks[-1]) - self.chunks[0]) / (self.output_tokens - 1)
+        return (max(self.finished_at, self.chunk_times[-1]) - self.chunk_times[0]) / (
+            self.output_tokens - 1
+        )
 
     def add(self, chunk: ChatChunk, now: float) -> None:
         """Record a chunk. Raises `RequestFailed` if the stream is far longer than requested."""
-        self.model = self.model or (chunk.model or "")[:MAX_NAME]
+        self.model = self.model or (chunk.model or "")[:MAX_MODEL_NAME_CHARS]
         # Some servers send a usage that is empty or all zeros.
         usage = chunk.usage
         if usage and (usage.prompt_tokens or usage.completion_tokens):
@@ -113,15 +116,15 @@ class RequestTiming(msgspec.Struct, kw_only=True):
         if chunk.choices:
             choice = chunk.choices[0]
             if choice.delta.has_output:
-                self.chunks.append(now)
+                self.chunk_times.append(now)
             if choice.finish_reason:
                 self.finish_reason = choice.finish_reason[:32]
-                self.finished = now
-        if len(self.chunks) > CHUNKS_PER_TOKEN * self.max_tokens:
+                self.finished_at = now
+        if len(self.chunk_times) > MAX_CHUNKS_PER_TOKEN * self.max_tokens:
             raise RequestFailed("the server does not stop at max_tokens")
 
 
-async def send(
+async def send_and_record(
     server: ChatServer,
     request: BenchRequest,
     timing: RequestTiming,
@@ -135,7 +138,7 @@ async def send(
         on_chunk(chunk)
 
     body = request.body(server)
-    timing.sent = time.monotonic()
+    timing.sent_at = time.monotonic()
     try:
         with trio.move_on_after(timeout_s) as limit:
             await stream_chat(server, body, add)
@@ -149,11 +152,11 @@ async def send(
         timing.status = error.status if isinstance(error, ErrorResponse) else 0
         raise
     finally:
-        timing.ended = time.monotonic()
-        timing.model = printable(server, timing.model)
+        timing.ended_at = time.monotonic()
+        timing.model = sanitize_server_text(server, timing.model)
 
 
-async def timed(
+async def time_request(
     server: ChatServer,
     request: BenchRequest,
     timeout_s: float = TIMEOUT_S,
@@ -161,7 +164,7 @@ async def timed(
 ) -> RequestTiming:
     """Send `request` and wait for all of its response. Raises `RequestFailed`."""
     timing = RequestTiming(max_tokens=request.max_tokens, ignore_eos=request.ignore_eos)
-    await send(server, request, timing, timeout_s, on_chunk)
+    await send_and_record(server, request, timing, timeout_s, on_chunk)
     return timing
 
 
@@ -170,5 +173,5 @@ def _check_complete(timing: RequestTiming) -> None:
         raise RequestFailed("the response is not a stream, or ended without a finish reason")
     if timing.finish_reason in ("error", "abort"):
         raise RequestFailed(f"the server ended the response with {timing.finish_reason!r}")
-    if timing.output_tokens > CHUNKS_PER_TOKEN * timing.max_tokens:
+    if timing.output_tokens > MAX_CHUNKS_PER_TOKEN * timing.max_tokens:
         raise RequestFailed("the server counts far more tokens than max_tokens")

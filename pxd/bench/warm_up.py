@@ -15,15 +15,21 @@ from pxd.bench.chat_stream import (
     ErrorResponse,
     RequestFailed,
     list_models,
-    printable,
+    sanitize_server_text,
 )
 from pxd.bench.prompts import WORDS, PromptSizer, prompt_text, random_words
-from pxd.bench.timed_request import TIMEOUT_S, BenchRequest, RequestTiming, timed, user_message
+from pxd.bench.timed_request import (
+    TIMEOUT_S,
+    BenchRequest,
+    RequestTiming,
+    time_request,
+    user_message,
+)
 from pxd.views.formats import listed
 
-FEW_WORDS = 4
+SHORT_PROMPT_WORDS = 4
 OUTPUT_TOKENS = 8
-BAD_REQUEST = (400, 404, 422)
+BAD_REQUEST_STATUSES = (400, 404, 422)
 
 
 @dataclass(frozen=True)
@@ -37,7 +43,7 @@ class WarmServer:
     @property
     def model(self) -> str:
         """The model's name, fit for printing; empty if the server does not say."""
-        return self.sample.model or printable(self.server, self.server.model)
+        return self.sample.model or sanitize_server_text(self.server, self.server.model)
 
 
 async def warm_up(server: ChatServer, timeout_s: float = TIMEOUT_S) -> WarmServer:
@@ -45,32 +51,36 @@ async def warm_up(server: ChatServer, timeout_s: float = TIMEOUT_S) -> WarmServe
 
     Raises `RequestFailed`.
     """
-    server, short = await _first_request(server, timeout_s)
-    sample = await timed(server, _request(FEW_WORDS + len(WORDS), OUTPUT_TOKENS), timeout_s)
+    server, short = await _negotiate_settings(server, timeout_s)
+    sample = await time_request(
+        server, _build_request(SHORT_PROMPT_WORDS + len(WORDS), OUTPUT_TOKENS), timeout_s
+    )
     sizer = PromptSizer()
     if short.prompt_tokens and sample.prompt_tokens and sample.prompt_tokens > short.prompt_tokens:
         # Under one token for a word is not plausible, and would make prompts huge.
         per_word = max(1.0, (sample.prompt_tokens - short.prompt_tokens) / len(WORDS))
-        overhead = max(0.0, short.prompt_tokens - FEW_WORDS * per_word)
+        overhead = max(0.0, short.prompt_tokens - SHORT_PROMPT_WORDS * per_word)
         sizer = PromptSizer(overhead=overhead, tokens_per_word=per_word)
     return WarmServer(server, sizer, sample)
 
 
-def _request(num_words: int, max_tokens: int) -> BenchRequest:
+def _build_request(num_words: int, max_tokens: int) -> BenchRequest:
     text = prompt_text(random_words(num_words, random.Random()))
     return BenchRequest(messages=user_message(text), max_tokens=max_tokens)
 
 
-async def _first_request(server: ChatServer, timeout_s: float) -> tuple[ChatServer, RequestTiming]:
+async def _negotiate_settings(
+    server: ChatServer, timeout_s: float
+) -> tuple[ChatServer, RequestTiming]:
     """Find settings that the server accepts. Return them, and the timing of the request.
 
     Some servers refuse fields that they do not know, and some insist on a model. Their list of
     models is the last resort, because mlx_lm.server lists all that it could load.
     """
     try:
-        return await _with_or_without_extensions(server, timeout_s)
+        return await _probe_extensions(server, timeout_s)
     except ErrorResponse as refusal:
-        if server.model or refusal.status not in BAD_REQUEST:
+        if server.model or refusal.status not in BAD_REQUEST_STATUSES:
             raise
         models: list[str] = []
         try:
@@ -81,19 +91,19 @@ async def _first_request(server: ChatServer, timeout_s: float) -> tuple[ChatServ
         if not models:
             raise
         if len(models) > 1:
-            names = listed(printable(server, name) for name in models)
+            names = listed(sanitize_server_text(server, name) for name in models)
             details = filter(None, (refusal.detail, f"choose a model with --model: {names}"))
             raise RequestFailed(refusal.kind, "; ".join(details)) from refusal
-    return await _with_or_without_extensions(replace(server, model=models[0]), timeout_s)
+    return await _probe_extensions(replace(server, model=models[0]), timeout_s)
 
 
-async def _with_or_without_extensions(
+async def _probe_extensions(
     server: ChatServer, timeout_s: float
 ) -> tuple[ChatServer, RequestTiming]:
     try:
-        return server, await timed(server, _request(FEW_WORDS, 2), timeout_s)
+        return server, await time_request(server, _build_request(SHORT_PROMPT_WORDS, 2), timeout_s)
     except ErrorResponse as refusal:
-        if refusal.status not in BAD_REQUEST:
+        if refusal.status not in BAD_REQUEST_STATUSES:
             raise
-    plain = replace(server, extensions=False)
-    return plain, await timed(plain, _request(FEW_WORDS, 2), timeout_s)
+    plain = replace(server, supports_extensions=False)
+    return plain, await time_request(plain, _build_request(SHORT_PROMPT_WORDS, 2), timeout_s)

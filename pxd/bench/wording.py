@@ -6,10 +6,10 @@ from pxd.bench.metrics import LatencyStats, LoadResult
 from pxd.views.formats import plural, rate, seconds, short_time
 
 HEADERS = ("", "mean", "median", "p90", "p99", "max", "samples")
-NONE = "-"
+MISSING = "-"
 LEGEND = (
     "TTFT is the time to first token, ITL the inter-token latency, TPOT a request's time per "
-    f"output token after the first. A {NONE} means too few samples: p90 needs 10, p99 needs 100."
+    f"output token after the first. A {MISSING} means too few samples: p90 needs 10, p99 needs 100."
 )
 
 
@@ -17,7 +17,7 @@ def format_pattern(streams: int | None, per_s: float | None) -> str:
     return f"{per_s:g} requests/s" if per_s else plural(streams or 1, "stream")
 
 
-def title(result: LoadResult) -> str:
+def format_title(result: LoadResult) -> str:
     """Say what was measured, with the mean lengths that really occurred."""
     parts = [format_pattern(result.streams, result.rate)]
     if result.mean_prompt_tokens is not None:
@@ -27,7 +27,7 @@ def title(result: LoadResult) -> str:
     return ", ".join(parts)
 
 
-def summary(result: LoadResult) -> Iterator[str]:
+def format_summary(result: LoadResult) -> Iterator[str]:
     """Yield lines on the throughput of all requests together, and on the speed of each."""
     if not (result.completed or result.output_tokens):
         return
@@ -40,7 +40,7 @@ def summary(result: LoadResult) -> Iterator[str]:
     yield f"{plural(result.completed, 'request')} completed in {seconds(result.duration_s)}"
 
 
-def latency_rows(result: LoadResult) -> list[tuple[str, ...]]:
+def format_latency_rows(result: LoadResult) -> list[tuple[str, ...]]:
     """Return the table rows below `HEADERS`, for the latencies that have samples."""
     latencies = {
         "TTFT": result.ttft_ms,
@@ -48,15 +48,15 @@ def latency_rows(result: LoadResult) -> list[tuple[str, ...]]:
         "TPOT": result.tpot_ms,
         "end to end": result.e2e_ms,
     }
-    return [(name, *_cells(stats)) for name, stats in latencies.items() if stats]
+    return [(name, *_format_cells(stats)) for name, stats in latencies.items() if stats]
 
 
-def _cells(stats: LatencyStats) -> Iterator[str]:
+def _format_cells(stats: LatencyStats) -> Iterator[str]:
     for ms in (stats.mean, stats.median, stats.p90, stats.p99, stats.max):
-        yield NONE if ms is None else short_time(ms / 1e3)
+        yield MISSING if ms is None else short_time(ms / 1e3)
     yield f"{stats.samples:,}"
 
 
-def failures(result: LoadResult) -> str:
+def format_failures(result: LoadResult) -> str:
     sent = result.completed + result.failed + result.unfinished
     return f"{result.failed} of {plural(sent, 'request')} failed"

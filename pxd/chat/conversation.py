@@ -16,7 +16,7 @@ class MessageImage(msgspec.Struct, frozen=True):
     """An image file as a client sent it. Only a tokenizer's worker may decode it."""
 
     file: bytes
-    at: int
+    offset: int
     """The image's character offset in the content of its message."""
     field: str = ""
     """The image's name in error messages, such as `messages[2].content[1]`."""

@@ -1,17 +1,15 @@
 """Builds llguidance grammars for structured output and tool calls.
 
-`pxd.executors.sampling.structured_output` enforces them. Reasoning may come first, and is not
-constrained.
+A grammar covers the model's whole output. For Qwen3 with one tool, it is roughly:
 
-A grammar describes the model's whole output: optional reasoning, and then text, tool calls or both.
-It is a JSON list of *parts*. The first is written in Lark, and refers as `@name` to the others: the
-tools' JSON schemas, and the client's constraint.
+    start: ("<think>" TEXT "</think>")? (text | calls | text calls)
+    calls: ("<tool_call>" '{"name": "search", "arguments": ' @json0 "}" "</tool_call>")+
 
-A *marker* is fixed text by which a model structures its output, such as `<think>` or `<tool_call>`.
-A *section* is all calls of one message, and a *lead* is what the model writes before it. The
-*trigger* is the marker at which text turns into calls; a format without one can call only at the
-start. llguidance's lexer is greedy and never backtracks, so it matters which text forms one
-*lexeme*.
+The fixed strings (markers) come from the model's `ReasoningMarkers` and `ToolCallFormat`. `@json0`
+refers to a subgrammar: each tool's JSON schema is one, and so is the client's constraint.
+
+When editing, keep in mind that llguidance's lexer is greedy and never backtracks, so it matters
+which text forms one lexeme. `pxd.executors.sampling.structured_output` enforces the result.
 """
 
 import json
@@ -31,18 +29,18 @@ from llguidance import (
 )
 
 from pxd.chat.conversation import Constraint, Tool
-from pxd.chat.lark_rules import LarkRules, escaped, quoted
-from pxd.chat.schemas import PARTS_BY_NAME, for_grammar
+from pxd.chat.lark_rules import LarkRules, escape_regex, quote_literal
+from pxd.chat.schemas import SCHEMA_MAP_KEYWORDS, rewrite_for_llguidance
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tools.call_grammar import CallGrammar, marker_rule
-from pxd.chat.tools.tool_formats import GENERIC, PLACEHOLDER, TAG, first_marker
+from pxd.chat.tools.tool_formats import GENERIC_FORMAT, PLACEHOLDER, TAG, first_marker
 from pxd.models.errors import ModelError
 from pxd.wire import MAX_GRAMMAR
 
-LIMITS = LLParserLimits(max_lexer_states=50_000, verbose_errors=False)
+PARSER_LIMITS = LLParserLimits(max_lexer_states=50_000, verbose_errors=False)
 """A state takes one to two kB. The fuel (work limit) for each mask is llguidance's default."""
 
-TRIAL_S = 0.5
+MAX_COMPILE_S = 0.5
 """The CPU time limit for building a matcher and its first mask, during which a step waits."""
 TOO_COMPLEX = "it is too complex or nested too deeply; simplify it"
 
@@ -52,7 +50,7 @@ _WHITESPACE = r" |\n[ \t]{0,16}"
 _ERROR_PATH_DEPTH = 16
 """The maximum depth in a schema at which errors are located."""
 
-Part = dict[str, Any]
+Subgrammar = dict[str, Any]
 """A grammar in llguidance's notation that others can refer to by its `name`."""
 
 
@@ -66,13 +64,13 @@ class ToolConstraint(msgspec.Struct, frozen=True):
     Unless a function is `strict`, schema keywords that llguidance cannot enforce are ignored.
 
     Attributes:
-        needed: The output must be calls, not text.
-        one: The output may have at most one call.
+        is_required: The output must be calls, not text.
+        is_single_call: The output may have at most one call.
     """
 
     functions: tuple[Tool, ...]
-    needed: bool = False
-    one: bool = False
+    is_required: bool = False
+    is_single_call: bool = False
 
 
 def write_grammar(
@@ -80,38 +78,40 @@ def write_grammar(
     constraint: Constraint | None,
     calls: ToolConstraint | None,
     *,
-    thinks: bool,
+    starts_in_reasoning: bool,
 ) -> bytes:
     """Write the grammar of an output that matches `constraint` or calls a function. Without a
-    constraint, any text may come before calls, or instead of them if none is `needed`.
+    constraint, any text may come before calls, or instead of them unless a call is required.
 
-    `thinks` says that the prompt ends inside the reasoning. Raises `GrammarRefused`.
+    `starts_in_reasoning` says that the prompt ends inside the reasoning. Raises `GrammarRefused`.
     """
     if not vocabulary.eos:
         raise GrammarRefused("this model has no end-of-sequence token")
-    text = _OutputGrammar(vocabulary, constraint, calls).write(thinks=thinks)
+    text = _OutputGrammarBuilder(vocabulary, constraint, calls).write(
+        starts_in_reasoning=starts_in_reasoning
+    )
     if len(text) > MAX_GRAMMAR:
         raise GrammarRefused(f"it takes {len(text)} bytes, and {MAX_GRAMMAR} are allowed")
     return text
 
 
-def try_grammar(table: LLTokenizer, grammar: bytes) -> float:
+def time_grammar_compilation(table: LLTokenizer, grammar: bytes) -> float:
     """Build a matcher and its first mask as the last stage will, and return the CPU seconds.
 
     This may take any time and memory. Raises `GrammarRefused`.
     """
     start = time.thread_time()
-    matcher = LLMatcher(table, grammar.decode(), log_level=0, limits=LIMITS)
+    matcher = LLMatcher(table, grammar.decode(), log_level=0, limits=PARSER_LIMITS)
     matcher.compute_bitmask()
-    if error := error_of(matcher):
+    if error := get_matcher_error(matcher):
         raise GrammarRefused(error)
     seconds = time.thread_time() - start
-    if seconds > TRIAL_S:
+    if seconds > MAX_COMPILE_S:
         raise GrammarRefused(TOO_COMPLEX)
     return seconds
 
 
-def error_of(matcher: LLMatcher) -> str:
+def get_matcher_error(matcher: LLMatcher) -> str:
     """Return why a matcher cannot go on, or "" if it can."""
     error = " ".join(matcher.get_error().replace("<non-verbose/>", "").split())
     return "it allows no further token" if error.startswith("NoExtension") else error
@@ -140,8 +140,8 @@ def build_token_table(vocabulary: Vocabulary) -> LLTokenizer:
     return LLTokenizer(_TokenTable(vocabulary), eos_token=list(vocabulary.eos))
 
 
-def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
-    """Build a small table for `try_grammar`, of control tokens and single characters."""
+def build_trial_token_table(vocabulary: Vocabulary) -> LLTokenizer:
+    """Build a small table for testing grammars, of control tokens and single characters."""
     kept = {*vocabulary.control, *vocabulary.eos}
     pieces = [
         piece if piece and (token in kept or len(piece.decode(errors="replace")) == 1) else None
@@ -150,7 +150,7 @@ def trial_table(vocabulary: Vocabulary) -> LLTokenizer:
     return build_token_table(msgspec.structs.replace(vocabulary, pieces=pieces))
 
 
-class _OutputGrammar:
+class _OutputGrammarBuilder:
     """Builds the grammar for `write_grammar`. The private methods return Lark expressions."""
 
     def __init__(
@@ -159,100 +159,116 @@ class _OutputGrammar:
         self._vocabulary = vocabulary
         self._tool_format = vocabulary.tool_format
         self._constraint = constraint
-        self._calls = calls or ToolConstraint(())
+        self._tool_constraint = calls or ToolConstraint(())
         control = {
             vocabulary.piece(token).decode(errors="replace"): token for token in vocabulary.control
         }
         self._rules = LarkRules(control)
         markers = vocabulary.markers
         # The marker before ordinary text, as in gpt-oss. Most models have none: "".
-        self._text_begin = markers.plain if markers else "".join(self._tool_format.text_begins[:1])
-        self._json_parts: dict[str, Part] = {}
-        self._bodies_by_name = dict(map(self._name_and_body, self._calls.functions))
+        self._text_begin = ""
+        if markers:
+            self._text_begin = markers.content_begin
+        elif self._tool_format.text_begins:
+            self._text_begin = self._tool_format.text_begins[0]
+        self._json_grammars: dict[str, Subgrammar] = {}
+        self._bodies_by_name = dict(map(self._build_tool_rules, self._tool_constraint.functions))
 
-    def write(self, *, thinks: bool) -> bytes:
-        """Return the grammar as JSON. With `thinks`, the prompt has opened the reasoning."""
+    def write(self, *, starts_in_reasoning: bool) -> bytes:
+        """Return the Lark grammar and its subgrammars as JSON."""
         rules = self._rules
         tool_format = self._tool_format
         markers = self._vocabulary.markers
-        options = [self._content(self._text_begin, tool_format.lead_at_start)]
+        options = [self._match_content(self._text_begin, tool_format.lead_at_start)]
         if markers:
-            content = self._content(markers.after, tool_format.lead_after_reasoning)
+            content = self._match_content(
+                markers.content_begin_after_reasoning, tool_format.lead_after_reasoning
+            )
             from_inside_reasoning = f"{rules.up_to(markers.end)} {rules.space()} {content}"
-            options.append(f"{self._at_start(markers.begin)} {from_inside_reasoning}")
-            if self._constraint is None and not markers.plain:
+            options.append(f"{self._match_leading_marker(markers.begin)} {from_inside_reasoning}")
+            if self._constraint is None and not markers.content_begin:
                 # Some models skip their reasoning by writing only its end marker.
-                options.append(f"{self._at_start(markers.end)} {rules.space()} {content}")
-            if thinks:
+                options.append(
+                    f"{self._match_leading_marker(markers.end)} {rules.space()} {content}"
+                )
+            if starts_in_reasoning:
                 options = [from_inside_reasoning]
         # The first output token's leading space may not be part of the text.
-        space = '" "? ' if self._vocabulary.drops_space and not thinks else ""
+        space = '" "? ' if self._vocabulary.strips_leading_space and not starts_in_reasoning else ""
         rules.lines.append(f"start: {space}{rules.choice(options)}")
-        parts = [{"lark_grammar": "\n".join(rules.lines)}, *self._json_parts.values()]
-        if self._constraint and not self._calls.needed:
-            parts.append(_constraint(self._constraint))
+        parts = [{"lark_grammar": "\n".join(rules.lines)}, *self._json_grammars.values()]
+        if self._constraint and not self._tool_constraint.is_required:
+            parts.append(_build_constraint_grammar(self._constraint))
         return json.dumps({"grammars": parts}).encode()
 
-    def _at_start(self, marker: str) -> str:
+    def _match_leading_marker(self, marker: str) -> str:
         """Match a marker at a position where the content could begin as well."""
         rules = self._rules
         if not marker:
             return ""
-        if self._text_begin or self._calls.needed:
+        if self._text_begin or self._tool_constraint.is_required:
             # No free text can begin here, so the marker competes only with other markers.
             return f'(" " | "\\n")? {rules.literal(marker)}'
         # It must be one lexeme, or the greedy lexer would take it for content.
         return rules.up_to(marker, '""' if self._constraint else r"/[ \n]{0,2}/")
 
-    def _content(self, text_begin: str, lead: str) -> str:
+    def _match_content(self, text_begin: str, lead: str) -> str:
         """Match text after `text_begin`, or calls after `lead`, or both."""
         rules = self._rules
         tool_format = self._tool_format
         options = []
         if self._bodies_by_name:
-            options.append(self._section(lead, self._at_start))  # only calls
-        begin = self._at_start(text_begin)
-        if self._calls.needed:
+            options.append(self._match_tool_calls(lead, self._match_leading_marker))  # only calls
+        begin = self._match_leading_marker(text_begin)
+        if self._tool_constraint.is_required:
             if text_begin in tool_format.text_begins and tool_format.lead_after_text:
                 # Such a model may write an empty text first.
-                options.append(
-                    f"{begin} {self._section(tool_format.lead_after_text, rules.literal)}"
-                )
+                calls = self._match_tool_calls(tool_format.lead_after_text, rules.literal)
+                options.append(f"{begin} {calls}")
             return rules.choice(options)
         end = rules.choice(["", rules.literal(tool_format.text_end)])
         if self._constraint:
             return rules.choice([*options, f"{begin} @constraint {end}"])
-        prose = self._prose()
-        options.append(f"{begin} {prose} {end}")  # only text
+        free_text = self._match_free_text()
+        options.append(f"{begin} {free_text} {end}")  # only text
         if self._bodies_by_name and tool_format.trigger:
-            begins = rules.choice(map(self._at_start, (text_begin, *tool_format.text_begins)))
-            calls = self._section(tool_format.lead_after_text, partial(rules.up_to, text=prose))
+            begins = rules.choice(
+                map(self._match_leading_marker, (text_begin, *tool_format.text_begins))
+            )
+            calls = self._match_tool_calls(
+                tool_format.lead_after_text, partial(rules.up_to, text=free_text)
+            )
             options.append(f"{begins} {calls}")  # text, and then calls
         return rules.choice(options)
 
-    def _prose(self) -> str:
+    def _match_free_text(self) -> str:
         """Match text in which nothing can be taken for reasoning or for a call."""
         tool_format = self._tool_format
         markers = self._vocabulary.markers
-        triggers = [GENERIC.trigger, tool_format.trigger]
-        # A model that may not write the first tag of a call tries the next, or the last.
-        second = first_marker(tool_format.opening.removeprefix(tool_format.trigger))
-        if second.startswith("<"):
-            triggers.append(second)
-        _, last = tool_format.outer_markers
-        if last.startswith("</") and last not in tool_format.text_end:
-            triggers.append(last)
-        patterns = [f".*{escaped(trigger)}" for trigger in triggers if trigger]
+        forbidden_markers = [GENERIC_FORMAT.trigger, tool_format.trigger]
+        # If only a call's first tag were forbidden, the model would skip it and write the rest.
+        second_tag = first_marker(tool_format.opening.removeprefix(tool_format.trigger))
+        if second_tag.startswith("<"):
+            forbidden_markers.append(second_tag)
+        _, closing_tag = tool_format.outer_markers
+        if closing_tag.startswith("</") and closing_tag not in tool_format.text_end:
+            forbidden_markers.append(closing_tag)
+        patterns = [f".*{escape_regex(trigger)}" for trigger in forbidden_markers if trigger]
         if markers:
-            patterns.append(rf"\s*{escaped(markers.begin)}")
+            patterns.append(rf"\s*{escape_regex(markers.begin)}")
         if not tool_format.trigger:
             # Such calls are a bare list or object, so text must not begin like one.
             patterns.append(r"\s*[\[{]")
         # Any text that does not begin with a match of one of the patterns.
         return self._rules.terminal(f"TEXT & ~/(?s:({'|'.join(patterns)}).*)/")
 
-    def _section(self, lead: str, up_to: Callable[[str], str]) -> str:
-        """Match all calls of a message. `up_to(marker)` matches through their first marker."""
+    def _match_tool_calls(self, lead: str, match_through: Callable[[str], str]) -> str:
+        """Match all calls of a message.
+
+        Args:
+            lead: What the model writes before its calls, such as "<|end|><|start|>assistant".
+            match_through: Given the calls' first marker, matches it and whatever may precede it.
+        """
         rules = self._rules
         tool_format = self._tool_format
         headers = [tool_format.call_begin, *tool_format.other_call_begins]
@@ -260,11 +276,13 @@ class _OutputGrammar:
         for header in headers:
             opening = (lead + tool_format.section_begin + header).lstrip()
             marker = first_marker(opening)
-            first_calls.append(f"{up_to(marker)} {self._call(opening.removeprefix(marker))}")
+            first_calls.append(
+                f"{match_through(marker)} {self._match_call(opening.removeprefix(marker))}"
+            )
         more_calls = ""
-        if tool_format.is_parallel and not self._calls.one:
+        if tool_format.is_parallel and not self._tool_constraint.is_single_call:
             separator = marker_rule(rules, tool_format.separator.strip())
-            calls = rules.choice(self._call(header.lstrip()) for header in headers)
+            calls = rules.choice(self._match_call(header.lstrip()) for header in headers)
             gap = f"{separator} {rules.space()}" if separator else ""
             more_calls = f"({rules.space()} {gap} {calls})*"
         end = marker_rule(rules, tool_format.section_end)
@@ -272,7 +290,7 @@ class _OutputGrammar:
             end = f"({end})?"  # Some templates leave it out after a single call.
         return rules.rule(f"{rules.choice(first_calls)} {more_calls} {end} {rules.space()}")
 
-    def _call(self, begin: str) -> str:
+    def _match_call(self, begin: str) -> str:
         """Match one call of any function, from the marker `begin` on."""
         call = begin + "{arguments}" + self._tool_format.call_end
         # Shared by all functions, so that the parser tracks them only from their names on.
@@ -283,17 +301,19 @@ class _OutputGrammar:
         )
         return f"{self._rules.literal(shared)} {self._rules.choice(rests)}"
 
-    def _name_and_body(self, function: Tool) -> tuple[str, str]:
+    def _build_tool_rules(self, function: Tool) -> tuple[str, str]:
         """Return the expressions for a function's name, and for the body of its calls."""
-        text = quoted(function.name)[1:-1]  # escaped as in JSON, without the quotes
+        text = quote_literal(function.name)[1:-1]  # escaped as in JSON, without the quotes
         # Where a name competes with a marker, as in `to=search` and `to=self`, it is spelled out.
-        name = self._rules.literal(text) if self._text_begin else quoted(text)
-        json_rule = partial(self._json_rule, lenient=not function.strict)
-        grammar = CallGrammar(self._rules, self._tool_format, _parameters(function), json_rule)
-        return name, self._rules.rule(grammar.body(name))
+        name = self._rules.literal(text) if self._text_begin else quote_literal(text)
+        json_rule = partial(self._add_json_grammar, lenient=not function.strict)
+        grammar = CallGrammar(
+            self._rules, self._tool_format, _prepare_parameter_schema(function), json_rule
+        )
+        return name, self._rules.rule(grammar.match_body(name))
 
-    def _json_rule(self, schema: dict[str, Any], *, lenient: bool) -> str:
-        """Add `schema` to the grammar's parts, and return a reference to it.
+    def _add_json_grammar(self, schema: dict[str, Any], *, lenient: bool) -> str:
+        """Add `schema` as a subgrammar, and return a reference to it.
 
         If `lenient`, llguidance ignores the keywords that it cannot enforce.
         """
@@ -301,18 +321,18 @@ class _OutputGrammar:
         if self._tool_format.sorts_keys:
             # llguidance enforces the schema's order, so the model would skip earlier keys.
             schema = json.loads(json.dumps(schema, sort_keys=True))
-        part = {"name": f"json{len(self._json_parts)}", "json_schema": schema}
-        # Equal schemas share one part.
-        part = self._json_parts.setdefault(json.dumps(schema), part)
+        part = {"name": f"json{len(self._json_grammars)}", "json_schema": schema}
+        # Equal schemas share one subgrammar.
+        part = self._json_grammars.setdefault(json.dumps(schema), part)
         return f"@{part['name']}"
 
 
-def _constraint(constraint: Constraint) -> Part:
-    """Convert a client's constraint to the part named "constraint". Raises `GrammarRefused`."""
+def _build_constraint_grammar(constraint: Constraint) -> Subgrammar:
+    """Convert a client's constraint to the subgrammar "constraint". Raises `GrammarRefused`."""
     kind = constraint.kind
     text = constraint.text
     if kind == "json_schema":
-        return _schema_part("constraint", text, lenient=False)
+        return _build_json_grammar("constraint", text, lenient=False)
     try:
         lark = f"start: /{regex_to_lark(text)}/" if kind == "regex" else grammar_from(kind, text)
     except ValueError as error:
@@ -323,11 +343,13 @@ def _constraint(constraint: Constraint) -> Part:
     return part
 
 
-def _parameters(function: Tool) -> dict[str, Any]:
+def _prepare_parameter_schema(function: Tool) -> dict[str, Any]:
     """Return the schema of a function's parameters in a form that llguidance accepts."""
     try:
         schema = json.dumps({"type": "object", **function.parameters})
-        return dict(_schema_part("parameters", schema, lenient=not function.strict)["json_schema"])
+        return dict(
+            _build_json_grammar("parameters", schema, lenient=not function.strict)["json_schema"]
+        )
     except GrammarRefused as error:
         if not function.strict:
             return {"type": "object"}  # Allow any arguments, and do not fail the request.
@@ -338,11 +360,11 @@ def _json_options(*, lenient: bool) -> dict[str, Any]:
     return {"whitespace_pattern": _WHITESPACE, "lenient": lenient, "coerce_one_of": True}
 
 
-def _schema_part(name: str, text: str, *, lenient: bool) -> Part:
-    """Convert the JSON schema `text` to a validated part. Raises `GrammarRefused`."""
+def _build_json_grammar(name: str, text: str, *, lenient: bool) -> Subgrammar:
+    """Convert the JSON schema `text` to a validated subgrammar. Raises `GrammarRefused`."""
     try:
         root = json.loads(text)
-        schema = for_grammar(root, root)
+        schema = rewrite_for_llguidance(root, root)
     except (ValueError, RecursionError) as error:
         raise GrammarRefused(f"the schema is not valid JSON: {error}") from error
     if schema is True:
@@ -352,17 +374,17 @@ def _schema_part(name: str, text: str, *, lenient: bool) -> Part:
     options = _json_options(lenient=lenient)
     part = {"name": name, "json_schema": {**schema, "x-guidance": options}}
     if reason := _find_error(part):
-        raise GrammarRefused(f"{_error_path(schema, reason)}{reason}")
+        raise GrammarRefused(f"{_locate_schema_error(schema, reason)}{reason}")
     return part
 
 
-def _error_path(schema: dict[str, Any], error: str) -> str:
+def _locate_schema_error(schema: dict[str, Any], error: str) -> str:
     """Return a message prefix with the path of the innermost subschema that causes `error`."""
     shared = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
     path: list[str] = []
     # Descend into the first child that causes the same error alone, until there is none.
     while len(path) < _ERROR_PATH_DEPTH:
-        for step, part in _subschemas(schema):
+        for step, part in _list_subschemas(schema):
             if _find_error({"json_schema": {**shared, **part}}) == error:
                 path.append(step)
                 schema = part
@@ -372,11 +394,11 @@ def _error_path(schema: dict[str, Any], error: str) -> str:
     return f"{'.'.join(path)}: " if path else ""
 
 
-def _subschemas(schema: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+def _list_subschemas(schema: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     """Return the schemas directly inside `schema`, each with its path from there."""
     children: list[tuple[str, Any]] = []
     for keyword, value in schema.items():
-        if keyword in PARTS_BY_NAME and isinstance(value, dict):
+        if keyword in SCHEMA_MAP_KEYWORDS and isinstance(value, dict):
             children += ((f"{keyword}.{name}", part) for name, part in value.items())
         elif isinstance(value, list):
             children += ((f"{keyword}[{index}]", part) for index, part in enumerate(value))
@@ -385,9 +407,9 @@ def _subschemas(schema: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
     return [(step, part) for step, part in children if isinstance(part, dict)]
 
 
-def _find_error(part: Part) -> str:
+def _find_error(part: Subgrammar) -> str:
     """Return llguidance's error message for a grammar, or "" if it is valid."""
     is_error, messages = LLMatcher.validate_grammar_with_warnings(
-        json.dumps({"grammars": [part]}), limits=LIMITS
+        json.dumps({"grammars": [part]}), limits=PARSER_LIMITS
     )
     return " ".join(messages[0].split()) if is_error else ""

@@ -13,14 +13,14 @@ from llguidance import regex_to_lark
 
 
 class LarkRules:
-    """A grammar in the making. Methods return an expression, and add its rules to `lines`."""
+    """Builds a grammar. Methods return an expression, and add its rules to `lines`."""
 
-    def __init__(self, control: Mapping[str, int]) -> None:
-        """`control` maps the text of each control token to its id. No lexeme matches those."""
+    def __init__(self, control_token_ids: Mapping[str, int]) -> None:
+        """`control_token_ids` maps the text of each control token to its id."""
         self.lines = ['%llguidance {"no_forcing": true}', "TEXT: /(?s:.*)/"]
-        self._control = control
-        self._names: dict[str, str] = {}  # of rules and terminals, by their definition
-        self._literals: dict[str, str] = {}  # rule names, by the text that they match
+        self._control_token_ids = control_token_ids
+        self._names_by_definition: dict[str, str] = {}
+        self._rules_by_literal: dict[str, str] = {}
         self._num_names = 0
 
     def new_name(self) -> str:
@@ -30,10 +30,10 @@ class LarkRules:
     def rule(self, expression: str, attributes: str = "") -> str:
         """Name an expression. Equal expressions share one rule."""
         definition = f"{attributes}: {expression}"
-        if definition not in self._names:
-            self._names[definition] = self.new_name()
-            self.lines.append(self._names[definition] + definition)
-        return self._names[definition]
+        if definition not in self._names_by_definition:
+            self._names_by_definition[definition] = self.new_name()
+            self.lines.append(self._names_by_definition[definition] + definition)
+        return self._names_by_definition[definition]
 
     def choice(self, expressions: Iterable[str]) -> str:
         """Match any of `expressions`. An empty one matches the empty text."""
@@ -49,48 +49,48 @@ class LarkRules:
         The lexer is greedy and never backtracks. So each character is a lexeme, or markers that
         begin alike would hide each other.
         """
-        if text and text not in self._literals:
+        if text and text not in self._rules_by_literal:
             symbols = []
-            for piece in self._split(text):
-                if piece in self._control:
-                    symbols.append(f"<[{self._control[piece]}]>")
+            for piece in self._split_at_control_tokens(text):
+                if piece in self._control_token_ids:
+                    symbols.append(f"<[{self._control_token_ids[piece]}]>")
                 else:
-                    symbols += map(quoted, piece)
-            self._literals[text] = self.rule(" ".join(symbols))
-        return self._literals.get(text, "")
+                    symbols += map(quote_literal, piece)
+            self._rules_by_literal[text] = self.rule(" ".join(symbols))
+        return self._rules_by_literal.get(text, "")
 
     def up_to(self, marker: str, text: str = "TEXT") -> str:
         """Match the terminal `text`, and then the first occurrence of `marker`."""
         # Split the marker at its first control token. No lexeme runs past such a token.
-        plain_prefix = self._split(marker)[0]
+        plain_prefix = self._split_at_control_tokens(marker)[0]
         rest = self.literal(marker.removeprefix(plain_prefix))
         if not plain_prefix:
             return f"{self.terminal(text)} {rest}"
         if rest:
-            return f"{self.terminal(f'({text}) {quoted(plain_prefix)}')} {rest}"
+            return f"{self.terminal(f'({text}) {quote_literal(plain_prefix)}')} {rest}"
         # The marker is all plain text, so only `lazy` makes the match stop there.
-        return self.rule(f"{self.terminal(text)} {quoted(plain_prefix)}", "[lazy]")
+        return self.rule(f"{self.terminal(text)} {quote_literal(plain_prefix)}", "[lazy]")
 
     def terminal(self, expression: str) -> str:
         """Make one lexeme of an expression."""
-        if expression not in self._names:
-            self._names[expression] = self.new_name().upper()
-            self.lines.append(f"{self._names[expression]}: {expression}")
-        return self._names[expression]
+        if expression not in self._names_by_definition:
+            self._names_by_definition[expression] = self.new_name().upper()
+            self.lines.append(f"{self._names_by_definition[expression]}: {expression}")
+        return self._names_by_definition[expression]
 
-    def _split(self, text: str) -> list[str]:
+    def _split_at_control_tokens(self, text: str) -> list[str]:
         """Split a text into plain texts, which may be empty, and control tokens between them."""
-        names = sorted((name for name in self._control if name and name in text), key=len)
+        names = sorted((name for name in self._control_token_ids if name and name in text), key=len)
         if not names:
             return [text]
         return re.split(f"({'|'.join(map(re.escape, reversed(names)))})", text)
 
 
-def quoted(text: str) -> str:
+def quote_literal(text: str) -> str:
     """Return a Lark string literal, which is one lexeme."""
     return json.dumps(text, ensure_ascii=False)
 
 
-def escaped(text: str) -> str:
+def escape_regex(text: str) -> str:
     """Escape `text` for use in a Lark regular expression."""
     return regex_to_lark(re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text))

@@ -46,7 +46,7 @@ class ProbePrompts(msgspec.Struct, frozen=True, array_like=True):
     answers: tuple[ProbePrompt, ...]
 
 
-def probes_of(
+def build_probe_prompts(
     tokenizer: Any, encode_chat: Callable[[Sequence[Message]], list[int]]
 ) -> ProbePrompts:
     """Tokenize `SENTENCES` and `QUESTIONS`.

@@ -2,10 +2,9 @@
 
 Both may take any time, so they run in `pxd.chat.tokenization.chat_worker`.
 
-llguidance, which constrains sampling, lacks some JSON Schema keywords. `for_grammar` replaces them
-with equivalents where it can, and otherwise drops them. For such schemas, `violation` checks the
-finished output. A *part* is any subschema, and `root` is the whole schema, which `$ref` points
-into.
+llguidance, which constrains sampling, lacks some JSON Schema keywords. `rewrite_for_llguidance`
+replaces them with equivalents where it can, and otherwise drops them. For such schemas,
+`find_schema_violation` checks the finished output.
 """
 
 import json
@@ -17,10 +16,10 @@ from typing import Any
 
 import regex
 
-from pxd.chat.tools.argument_types import Schema, resolve
+from pxd.chat.tools.argument_types import Schema, resolve_ref
 
 # Keywords whose value maps names to subschemas. Those names are not keywords.
-PARTS_BY_NAME = frozenset({"$defs", "definitions", "patternProperties", "properties"})
+SCHEMA_MAP_KEYWORDS = frozenset({"$defs", "definitions", "patternProperties", "properties"})
 
 # Keywords whose value is data, which must not be rewritten.
 _LITERAL_KEYWORDS = frozenset({"const", "default", "enum", "examples"})
@@ -32,7 +31,7 @@ _KEY_FORMATS = {
     "uuid": "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$",
     "date": "^[0-9]{4}-[0-9]{2}-[0-9]{2}$",
 }
-_MAX_SETS = 400
+_MAX_ENUMERATED = 400
 """The most arrays that a grammar lists for `uniqueItems`: all orders of up to five values."""
 
 # Finds the keywords that a grammar only approximates, and lookarounds in patterns.
@@ -50,49 +49,52 @@ def needs_validation(schema: str) -> bool:
     return _APPROXIMATED.search(schema) is not None
 
 
-def for_grammar(part: Any, root: Any) -> Any:
+def rewrite_for_llguidance(subschema: Any, root: Any) -> Any:
     """Rewrite a part of the schema `root` with only the keywords that llguidance knows.
 
     This covers what pydantic and Zod write. The result may allow more: see `needs_validation`.
     """
-    if isinstance(part, list):
-        return [for_grammar(child, root) for child in part]
-    if not isinstance(part, dict):
-        return part
-    if part.get("not") in ({}, True):  # "Not anything" is the schema False, which allows nothing.
+    if isinstance(subschema, list):
+        return [rewrite_for_llguidance(child, root) for child in subschema]
+    if not isinstance(subschema, dict):
+        return subschema
+    if subschema.get("not") in (
+        {},
+        True,
+    ):  # "Not anything" is the schema False, which allows nothing.
         return False
-    part = _rewrite_property_names(part, root)
+    subschema = _rewrite_property_names(subschema, root)
     rewritten = {}
-    for keyword, value in part.items():
+    for keyword, value in subschema.items():
         if keyword == "format" and isinstance(value, str) and value not in _FORMATS:
             continue
         if keyword in ("description", "title") and isinstance(value, str):
             continue  # They are most of an agent's tools, and a grammar's size is limited.
         if keyword == "pattern" and isinstance(value, str):
             value = _LOOKAROUND.sub("", value)
-        elif keyword in PARTS_BY_NAME and isinstance(value, dict):
-            value = {name: for_grammar(child, root) for name, child in value.items()}
+        elif keyword in SCHEMA_MAP_KEYWORDS and isinstance(value, dict):
+            value = {name: rewrite_for_llguidance(child, root) for name, child in value.items()}
         elif keyword not in _LITERAL_KEYWORDS:
-            value = for_grammar(value, root)
+            value = rewrite_for_llguidance(value, root)
         rewritten[keyword] = value
     if rewritten.pop("uniqueItems", False):
-        arrays = _unique_arrays(rewritten, root)
+        arrays = _enumerate_unique_arrays(rewritten, root)
         if arrays:
             rewritten["enum"] = arrays
     return rewritten
 
 
-def _follow_ref(part: Any, root: Any) -> Schema:
-    """Return `part` merged with the target of its `$ref`."""
-    if not isinstance(part, dict):
+def _follow_ref(subschema: Any, root: Any) -> Schema:
+    """Return `subschema` merged with the target of its `$ref`."""
+    if not isinstance(subschema, dict):
         return {}
-    target = resolve(root, part.get("$ref"))
-    return {**target, **part} if isinstance(target, dict) else part
+    target = resolve_ref(root, subschema.get("$ref"))
+    return {**target, **subschema} if isinstance(target, dict) else subschema
 
 
-def _allowed_values(part: Schema) -> list[Any] | None:
-    """Return all values that `part` allows, or None if they cannot be listed."""
-    match part:
+def _enumerate_values(subschema: Schema) -> list[Any] | None:
+    """Return all values that `subschema` allows, or None if they cannot be listed."""
+    match subschema:
         case {"const": value}:
             return [value]
         case {"enum": list(values)}:
@@ -100,46 +102,53 @@ def _allowed_values(part: Schema) -> list[Any] | None:
         case {"type": "boolean"}:
             return [False, True]
         case {"type": "integer", "minimum": int(low), "maximum": int(high)}:
-            return list(range(low, high + 1)) if high - low < _MAX_SETS else None
+            return list(range(low, high + 1)) if high - low < _MAX_ENUMERATED else None
     return None
 
 
-def _rewrite_property_names(part: Schema, root: Any) -> Schema:
+def _rewrite_property_names(subschema: Schema, root: Any) -> Schema:
     """Replace `propertyNames` with `properties` or `patternProperties`, where possible."""
-    part = dict(part)
-    names = _follow_ref(part.pop("propertyNames", None), root)
-    if not names or part.get("patternProperties"):
-        return part
-    value_schema = part.get("additionalProperties", True)
-    keys = _allowed_values(names)
+    subschema = dict(subschema)
+    names = _follow_ref(subschema.pop("propertyNames", None), root)
+    if not names or subschema.get("patternProperties"):
+        return subschema
+    value_schema = subschema.get("additionalProperties", True)
+    keys = _enumerate_values(names)
     if keys is not None:
-        properties = _follow_ref(part.get("properties"), None)
+        properties = _follow_ref(subschema.get("properties"), None)
         listed = {key: properties.get(key, value_schema) for key in keys if isinstance(key, str)}
-        return part | {"properties": listed, "additionalProperties": False}
+        return subschema | {"properties": listed, "additionalProperties": False}
     pattern = names.get("pattern") or _KEY_FORMATS.get(str(names.get("format")))
     if not pattern and names.keys() & {"minLength", "maxLength"}:
         pattern = f"^(?s:.){{{names.get('minLength', 0)},{names.get('maxLength', '')}}}$"
-    if not isinstance(pattern, str) or part.get("properties"):
-        return part
+    if not isinstance(pattern, str) or subschema.get("properties"):
+        return subschema
     by_pattern = {_LOOKAROUND.sub("", pattern): value_schema}
-    return part | {"patternProperties": by_pattern, "additionalProperties": False}
+    return subschema | {"patternProperties": by_pattern, "additionalProperties": False}
 
 
-def _unique_arrays(part: Schema, root: Any) -> list[list[Any]]:
-    """Return all arrays of unique items that `part` allows, or [] if they are too many."""
-    values = _allowed_values(_follow_ref(part.get("items"), root))
-    if values is None or part.get("type") != "array" or part.keys() & {"enum", "prefixItems"}:
+def _enumerate_unique_arrays(subschema: Schema, root: Any) -> list[list[Any]]:
+    """Return all arrays of unique items that `subschema` allows, or [] if they are too many."""
+    values = _enumerate_values(_follow_ref(subschema.get("items"), root))
+    if (
+        values is None
+        or subschema.get("type") != "array"
+        or subschema.keys() & {"enum", "prefixItems"}
+    ):
         return []
     max_size = len(values)
-    if isinstance(part.get("maxItems"), int):
-        max_size = min(max_size, part["maxItems"])
+    if isinstance(subschema.get("maxItems"), int):
+        max_size = min(max_size, subschema["maxItems"])
     sizes = range(max_size + 1)
-    if len(sizes) > _MAX_SETS or sum(math.perm(len(values), size) for size in sizes) > _MAX_SETS:
+    if (
+        len(sizes) > _MAX_ENUMERATED
+        or sum(math.perm(len(values), size) for size in sizes) > _MAX_ENUMERATED
+    ):
         return []
     return [list(items) for size in sizes for items in permutations(values, size)]
 
 
-def violation(schema: str, text: str) -> str:
+def find_schema_violation(schema: str, text: str) -> str:
     """Return how the JSON `text` violates a schema, or "" if it is valid."""
     from jsonschema import (
         Draft7Validator,

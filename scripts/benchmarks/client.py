@@ -31,7 +31,9 @@ class RandomPrompt(msgspec.Struct, frozen=True):
     seed: str
 
     def text(self, sizer: PromptSizer) -> str:
-        return prompt_text(random_words(sizer.words(self.tokens), random.Random(self.seed)))
+        return prompt_text(
+            random_words(sizer.count_words_for(self.tokens), random.Random(self.seed))
+        )
 
 
 Prompts = Sequence[str | RandomPrompt]

@@ -14,7 +14,12 @@ import psutil
 import trio
 import typer
 
-from pxd.bench.agent_replay import TurnResult, fit_session, median_seconds, replay_session
+from pxd.bench.agent_replay import (
+    TurnResult,
+    build_calibrated_session,
+    median_seconds,
+    replay_session,
+)
 from pxd.bench.chat_stream import ChatServer, RequestFailed
 from pxd.bench.timed_request import TIMEOUT_S
 from pxd.bench.warm_up import warm_up
@@ -186,7 +191,7 @@ async def _replay_in_turns(urls: Sequence[str], context: int) -> list[dict[str, 
     """Each server's median seconds by the kind of turn, and its total. They alternate after every
     turn, since a machine's speed may drift by half during a session."""
     servers = [await warm_up(ChatServer(f"{url}/v1")) for url in urls]
-    turns = await fit_session(servers[0], context, TIMEOUT_S)
+    turns = await build_calibrated_session(servers[0], context, TIMEOUT_S)
     results: list[list[TurnResult]] = [[] for _ in urls]
     sides = [*zip((replay_session(s, turns, TIMEOUT_S) for s in servers), results, strict=True)]
     for turn in turns:

@@ -25,7 +25,7 @@ def test_streams_wait_for_answers_and_a_rate_does_not(pattern: LoadPattern, at_o
     with fake_server(respond) as fake:
         timings = run_load(ChatServer(fake.url), REQUESTS, pattern).timings
     assert [each.state for each in timings] == ["completed"] * 6
-    running = (sum(o.sent <= each.sent < o.ended for o in timings) for each in timings)
+    running = (sum(o.sent_at <= each.sent_at < o.ended_at for o in timings) for each in timings)
     assert max(running) == at_once
 
 

@@ -16,10 +16,10 @@ def timing(sent: float, *chunks: float, **fields: Any) -> RequestTiming:
         "max_tokens": len(chunks),
         "completion_tokens": len(chunks),
         "prompt_tokens": 100,
-        "finished": chunks[-1],
-        "ended": chunks[-1],
+        "finished_at": chunks[-1],
+        "ended_at": chunks[-1],
     }
-    return RequestTiming(sent=sent, chunks=list(chunks), **usual | fields)
+    return RequestTiming(sent_at=sent, chunk_times=list(chunks), **usual | fields)
 
 
 def test_percentiles_are_numpys_and_need_enough_samples() -> None:
@@ -45,14 +45,16 @@ def test_figures_follow_their_definitions_and_failures_add_only_time() -> None:
 
 
 def test_time_per_token_counts_tokens_that_share_a_chunk_or_have_no_text() -> None:
-    several = timing(1, 2, 3, 4, completion_tokens=9, finished=6)
+    several = timing(1, 2, 3, 4, completion_tokens=9, finished_at=6)
     result = summarize(LoadRun(LoadPattern(), [several]))
     assert (result.output_tokens, result.tpot_ms.mean, result.itl_ms.mean) == (9, 500, 1000)
     assert "3.0 tokens per chunk" in result.notes[0]
 
 
 def test_an_answer_in_one_chunk_has_no_time_per_token() -> None:
-    result = summarize(LoadRun(LoadPattern(), [timing(1, 2, completion_tokens=9, finished=2.001)]))
+    result = summarize(
+        LoadRun(LoadPattern(), [timing(1, 2, completion_tokens=9, finished_at=2.001)])
+    )
     assert result.tpot_ms is result.itl_ms is None
 
 

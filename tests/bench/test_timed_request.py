@@ -8,7 +8,7 @@ import pytest
 
 from pxd.api.dialects import chat_completions
 from pxd.bench.chat_stream import ChatServer, RequestFailed
-from pxd.bench.timed_request import BenchRequest, RequestTiming, timed, user_message
+from pxd.bench.timed_request import BenchRequest, RequestTiming, time_request, user_message
 from tests.bench.fake_server import STREAM, Response, ending, event, fake_server, piece, whole
 
 REQUEST = BenchRequest(messages=user_message("Hi"), max_tokens=4)
@@ -19,7 +19,7 @@ KEY = "sk-planted"
 async def ask(response: Response, timeout_s: float = 60) -> RequestTiming:
     with fake_server(lambda _: response) as fake:
         server = ChatServer(f"{fake.url}/v1", {"Authorization": f"Bearer {KEY}"})
-        return await timed(server, REQUEST, timeout_s)
+        return await time_request(server, REQUEST, timeout_s)
 
 
 def test_pxd_honours_the_extensions() -> None:
@@ -34,7 +34,7 @@ async def test_reasoning_and_tool_calls_are_output_but_roles_and_keep_alives_are
     output = [piece(reasoning="a"), piece(reasoning_content="b"), piece(tool_calls=[{}])]
     stream = b"".join([STREAM, *silent, *output, *ending(BODY, 4)])
     timing = await ask(stream[at : at + 7] for at in range(0, len(stream), 7))
-    assert (len(timing.chunks), timing.output_tokens, timing.state) == (3, 4, "completed")
+    assert (len(timing.chunk_times), timing.output_tokens, timing.state) == (3, 4, "completed")
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from llguidance import LLMatcher
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from pxd.chat.conversation import Message, Tool, ToolCall
-from pxd.chat.grammars import LIMITS, ToolConstraint, build_token_table, write_grammar
-from pxd.chat.message_forms import as_function
+from pxd.chat.grammars import PARSER_LIMITS, ToolConstraint, build_token_table, write_grammar
+from pxd.chat.message_forms import to_openai_tool
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from pxd.patches import accept_llama_cpp_templates, cache_transformers_index, hide_torch
@@ -106,7 +106,7 @@ class TemplateCheck:
         try:
             text: str = self._tokenizer.apply_chat_template(
                 [{"role": "user", "content": QUESTION.content}, *messages],
-                tools=[as_function(tool) for tool in TOOLS],
+                tools=[to_openai_tool(tool) for tool in TOOLS],
                 add_generation_prompt=not messages,
                 tokenize=False,
                 **OPTIONS,
@@ -229,9 +229,9 @@ class TemplateCheck:
     def _allows(self, prompt: list[int], tokens: list[int], calls: ToolConstraint) -> bool:
         vocabulary = self.chat.vocabulary
         grammar = write_grammar(
-            vocabulary, None, calls, thinks=vocabulary.ends_in_reasoning(prompt)
+            vocabulary, None, calls, starts_in_reasoning=vocabulary.ends_in_reasoning(prompt)
         )
-        matcher = LLMatcher(self._table, grammar.decode(), log_level=0, limits=LIMITS)
+        matcher = LLMatcher(self._table, grammar.decode(), log_level=0, limits=PARSER_LIMITS)
         return matcher.consume_tokens(tokens) and matcher.is_accepting()
 
 

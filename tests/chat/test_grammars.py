@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from pxd.chat.conversation import Constraint, Tool, ToolCall
 from pxd.chat.grammars import (
-    LIMITS,
+    PARSER_LIMITS,
     GrammarRefused,
     ToolConstraint,
     build_token_table,
     write_grammar,
 )
-from pxd.chat.reasoning import KNOWN
+from pxd.chat.reasoning import KNOWN_MARKERS
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.executors.sampling.structured_output import GrammarMask
 from pxd.scheduler.sampling import ConstraintError
@@ -27,7 +27,7 @@ from pxd.wire import MAX_GRAMMAR, History, NewRequest, SamplingParams
 from tests.chat.grammar_matching import PIECES, fits, masks, vocabulary
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
 
-HARMONY = next(markers for markers in KNOWN if markers.plain)
+HARMONY = next(markers for markers in KNOWN_MARKERS if markers.content_begin)
 
 YES = Constraint("regex", "yes|no")
 WEATHER = Tool(
@@ -50,36 +50,38 @@ TIME = Tool("time", "", {"type": "object", "properties": {"at": {"not": {"const"
     ],
 )
 def test_each_kind(constraint: Constraint, right: str, wrong: str) -> None:
-    grammar = write_grammar(vocabulary(), constraint, None, thinks=False)
+    grammar = write_grammar(vocabulary(), constraint, None, starts_in_reasoning=False)
     assert fits(grammar, right)
     assert not fits(grammar, wrong)
 
 
 def test_a_space_before_the_text_is_no_part_of_it() -> None:
-    for markers in (None, KNOWN[0]):
-        spaced = replace(vocabulary(markers), drops_space=True)
-        grammar = write_grammar(spaced, YES, None, thinks=False)
+    for markers in (None, KNOWN_MARKERS[0]):
+        spaced = replace(vocabulary(markers), strips_leading_space=True)
+        grammar = write_grammar(spaced, YES, None, starts_in_reasoning=False)
         assert fits(grammar, "yes")
         assert fits(grammar, " yes")
         assert not fits(grammar, "  yes")
 
 
 def test_reasoning_is_not_constrained() -> None:
-    plain = vocabulary(KNOWN[0])
-    grammar = write_grammar(plain, YES, None, thinks=False)
+    plain = vocabulary(KNOWN_MARKERS[0])
+    grammar = write_grammar(plain, YES, None, starts_in_reasoning=False)
     assert fits(grammar, "yes")
     assert fits(grammar, "<think>\nno? {}</think>\n\nyes")
     assert not fits(grammar, "<think>yes</think>maybe</think>yes")
     assert not fits(grammar, "<think>yes")
-    grammar = write_grammar(plain, YES, None, thinks=True)
+    grammar = write_grammar(plain, YES, None, starts_in_reasoning=True)
     assert fits(grammar, "no?</think>yes")
     assert not fits(grammar, "yes")
 
 
 def test_markers_of_control_tokens() -> None:
-    grammar = write_grammar(vocabulary(HARMONY), YES, None, thinks=False)
-    assert fits(grammar, f"{HARMONY.begin}no?{HARMONY.end}{HARMONY.after}yes")
-    assert fits(grammar, f"{HARMONY.plain}yes")
+    grammar = write_grammar(vocabulary(HARMONY), YES, None, starts_in_reasoning=False)
+    assert fits(
+        grammar, f"{HARMONY.begin}no?{HARMONY.end}{HARMONY.content_begin_after_reasoning}yes"
+    )
+    assert fits(grammar, f"{HARMONY.content_begin}yes")
     assert not fits(grammar, "yes")
     assert not fits(grammar, f"{HARMONY.begin}no?<|end|>yes")
 
@@ -90,7 +92,9 @@ def call(name: str, arguments: str) -> str:
 
 def test_calls() -> None:
     both = (WEATHER, TIME)
-    needed = write_grammar(vocabulary(), None, ToolConstraint(both, needed=True), thinks=False)
+    needed = write_grammar(
+        vocabulary(), None, ToolConstraint(both, is_required=True), starts_in_reasoning=False
+    )
     rome, now = call("weather", '{"in": "Rome"}'), call("time", '{"at": 3}')
     assert fits(needed, rome)
     assert fits(needed, f"{rome}\n{now}")
@@ -98,19 +102,22 @@ def test_calls() -> None:
     assert not fits(needed, oslo)
     assert not fits(needed, f"Well, {rome}")
     one = write_grammar(
-        vocabulary(), None, ToolConstraint(both, needed=True, one=True), thinks=False
+        vocabulary(),
+        None,
+        ToolConstraint(both, is_required=True, is_single_call=True),
+        starts_in_reasoning=False,
     )
     assert fits(one, now)
     assert not fits(one, f"{now}\n{now}")
-    free = write_grammar(vocabulary(), None, ToolConstraint(both), thinks=False)
+    free = write_grammar(vocabulary(), None, ToolConstraint(both), starts_in_reasoning=False)
     assert fits(free, "Well, it rains")
     assert fits(free, f"Well, {rome}")
     assert not fits(free, f"Well, {oslo}")
-    none = write_grammar(vocabulary(), None, ToolConstraint(()), thinks=False)
+    none = write_grammar(vocabulary(), None, ToolConstraint(()), starts_in_reasoning=False)
     assert fits(none, "Well, it rains")
     assert not fits(none, f"Well, {rome}")
     assert not fits(none, "</tool_call>")
-    or_yes = write_grammar(vocabulary(), YES, ToolConstraint(both), thinks=False)
+    or_yes = write_grammar(vocabulary(), YES, ToolConstraint(both), starts_in_reasoning=False)
     assert fits(or_yes, "yes")
     assert fits(or_yes, rome)
     assert not fits(or_yes, f"yes{rome}")
@@ -135,7 +142,7 @@ def write_at_random(
 ) -> tuple[list[int], bool]:
     """What a model without any idea could write, and whether it came to an end. It likes long
     tokens."""
-    matcher = LLMatcher(table, grammar.decode(), limits=LIMITS)
+    matcher = LLMatcher(table, grammar.decode(), limits=PARSER_LIMITS)
     answer = list[int]()
     while len(answer) < 300:
         tokens = [token for token, allowed in enumerate(matcher.compute_logit_bias()) if allowed]
@@ -157,7 +164,9 @@ def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool)
     random, called = Random(key), 0
     for control in (tuple(range(256, len(learned.pieces))), learned.control):
         known = replace(learned, control=control)
-        grammar = write_grammar(known, None, ToolConstraint((KNOW, LEARN), needed), thinks=False)
+        grammar = write_grammar(
+            known, None, ToolConstraint((KNOW, LEARN), needed), starts_in_reasoning=False
+        )
         table = build_token_table(known)
         for _ in range(5):
             tokens, ended = write_at_random(grammar, table, known, random)
@@ -197,12 +206,16 @@ PLANT = Tool(
 def test_schemas_are_enforced_in_other_notations_than_json(family: str) -> None:
     chat = chat_tokenizer(TEMPLATES[family])
     known = chat.vocabulary
-    grammar = write_grammar(known, None, ToolConstraint((PLANT,), needed=True), thinks=False)
+    grammar = write_grammar(
+        known, None, ToolConstraint((PLANT,), is_required=True), starts_in_reasoning=False
+    )
 
     def allows(**arguments: object) -> bool:
         text = known.tool_format.write([ToolCall("", "plant", json.dumps(arguments))])
         tokens = chat.encode_text(known.tool_format.lead_at_start + text)
-        matcher = LLMatcher(build_token_table(known), grammar.decode(), log_level=0, limits=LIMITS)
+        matcher = LLMatcher(
+            build_token_table(known), grammar.decode(), log_level=0, limits=PARSER_LIMITS
+        )
         return matcher.consume_tokens(tokens) and matcher.is_accepting()
 
     assert allows(n=9, note=None, tree={"kids": [{"kids": []}]}, code="a/1")
@@ -240,16 +253,18 @@ def nested(schema: object, depth: int) -> object:
 )
 def test_refusals_say_why(constraint: Constraint, reason: str) -> None:
     with pytest.raises(GrammarRefused, match=reason):
-        write_grammar(vocabulary(), constraint, None, thinks=False)
+        write_grammar(vocabulary(), constraint, None, starts_in_reasoning=False)
 
 
 def test_only_strict_functions_are_refused() -> None:
     odd = Tool("odd", parameters={"properties": {"a": {"type": "string", "pattern": r"(a)\1"}}})
-    grammar = write_grammar(vocabulary(), None, ToolConstraint((odd,), needed=True), thinks=False)
+    grammar = write_grammar(
+        vocabulary(), None, ToolConstraint((odd,), is_required=True), starts_in_reasoning=False
+    )
     assert fits(grammar, call("odd", '{"a": "c"}'))
     strict = replace(TIME, strict=True)
     with pytest.raises(GrammarRefused, match=r"parameters of time: properties\.at: .*not"):
-        write_grammar(vocabulary(), None, ToolConstraint((strict,)), thinks=False)
+        write_grammar(vocabulary(), None, ToolConstraint((strict,)), starts_in_reasoning=False)
 
 
 @pytest.mark.parametrize(
@@ -263,12 +278,14 @@ def test_only_strict_functions_are_refused() -> None:
 )
 def test_what_only_describes_an_output_refuses_none(schema: dict[str, Any], value: object) -> None:
     constraint = Constraint("json_schema", json.dumps(schema))
-    assert fits(write_grammar(vocabulary(), constraint, None, thinks=False), json.dumps(value))
+    assert fits(
+        write_grammar(vocabulary(), constraint, None, starts_in_reasoning=False), json.dumps(value)
+    )
 
 
 def test_an_output_that_cannot_go_on_is_an_error() -> None:
     ready = masks()
-    grammar = write_grammar(vocabulary(), YES, None, thinks=False)
+    grammar = write_grammar(vocabulary(), YES, None, starts_in_reasoning=False)
     for opening in (
         NewRequest(1, SamplingParams(grammar=grammar), history=History(output=tuple(b"maybe"))),
         NewRequest(1, SamplingParams(grammar=b"\xff")),

@@ -8,21 +8,26 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.chat.reasoning import KNOWN, ReasoningMarkers, ReasoningParser, markers_of
+from pxd.chat.reasoning import (
+    KNOWN_MARKERS,
+    ReasoningMarkers,
+    ReasoningParser,
+    detect_reasoning_markers,
+)
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused
 from pxd.serving.requests.generation import Message
 from tests.chat.template_tokenizers import tokenizer_with
 
-PLAIN_THINK = KNOWN[0]
-HARMONY = next(markers for markers in KNOWN if markers.plain)
+PLAIN_THINK = KNOWN_MARKERS[0]
+HARMONY = next(markers for markers in KNOWN_MARKERS if markers.content_begin)
 
 MARKER = re.compile(r"</?think>")
 
 
 def divide(
-    markers: ReasoningMarkers | None, pieces: list[str], *, begun: bool = False
+    markers: ReasoningMarkers | None, pieces: list[str], *, starts_in_reasoning: bool = False
 ) -> tuple[str, str]:
-    parser = ReasoningParser(markers, begun=begun)
+    parser = ReasoningParser(markers, starts_in_reasoning=starts_in_reasoning)
     parts = [*(parser.add(piece) for piece in pieces), parser.finish()]
     said_at = [place for place, (_, said) in enumerate(parts) if said]
     reasoning_at = [place for place, (reasoning, _) in enumerate(parts) if reasoning]
@@ -31,7 +36,7 @@ def divide(
 
 
 @pytest.mark.parametrize(
-    ("text", "begun", "reasoning", "said"),
+    ("text", "starts_in_reasoning", "reasoning", "said"),
     [
         ("<think>\nTwo and two.\n</think>\n\nFour.", False, "Two and two.", "Four."),
         ("\n\n<think>a  b</think>c", False, "a  b", "c"),
@@ -46,9 +51,14 @@ def divide(
         ("", False, "", ""),
     ],
 )
-def test_reasoning_and_content_are_split(text: str, begun: bool, reasoning: str, said: str) -> None:
-    assert divide(PLAIN_THINK, [text], begun=begun) == (reasoning, said)
-    assert divide(PLAIN_THINK, list(text), begun=begun) == (reasoning, said)
+def test_reasoning_and_content_are_split(
+    text: str, starts_in_reasoning: bool, reasoning: str, said: str
+) -> None:
+    assert divide(PLAIN_THINK, [text], starts_in_reasoning=starts_in_reasoning) == (reasoning, said)
+    assert divide(PLAIN_THINK, list(text), starts_in_reasoning=starts_in_reasoning) == (
+        reasoning,
+        said,
+    )
 
 
 def test_harmony_names_its_channels() -> None:
@@ -64,12 +74,14 @@ def test_harmony_names_its_channels() -> None:
     st.lists(st.integers(0, 60), max_size=8),
     st.booleans(),
 )
-def test_pieces_of_any_size_give_the_same(parts: list[str], places: list[int], begun: bool) -> None:
+def test_pieces_of_any_size_give_the_same(
+    parts: list[str], places: list[int], starts_in_reasoning: bool
+) -> None:
     text = "".join(parts)
     cuts = sorted({0, len(text), *(place % (len(text) + 1) for place in places)})
     pieces = [text[begin:end] for begin, end in pairwise(cuts)]
-    whole = divide(PLAIN_THINK, [text], begun=begun)
-    assert divide(PLAIN_THINK, pieces, begun=begun) == whole
+    whole = divide(PLAIN_THINK, [text], starts_in_reasoning=starts_in_reasoning)
+    assert divide(PLAIN_THINK, pieces, starts_in_reasoning=starts_in_reasoning) == whole
     # Nothing is lost but markers and white space.
     kept = "".join(MARKER.sub("", part) for part in whole)
     assert "".join(kept.split()) == "".join(MARKER.sub("", text).split())
@@ -85,7 +97,7 @@ def test_without_markers_all_is_said_at_once(first: str, second: str) -> None:
 
 def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
     def found(*tokens: str, template: str = "{{ messages }}") -> ReasoningMarkers | None:
-        return markers_of(tokenizer_with(*tokens, template=template))
+        return detect_reasoning_markers(tokenizer_with(*tokens, template=template))
 
     assert found() is None
     assert found("<think>") is None

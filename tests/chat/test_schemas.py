@@ -9,7 +9,7 @@ from pydantic import TypeAdapter, conint
 
 from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
-from pxd.chat.schemas import needs_validation, violation
+from pxd.chat.schemas import find_schema_violation, needs_validation
 from pxd.wire import MAX_GRAMMAR
 from tests.chat.grammar_matching import fits, vocabulary
 
@@ -20,7 +20,9 @@ def record(keys: dict[str, Any]) -> dict[str, Any]:
 
 def allows(schema: dict[str, Any], value: Any) -> bool:
     constraint = Constraint("json_schema", json.dumps(schema))
-    return fits(write_grammar(vocabulary(), constraint, None, thinks=False), json.dumps(value))
+    return fits(
+        write_grammar(vocabulary(), constraint, None, starts_in_reasoning=False), json.dumps(value)
+    )
 
 
 @pytest.mark.parametrize(
@@ -64,5 +66,5 @@ def test_what_only_validation_finds(schema: dict[str, Any], right: Any, wrong: A
     text = json.dumps(schema)
     assert allows(schema, right)
     assert needs_validation(text)
-    assert not violation(text, json.dumps(right))
-    assert violation(text, json.dumps(wrong))
+    assert not find_schema_violation(text, json.dumps(right))
+    assert find_schema_violation(text, json.dumps(wrong))

@@ -19,11 +19,11 @@ import trio
 
 from pxd.chat.grammars import ToolConstraint, write_grammar
 from pxd.chat.reasoning import ReasoningParser
-from pxd.chat.schemas import violation
+from pxd.chat.schemas import find_schema_violation
 from pxd.chat.tokenization.chat_worker import CompiledGrammar
 from pxd.chat.tokenization.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
-from pxd.chat.tools.tool_formats import GENERIC
+from pxd.chat.tools.tool_formats import GENERIC_FORMAT
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
 from pxd.executors.protocol import (
@@ -97,7 +97,7 @@ class FakeTokenizer:
     """
 
     eos = message_ends = (EOS,)
-    knows_effort, wrap_up, end_of_reasoning = False, (), ()
+    supports_reasoning_effort, wrap_up, end_of_reasoning = False, (), ()
     temperature = 0.0
     top_p = 1.0
     top_k = 0
@@ -106,7 +106,7 @@ class FakeTokenizer:
     penalty_window = markers = None
     stops = ()
     defaults = RequestDefaults()
-    tool_format = GENERIC
+    tool_format = GENERIC_FORMAT
 
     embedding = EmbeddingConfig()
 
@@ -120,7 +120,7 @@ class FakeTokenizer:
     def with_think_tags(self) -> "FakeTokenizer":
         return self
 
-    def without_chat(self) -> "FakeTokenizer":
+    def for_text_completion(self) -> "FakeTokenizer":
         return self
 
     async def encode(
@@ -137,8 +137,8 @@ class FakeTokenizer:
         for message in messages:
             text, done = self.encode_chat((message,)), 0
             for image in message.images:
-                tokens += text[done : image.at]
-                digest, done = hashlib.sha256(image.file).digest(), image.at
+                tokens += text[done : image.offset]
+                digest, done = hashlib.sha256(image.file).digest(), image.offset
                 spans.append(ImageSpan(len(tokens), len(image.file), digest))
                 tokens += [PLACEHOLDER] * len(image.file)
                 files[digest] = image.file
@@ -213,12 +213,14 @@ class InThisProcess:
         is_chat: bool,
         tenant: str,
     ) -> CompiledGrammar:
-        vocabulary = self.vocabulary if is_chat else self.vocabulary.without_chat()
+        vocabulary = self.vocabulary if is_chat else self.vocabulary.for_text_completion()
         thinks = vocabulary.ends_in_reasoning(prompt)
-        return CompiledGrammar(write_grammar(vocabulary, constraint, calls, thinks=thinks), 0.0)
+        return CompiledGrammar(
+            write_grammar(vocabulary, constraint, calls, starts_in_reasoning=thinks), 0.0
+        )
 
     async def validate(self, schema: str, text: str, *, tenant: str) -> None:
-        if wrong := violation(schema, text):
+        if wrong := find_schema_violation(schema, text):
             raise ModelError(wrong)
 
 

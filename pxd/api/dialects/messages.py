@@ -304,7 +304,7 @@ def _is_reminder(message: Message) -> bool:
 def _as_error(result: Message) -> Message:
     """Prefix a tool's result with "Error: ", and shift its images' offsets to match."""
     label = "Error: "
-    images = tuple(replace(image, at=image.at + len(label)) for image in result.images)
+    images = tuple(replace(image, offset=image.offset + len(label)) for image in result.images)
     return replace(result, content=label + result.content, images=images)
 
 

@@ -239,7 +239,7 @@ def _with_images(message: Message, files: Images, param: str, first_number: int 
         number = int(tag[1]) if tag[1] else next(iter(unplaced), -1)
         if image := unplaced.pop(number, None):
             pieces.append(text[begin : tag.start()])
-            placed.append(msgspec.structs.replace(image, at=tag.start() - num_removed_chars))
+            placed.append(msgspec.structs.replace(image, offset=tag.start() - num_removed_chars))
             begin = tag.end()
             num_removed_chars += len(tag[0])
     content = "".join((*pieces, text[begin:]))

@@ -51,7 +51,7 @@ class Attachment(MessageImage, frozen=True):
 
 def image_attachment(source: EncodedFile | None, field: str, file_id: object = None) -> Attachment:
     if source is not None and source.text:
-        return Attachment(file=b"", at=0, field=field, source=source)
+        return Attachment(file=b"", offset=0, field=field, source=source)
     if file_id:
         reason = "pxd does not store files, so `file_id` is not supported"
     else:
@@ -69,7 +69,7 @@ def file_attachment(source: EncodedFile | None, field: str) -> Attachment:
 
 
 def refused_attachment(refusal: str, field: str) -> Attachment:
-    return Attachment(file=b"", at=0, field=field, refusal=refusal)
+    return Attachment(file=b"", offset=0, field=field, refusal=refusal)
 
 
 def omit_refused(chat: Chat) -> Chat:
@@ -102,7 +102,7 @@ async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
     messages = []
     for message in omit(chat, reasons):
         images = tuple(
-            MessageImage(files[part.field], part.at, part.field) for part in message.images
+            MessageImage(files[part.field], part.offset, part.field) for part in message.images
         )
         messages.append(replace(message, images=images))
     return tuple(messages)

@@ -57,7 +57,7 @@ def message_of(role: Any, pieces: Iterable[Piece], **message_fields: Any) -> Mes
     after_text = False
     for piece in pieces:
         if isinstance(piece, Attachment):
-            attachments.append(msgspec.structs.replace(piece, at=length))
+            attachments.append(msgspec.structs.replace(piece, offset=length))
             after_text = False
         elif piece:
             if after_text:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from PIL import Image
 
-from pxd.chat.images.image_files import decode_image, image_size
+from pxd.chat.images.image_files import decode_image, read_image_size
 from pxd.chat.images.image_tokens import ImageLayout
 from pxd.models.errors import ModelError
 from pxd.models.gguf.projector import Projector
@@ -27,13 +27,13 @@ class GgufImageProcessor:
         self._projector = Projector(directory)
         self._encode = encode
         text = self._projector.kind.token
-        self._token, *others = encode(text)  # the id that image embeddings replace
-        if others:
+        self._image_token_id, *extra_ids = encode(text)
+        if extra_ids:
             raise ModelError(f"the model has no token {text}; is the mmproj file another model's?")
 
     def estimate(self, file: bytes) -> int:
         """Return how many tokens an image adds to a prompt, from its header alone."""
-        width, height = self._projector.sizes(*image_size(file))[-1]
+        width, height = self._projector.sizes(*read_image_size(file))[-1]
         return len(self._encode(self._projector.text(width, height)))
 
     def lay_out(self, file: bytes) -> ImageLayout:
@@ -44,9 +44,9 @@ class GgufImageProcessor:
         return ImageLayout(
             placeholder=projector.kind.placeholder,
             expansion=zlib.compress(text.encode()),
-            token=self._token,
+            token=self._image_token_id,
             token_text=projector.kind.token,
-            count=len(self._span(text)),
+            count=len(self._encode_image_span(text)),
             # Only M-RoPE needs the grid of tokens. One token covers `side` x `side` pixels.
             rows=height // projector.side if projector.mrope else 0,
             columns=width // projector.side if projector.mrope else 0,
@@ -62,11 +62,13 @@ class GgufImageProcessor:
             # In llama.cpp's order, which decides the rounding.
             image = image.resize((width, image.height), method).resize((width, height), method)
         pixels = ImageArray("uint8", (image.height, image.width, 3), image.tobytes())
-        return ImageInputs(tuple(self._span(projector.text(*image.size))), {"pixels": pixels})
+        return ImageInputs(
+            tuple(self._encode_image_span(projector.text(*image.size))), {"pixels": pixels}
+        )
 
-    def _span(self, text: str) -> list[int]:
+    def _encode_image_span(self, text: str) -> list[int]:
         """Return the tokens of `text` from its first image token through its last."""
         tokens = self._encode(text)
-        start = tokens.index(self._token)
-        end = len(tokens) - tokens[::-1].index(self._token)
+        start = tokens.index(self._image_token_id)
+        end = len(tokens) - tokens[::-1].index(self._image_token_id)
         return tokens[start:end]

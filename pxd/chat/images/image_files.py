@@ -23,7 +23,7 @@ from pxd.chat.images.image_limits import MAX_PIXELS
 from pxd.models.errors import ModelError
 from pxd.units import cdiv
 
-MAX_RATIO = 200
+MAX_ASPECT_RATIO = 200
 """The maximum ratio of the longer side to the shorter, as in Qwen's processors."""
 
 _FORMATS = (
@@ -39,9 +39,9 @@ _PNG_CHANNELS = {0: 1, 2: 3, 3: 1, 4: 2, 6: 4}
 _JPEG_SEGMENT = re.compile(rb"\xff(?P<kind>[\xc0-\xcf\xda-\xfe])(?P<length>..)", re.DOTALL)
 _START_OF_SCAN = b"\xda"
 _END_OF_IMAGE = b"\xff\xd9"
-_LAST_BLOCKS = 4
+_MAX_INCOMPLETE_BLOCKS = 4
 """So many blocks of a JPEG may be incomplete: some cameras lose the last bits."""
-_UPRIGHT = {
+_TRANSPOSE_BY_ORIENTATION = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -53,7 +53,7 @@ _UPRIGHT = {
 """The fix for each EXIF orientation. `ImageOps.exif_transpose` fails if another tag is damaged."""
 
 
-def image_size(file: bytes) -> tuple[int, int]:
+def read_image_size(file: bytes) -> tuple[int, int]:
     """Return width and height from the header alone, before any rotation. Raises `ModelError`."""
     with _open_image(file) as image:
         return image.size
@@ -106,9 +106,9 @@ def _check_size(width: int, height: int) -> None:
     size_text = f"the image has {width} x {height} pixels"
     if width * height > MAX_PIXELS:
         raise ModelError(f"{size_text}, which is {_SCALE_DOWN}")
-    if max(width, height) > MAX_RATIO * min(width, height):
+    if max(width, height) > MAX_ASPECT_RATIO * min(width, height):
         raise ModelError(
-            f"{size_text}, but no side may be over {MAX_RATIO} times the other; crop it"
+            f"{size_text}, but no side may be over {MAX_ASPECT_RATIO} times the other; crop it"
         )
 
 
@@ -150,7 +150,7 @@ def _check_jpeg_complete(jpeg: bytes) -> None:
         return  # Decoding will fail.
     # About 1 kB of arbitrary data, without 0xFF, which would begin a marker.
     longer = jpeg[:end].rstrip(b"\xff") + bytes(range(255)) * 4 + _END_OF_IMAGE
-    if np.count_nonzero(_block_means(jpeg) != _block_means(longer)) > _LAST_BLOCKS:
+    if np.count_nonzero(_block_means(jpeg) != _block_means(longer)) > _MAX_INCOMPLETE_BLOCKS:
         raise EOFError("its lower part is missing")
 
 
@@ -163,7 +163,7 @@ def _block_means(jpeg: bytes) -> np.ndarray:
 
 def _exif_transposition(image: Image.Image) -> Image.Transpose | None:
     try:
-        return _UPRIGHT.get(image.getexif().get(ExifTags.Base.Orientation, 1))
+        return _TRANSPOSE_BY_ORIENTATION.get(image.getexif().get(ExifTags.Base.Orientation, 1))
     except Exception:  # noqa: BLE001 - like any viewer, show an image whose metadata is damaged
         return None
 

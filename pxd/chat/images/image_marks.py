@@ -3,7 +3,7 @@
 Marks are lone surrogates. No client's text has those, since it reaches a worker as UTF-8.
 
 The n-th image of a chat has the n-th mark, so messages can be merged and moved as plain strings. A
-chat template writes the same *placeholder*, such as `<image>`, for every image; `render_images`
+chat template writes the same placeholder, such as `<image>`, for every image; `render_with_images`
 turns those back into marks.
 """
 
@@ -17,18 +17,18 @@ from msgspec.structs import replace
 from pxd.chat.conversation import Message
 from pxd.models.errors import ModelError
 
-MARK = re.compile("([\ud800-\udbff])")  # The group makes `split` keep the marks.
+IMAGE_MARK = re.compile("([\ud800-\udbff])")  # The group makes `split` keep the marks.
 _FIRST_MARK = 0xD800
 _ESCAPED_PLACEHOLDER = "q7typed7placeholder7q"
 """Stands for a placeholder in a client's text while a template runs. No filter changes it."""
 
 
-def number_of(mark: str) -> int:
+def get_image_index(mark: str) -> int:
     """Return the index, among a chat's images, of the image that `mark` stands for."""
     return ord(mark) - _FIRST_MARK
 
 
-def with_marks(chat: Sequence[Message]) -> list[Message]:
+def insert_image_marks(chat: Sequence[Message]) -> list[Message]:
     """Return the chat with marks in its contents instead of `images`."""
     marks = map(chr, count(_FIRST_MARK))
     marked = []
@@ -36,24 +36,24 @@ def with_marks(chat: Sequence[Message]) -> list[Message]:
         pieces = []
         offset = 0
         for image in message.images:
-            pieces += [message.content[offset : image.at], next(marks)]
-            offset = max(offset, image.at)
+            pieces += [message.content[offset : image.offset], next(marks)]
+            offset = max(offset, image.offset)
         pieces.append(message.content[offset:])
         marked.append(replace(message, content="".join(pieces), images=()))
     return marked
 
 
-def as_parts(content: str) -> list[dict[str, str]]:
+def split_into_content_parts(content: str) -> list[dict[str, str]]:
     """Split content with marks into the text and image parts that templates take."""
     parts = [
-        {"type": "image"} if MARK.fullmatch(piece) else {"type": "text", "text": piece}
-        for piece in MARK.split(content)
+        {"type": "image"} if IMAGE_MARK.fullmatch(piece) else {"type": "text", "text": piece}
+        for piece in IMAGE_MARK.split(content)
         if piece
     ]
     return parts or [{"type": "text", "text": ""}]
 
 
-def render_images(
+def render_with_images(
     render: Callable[..., str],
     placeholder: str,
     marks: Sequence[str],

@@ -14,12 +14,12 @@ from contextlib import nullcontext
 from functools import cached_property
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from PIL import Image
 
-from pxd.chat.images.image_files import decode_image, image_size
+from pxd.chat.images.image_files import decode_image, read_image_size
 from pxd.chat.images.image_limits import MAX_PIXELS
 from pxd.chat.images.image_tokens import ImageLayout
 from pxd.models.config import Config, ModelConfig, read_json
@@ -40,8 +40,18 @@ _TEXT_OUTPUTS = {
     "input_ids", "attention_mask", "token_type_ids", "mm_token_type_ids",
     "text_replacement_offsets",
 }  # fmt: skip
-_ONLY_SHAPES = {"resample": Image.Resampling.NEAREST, "do_rescale": False, "do_normalize": False}
+_SKIP_PIXEL_WORK = {
+    "resample": Image.Resampling.NEAREST,
+    "do_rescale": False,
+    "do_normalize": False,
+}
 """Processor options that skip the costly work, for when the pixel values do not matter."""
+
+
+class _ProcessedImage(NamedTuple):
+    layout: ImageLayout
+    token_ids: list[int]  # from the first image token through the last
+    arrays: dict[str, np.ndarray]
 
 
 class ModelImageProcessor:
@@ -56,35 +66,33 @@ class ModelImageProcessor:
             raise ModelError("the model cannot see images")
         path = directory / PROCESSOR_CONFIG
         self._settings = read_json(path) if path.is_file() else {}
-        _check_settings(self._image_settings, has_areas=vision.mrope)
-        _check_settings(self._settings, has_areas=False)
+        _check_settings(self._image_settings, is_size_an_area=vision.mrope)
+        _check_settings(self._settings, is_size_an_area=False)
         self._vision = vision
         self._tokenizer = tokenizer
-        self._token = config.raw.get("image_token_id", config.raw.get("image_token_index"))
-        self._classes = _classes(vision.architecture)
+        self._image_token_id = config.raw.get("image_token_id", config.raw.get("image_token_index"))
+        self._classes = _import_processor_classes(vision.architecture)
 
     def estimate(self, file: bytes) -> int:
         """Estimate how many tokens an image adds to a prompt, from its header alone."""
-        width, height = image_size(file)
+        width, height = read_image_size(file)
         counts = self._processor._get_num_multimodal_tokens(image_sizes=[(height, width)])
         return int(counts.num_image_tokens[0])
 
     def lay_out(self, file: bytes) -> ImageLayout:
         """Return an image's layout. This decodes the whole file, to find any damage early."""
-        layout, _, _ = self._process(file, _ONLY_SHAPES)
-        return layout
+        return self._process(file, _SKIP_PIXEL_WORK).layout
 
     def preprocess(self, file: bytes) -> ImageInputs:
         """Return the tokens of an image's span, and the vision encoder's input arrays."""
-        _, tokens, arrays = self._process(file, {})
-        if not np.isfinite(arrays["pixel_values"]).all():
+        processed = self._process(file, {})
+        if not np.isfinite(processed.arrays["pixel_values"]).all():
             raise ModelError("the model's image_mean or image_std is wrong; pull it again")
-        return ImageInputs(tuple(tokens), {name: ImageArray.of(a) for name, a in arrays.items()})
+        arrays = {name: ImageArray.of(array) for name, array in processed.arrays.items()}
+        return ImageInputs(tuple(processed.token_ids), arrays)
 
-    def _process(
-        self, file: bytes, options: Config
-    ) -> tuple[ImageLayout, list[int], dict[str, np.ndarray]]:
-        """Run the processor. Return the layout, the tokens of the span, and the arrays."""
+    def _process(self, file: bytes, options: Config) -> _ProcessedImage:
+        """Decode an image, run the processor on it, and check the outputs."""
         processor = self._processor
         vision = self._vision
         # Only ever a decoded image: transformers would open a string as a path or a URL.
@@ -108,7 +116,9 @@ class ModelImageProcessor:
         }
         [tokens] = outputs["input_ids"]
         [[replaced]] = outputs["text_replacement_offsets"]
-        token = processor.image_token_ids[0] if self._token is None else self._token
+        token = (
+            processor.image_token_ids[0] if self._image_token_id is None else self._image_token_id
+        )
         positions = [index for index, token_id in enumerate(tokens) if token_id == token]
         tokens = tokens[positions[0] : positions[-1] + 1] if positions else []
         must_be_contiguous = vision.mrope or vision.bidirectional
@@ -135,7 +145,7 @@ class ModelImageProcessor:
             columns=int(columns),
             bidirectional=vision.bidirectional,
         )
-        return layout, tokens, arrays
+        return _ProcessedImage(layout, tokens, arrays)
 
     @cached_property
     def _processor(self) -> Any:
@@ -174,7 +184,7 @@ def _accept_any_class(*_: object) -> None:
     pass
 
 
-def _classes(architecture: str) -> tuple[Any, Any]:
+def _import_processor_classes(architecture: str) -> tuple[Any, Any]:
     """Import the processor and the Pillow image processor, with which all nodes resize alike."""
     from transformers.models.auto.image_processing_auto import IMAGE_PROCESSOR_MAPPING_NAMES
     from transformers.models.auto.processing_auto import PROCESSOR_MAPPING_NAMES
@@ -200,13 +210,13 @@ def _import_class(name: Any, prefix: str) -> Any:
     return getattr(import_module(f"transformers.models.{model}.{prefix}_{model}"), name)
 
 
-def _check_settings(settings: Config, *, has_areas: bool) -> None:
+def _check_settings(settings: Config, *, is_size_an_area: bool) -> None:
     """Raise `ModelError` if a setting that sizes arrays or texts is out of bounds.
 
-    With `has_areas`, `size` counts pixels. Its upper end is harmless, as it only scales down.
+    With `is_size_an_area`, `size` counts pixels. Its maximum is harmless: it only scales down.
     """
     for name, value in settings.items():
-        is_area = name == "min_pixels" or (has_areas and name == "size")
+        is_area = name == "min_pixels" or (is_size_an_area and name == "size")
         if not (is_area or name.endswith(("size", "seq_len", "seq_length"))):
             continue
         if is_area and isinstance(value, dict):

@@ -7,11 +7,11 @@ image's *expansion*: many image tokens, perhaps with separators. After tokenizin
 
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 
-from pxd.chat.images.image_marks import MARK, number_of
+from pxd.chat.images.image_marks import IMAGE_MARK, get_image_index
 from pxd.models.errors import ModelError
 from pxd.wire import Count, ImageDigest, ImageSpan, TokenId
 
@@ -40,6 +40,15 @@ PromptImages = Sequence[tuple[ImageDigest, ImageLayout]]
 """The images of a chat, in order."""
 
 
+class _Segment(NamedTuple):
+    """One image of a prompt, with the text since the previous image."""
+
+    text_before: str
+    expansion: str
+    digest: ImageDigest
+    layout: ImageLayout
+
+
 def expand_images(
     text: str, images: PromptImages, encode: Callable[[str], list[int]]
 ) -> tuple[list[int], tuple[ImageSpan, ...]]:
@@ -48,40 +57,61 @@ def expand_images(
     Raises:
         ModelError: `text` lacks exactly one mark per image, or the tokens do not fit the layouts.
     """
-    # Even pieces are text, and odd pieces are images.
-    pieces = MARK.split(text)
-    order = [number_of(mark) for mark in pieces[1::2]]
-    if sorted(order) != list(range(len(images))):
+    pieces = IMAGE_MARK.split(text)  # [text, mark, text, mark, ..., text]
+    *texts_before, last_text = pieces[::2]
+    image_indices = [get_image_index(mark) for mark in pieces[1::2]]
+    if sorted(image_indices) != list(range(len(images))):
         # Marks are lone surrogates. A JSON escape in a call's arguments can produce a stray one.
         raise ModelError("the arguments of a tool call contain an unpaired surrogate")
-    layouts = [layout for _, layout in images]
-    pieces[1::2] = (zlib.decompress(layouts[number].expansion).decode() for number in order)
-    tokens = encode("".join(pieces))
-    first_layout = layouts[0]  # All layouts have the same image token.
-    positions = [index for index, token in enumerate(tokens) if token == first_layout.token]
-    # The texts between the images may have that token too.
-    counts = [piece.count(first_layout.token_text) for piece in pieces]
-    if sum(counts) != len(positions):
-        raise _mismatch()
+    segments = []
+    for text_before, image_index in zip(texts_before, image_indices, strict=True):
+        digest, layout = images[image_index]
+        expansion = zlib.decompress(layout.expansion).decode()
+        segments.append(_Segment(text_before, expansion, digest, layout))
+    prompt = "".join(segment.text_before + segment.expansion for segment in segments) + last_text
+    tokens = encode(prompt)
+    return tokens, _locate_spans(tokens, segments, last_text)
+
+
+def _locate_spans(
+    tokens: list[int], segments: list[_Segment], last_text: str
+) -> tuple[ImageSpan, ...]:
+    """Find each image in `tokens` by counting image tokens, including any that a user has typed."""
+    # All layouts have the same image token.
+    image_token_id = segments[0].layout.token
+    image_token = segments[0].layout.token_text
+    positions = [index for index, token in enumerate(tokens) if token == image_token_id]
+    num_expected = last_text.count(image_token)
+    for segment in segments:
+        num_expected += segment.text_before.count(image_token)
+        num_expected += segment.expansion.count(image_token)
+    if len(positions) != num_expected:
+        raise _tokenizer_mismatch_error()
+
     spans = []
-    # Go through `positions`: skip those of the text before an image, then take the image's.
     num_seen = 0
-    for number, num_in_text, num_in_image in zip(order, counts[::2], counts[1::2], strict=False):
-        digest, layout = images[number]
-        start = positions[num_seen + num_in_text]
-        num_seen += num_in_text + num_in_image
+    for segment in segments:
+        layout = segment.layout
+        num_seen += segment.text_before.count(image_token)
+        start = positions[num_seen]
+        num_seen += segment.expansion.count(image_token)
         end = positions[num_seen - 1] + 1
         if end - start != layout.count:
-            raise _mismatch()
+            raise _tokenizer_mismatch_error()
         spans.append(
             ImageSpan(
-                start, layout.count, digest, layout.rows, layout.columns, layout.bidirectional
+                start,
+                layout.count,
+                segment.digest,
+                layout.rows,
+                layout.columns,
+                layout.bidirectional,
             )
         )
-    return tokens, tuple(spans)
+    return tuple(spans)
 
 
-def _mismatch() -> ModelError:
+def _tokenizer_mismatch_error() -> ModelError:
     return ModelError(
         "the model's tokenizer lacks the tokens that its processor writes for images; fetch "
         "tokenizer.json and tokenizer_config.json again"

@@ -20,10 +20,15 @@ from llguidance import LLTokenizer
 
 from pxd.chat.conversation import Constraint, Message, TextPair, Tool
 from pxd.chat.embedding_inputs import InputTokens
-from pxd.chat.grammars import ToolConstraint, trial_table, try_grammar, write_grammar
+from pxd.chat.grammars import (
+    ToolConstraint,
+    build_trial_token_table,
+    time_grammar_compilation,
+    write_grammar,
+)
 from pxd.chat.images.image_tokens import ImageLayout, PromptImages
 from pxd.chat.probes import ProbePrompts
-from pxd.chat.schemas import violation
+from pxd.chat.schemas import find_schema_violation
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
 from pxd.models.config import ModelConfig
@@ -45,16 +50,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("pxd.chat.chat_worker")
 
-LIMITS = Limits(header=128 << 20, body=0)
+FRAME_LIMITS = Limits(header=128 << 20, body=0)
 """A request of 16 MiB can grow to a few times that size here, and large vocabularies take several
 MiB."""
 
-REASON_CHARACTERS = 2000
+MAX_ERROR_CHARS = 2000
 
 
 # Limits on CPU time, for loading the tokenizer and for encoding a chat.
-LOAD_S = 60
-CHAT_S = 10
+LOAD_CPU_LIMIT_S = 60
+CHAT_CPU_LIMIT_S = 10
 
 
 class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
@@ -67,14 +72,14 @@ class LoadTokenizer(msgspec.Struct, frozen=True, tag="load"):
 class Encode(msgspec.Struct, frozen=True, tag="encode"):
     """Asks for `ChatTokenizer.encode_chat`, or for `encode_text` if `prompt` is a string.
 
-    With `count`, the reply is only the number of tokens. Images come without their files.
+    With `is_count_only`, the reply is only the number of tokens. Images come without their files.
     """
 
     prompt: tuple[Message, ...] | str
     options: dict[str, Any]
     max_tokens: int
     tools: tuple[Tool, ...] = ()
-    count: bool = False
+    is_count_only: bool = False
     images: PromptImages = ()
 
 
@@ -106,12 +111,12 @@ class WriteGrammar(msgspec.Struct, frozen=True, tag="write-grammar"):
 
     constraint: Constraint | None
     calls: ToolConstraint | None
-    thinks: bool  # The prompt ends inside the reasoning.
-    chat: bool  # False for a plain text completion.
+    starts_in_reasoning: bool
+    is_chat: bool  # False for a plain text completion.
 
 
 class Validate(msgspec.Struct, frozen=True, tag="validate"):
-    """See `pxd.chat.schemas.violation`."""
+    """See `pxd.chat.schemas.find_schema_violation`."""
 
     schema: str
     text: str
@@ -121,20 +126,23 @@ class ReadProbes(msgspec.Struct, frozen=True, tag="read-probes"):
     pass
 
 
+# The replies of workers.
+
+
 class TokenizerLoaded(msgspec.Struct, frozen=True, tag="loaded"):
     vocabulary: Vocabulary
 
 
-class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
+class EncodeReply(msgspec.Struct, frozen=True, tag="encoded"):
     tokens: list[int]
     images: ImageSpans = ()
 
 
-class LaidOut(msgspec.Struct, frozen=True, tag="laid-out"):
+class LayoutReply(msgspec.Struct, frozen=True, tag="laid-out"):
     layout: ImageLayout
 
 
-class Preprocessed(msgspec.Struct, frozen=True, tag="preprocessed"):
+class PreprocessReply(msgspec.Struct, frozen=True, tag="preprocessed"):
     inputs: ImageInputs
 
 
@@ -144,15 +152,15 @@ class CompiledGrammar(msgspec.Struct, frozen=True, tag="written"):
     """The CPU time that building the grammar's matcher took."""
 
 
-class Counted(msgspec.Struct, frozen=True, tag="counted"):
+class CountReply(msgspec.Struct, frozen=True, tag="counted"):
     tokens: int
 
 
-class Valid(msgspec.Struct, frozen=True, tag="valid"):
+class ValidReply(msgspec.Struct, frozen=True, tag="valid"):
     pass
 
 
-class Probed(msgspec.Struct, frozen=True, tag="probed"):
+class ProbesReply(msgspec.Struct, frozen=True, tag="probed"):
     probes: ProbePrompts
 
 
@@ -162,21 +170,21 @@ class TooLong(msgspec.Struct, frozen=True, tag="too-long"):
 
 class JobRefused(msgspec.Struct, frozen=True, tag="refused"):
     reason: str
-    options: bool = False
+    is_option_error: bool = False
     """Whether the request's template options are at fault."""
 
 
 Command = Encode | EncodeInput | EncodeInfill | WriteGrammar | Validate | ReadProbes | ReadImage
 JobResult = (
     TokenizerLoaded
-    | Encoded
+    | EncodeReply
     | InputTokens
-    | Counted
-    | LaidOut
-    | Preprocessed
+    | CountReply
+    | LayoutReply
+    | PreprocessReply
     | CompiledGrammar
-    | Valid
-    | Probed
+    | ValidReply
+    | ProbesReply
     | TooLong
     | JobRefused
 )
@@ -191,11 +199,11 @@ class Job(msgspec.Struct, frozen=True):
 reply_decoder: msgspec.msgpack.Decoder[JobResult] = msgspec.msgpack.Decoder(JobResult)
 
 
-def _error_reply(error: Exception) -> JobResult:
+def _build_error_reply(error: Exception) -> JobResult:
     if isinstance(error, PromptTooLong):
         return TooLong(error.tokens)
     # Replace lone surrogates, which cannot be sent as UTF-8.
-    reason = str(error)[:REASON_CHARACTERS].encode(errors="replace").decode()
+    reason = str(error)[:MAX_ERROR_CHARS].encode(errors="replace").decode()
     if isinstance(error, ModelError):
         return JobRefused(reason, isinstance(error, OptionRefused))
     log.error("a job failed", exc_info=error)
@@ -206,7 +214,7 @@ class TokenizerWorker:
     """Loads a tokenizer in the fork server. Each forked worker then runs `work`."""
 
     def __init__(self, load: LoadTokenizer) -> None:
-        limit_cpu_time(LOAD_S)
+        limit_cpu_time(LOAD_CPU_LIMIT_S)
         if not load.run_code:
             confine(model_paths(Path(load.path)))  # Enter the sandbox.
         self.tokenizer = ChatTokenizer.load(Path(load.path), run_code=load.run_code)
@@ -216,18 +224,18 @@ class TokenizerWorker:
             with suppress(Exception):
                 _ = self._image_processor
         # Compile the template once for all workers. If it is broken, each job reports that.
-        limit_cpu_time(CHAT_S)
+        limit_cpu_time(CHAT_CPU_LIMIT_S)
         _ = self.tokenizer.vocabulary
 
     def work(self, connection: socket.socket) -> None:
-        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), LIMITS)
+        frames = FrameSocket(connection, msgspec.msgpack.Decoder(Job), FRAME_LIMITS)
         while True:
             job, _ = frames.receive()
             set_cpu_time_alarm(job.seconds + 2)  # a fallback, 2 s after the daemon's own limit
             try:
                 reply = self._execute(job.command)
             except Exception as error:  # noqa: BLE001 - whatever a model or a chat contains
-                reply = _error_reply(error)
+                reply = _build_error_reply(error)
             frames.send(reply)
 
     @cached_property
@@ -236,47 +244,50 @@ class TokenizerWorker:
 
     def _read_image(self, command: ReadImage) -> JobResult:
         if command.task == "estimate":
-            return Counted(self._image_processor.estimate(command.file))
+            return CountReply(self._image_processor.estimate(command.file))
         if command.task == "lay_out":
-            return LaidOut(self._image_processor.lay_out(command.file))
-        return Preprocessed(self._image_processor.preprocess(command.file))
+            return LayoutReply(self._image_processor.lay_out(command.file))
+        return PreprocessReply(self._image_processor.preprocess(command.file))
 
     @cached_property
-    def _table(self) -> LLTokenizer:
+    def _trial_token_table(self) -> LLTokenizer:
         """The small token table on which new grammars are tested."""
-        return trial_table(self.tokenizer.vocabulary)
+        return build_trial_token_table(self.tokenizer.vocabulary)
 
     def _execute(self, command: Command) -> JobResult:
         if isinstance(command, ReadImage):
             return self._read_image(command)
         if isinstance(command, ReadProbes):
-            return Probed(self.tokenizer.probes())
+            return ProbesReply(self.tokenizer.probes())
         if isinstance(command, EncodeInput):
             return self.tokenizer.encode_input(
                 command.text, command.max_tokens, truncate=command.truncate
             )
         if isinstance(command, Validate):
-            reason = violation(command.schema, command.text)
-            return JobRefused(reason[:REASON_CHARACTERS]) if reason else Valid()
+            reason = find_schema_violation(command.schema, command.text)
+            return JobRefused(reason[:MAX_ERROR_CHARS]) if reason else ValidReply()
         if isinstance(command, EncodeInfill):
             tokens = self.tokenizer.encode_infill(
                 command.prefix, command.suffix, command.max_tokens
             )
-            return Encoded(tokens)
+            return EncodeReply(tokens)
         if isinstance(command, WriteGrammar):
             return self._write_grammar(command)
         return self._encode_prompt(command)
 
     def _write_grammar(self, command: WriteGrammar) -> CompiledGrammar:
         vocabulary = self.tokenizer.vocabulary
-        if not command.chat:
-            vocabulary = vocabulary.without_chat()
+        if not command.is_chat:
+            vocabulary = vocabulary.for_text_completion()
         grammar = write_grammar(
-            vocabulary, command.constraint, command.calls, thinks=command.thinks
+            vocabulary,
+            command.constraint,
+            command.calls,
+            starts_in_reasoning=command.starts_in_reasoning,
         )
-        return CompiledGrammar(grammar, try_grammar(self._table, grammar))
+        return CompiledGrammar(grammar, time_grammar_compilation(self._trial_token_table, grammar))
 
-    def _encode_prompt(self, command: Encode) -> Counted | Encoded:
+    def _encode_prompt(self, command: Encode) -> CountReply | EncodeReply:
         prompt = command.prompt
         max_tokens = command.max_tokens
         spans: ImageSpans = ()
@@ -288,7 +299,7 @@ class TokenizerWorker:
             )
         else:
             tokens = self.tokenizer.encode_chat(prompt, command.options, max_tokens, command.tools)
-        return Counted(len(tokens)) if command.count else Encoded(tokens, spans)
+        return CountReply(len(tokens)) if command.is_count_only else EncodeReply(tokens, spans)
 
 
 def _import_tokenizers() -> None:
@@ -309,7 +320,7 @@ def main(descriptor: int) -> None:
     cache_transformers_index()
     connection = socket.socket(fileno=descriptor)
     exit_with_parent(connection)
-    frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), LIMITS)
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(LoadTokenizer), FRAME_LIMITS)
     with suppress(EOFError, ConnectionError):
         if not frames.wait(0):  # No model has been named yet.
             _import_tokenizers()
@@ -317,7 +328,7 @@ def main(descriptor: int) -> None:
         try:
             worker = TokenizerWorker(load)
         except Exception as error:  # noqa: BLE001 - whatever a model contains
-            frames.send(_error_reply(error))
+            frames.send(_build_error_reply(error))
             return
         frames.send(TokenizerLoaded(worker.tokenizer.vocabulary))
         memory.release()

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 import msgspec
 
 from pxd.chat.reasoning import THINK, ReasoningMarkers, ReasoningParser
-from pxd.chat.tools.tool_formats import GENERIC, ToolCallFormat
+from pxd.chat.tools.tool_formats import GENERIC_FORMAT, ToolCallFormat
 from pxd.models.config import RequestDefaults
 from pxd.models.pooling import EmbeddingConfig
 
-_LAST_TOKENS = 64
+_MAX_MARKER_TOKENS = 64
 """How many tokens at the end of a prompt can hold the longest reasoning marker."""
 
 
@@ -25,7 +25,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
 
     Attributes:
         pieces: The bytes that each token id adds to a text, or None for an unused id.
-        drops_space: Whether a leading space is removed from the output.
+        strips_leading_space: Whether a leading space is removed from the output.
         markers: The texts around the model's reasoning; None if it does not reason.
         eos: The ids that end the output.
         stops: The strings that end the output of a chat.
@@ -33,9 +33,9 @@ class Vocabulary(msgspec.Struct, frozen=True):
     """
 
     pieces: list[bytes | None]
-    drops_space: bool = False
+    strips_leading_space: bool = False
     markers: ReasoningMarkers | None = None
-    tool_format: ToolCallFormat = GENERIC
+    tool_format: ToolCallFormat = GENERIC_FORMAT
     eos: tuple[int, ...] = ()
     stops: tuple[str, ...] = ()
     control: tuple[int, ...] = ()
@@ -50,7 +50,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     infill_eos: tuple[int, ...] = ()
     """The ids that end a fill-in-the-middle completion; empty if the model cannot fill in."""
     has_chat_template: bool = True
-    knows_effort: bool = False
+    supports_reasoning_effort: bool = False
     """Whether the chat template reads `reasoning_effort`."""
     end_of_reasoning: tuple[int, ...] = ()
     """The ids of the marker that ends reasoning."""
@@ -63,7 +63,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
         harmony = [token for token in self.control if self.piece(token) == b"<|end|>"]
         return (*self.eos, *harmony)
 
-    def knows(self, token: int) -> bool:
+    def has_token(self, token: int) -> bool:
         """Whether an id is in use."""
         return token < len(self.pieces) and self.pieces[token] is not None
 
@@ -75,14 +75,18 @@ class Vocabulary(msgspec.Struct, frozen=True):
 
     def reasoning_parser(self, prompt: Sequence[int]) -> ReasoningParser:
         """Make a parser for the completion of `prompt`, which may end inside the reasoning."""
-        return ReasoningParser(self.markers, begun=self.ends_in_reasoning(prompt))
+        return ReasoningParser(self.markers, starts_in_reasoning=self.ends_in_reasoning(prompt))
 
     def ends_in_reasoning(self, prompt: Sequence[int]) -> bool:
         """Whether a prompt ends inside the reasoning."""
         if self.markers is None:
             return False
         # Only the very end counts, because clients may write markers into their messages.
-        end = b"".join(map(self.piece, prompt[-_LAST_TOKENS:])).decode(errors="replace").rstrip()
+        end = (
+            b"".join(map(self.piece, prompt[-_MAX_MARKER_TOKENS:]))
+            .decode(errors="replace")
+            .rstrip()
+        )
         return end.endswith(self.markers.begin)
 
     def detokenizer(self) -> "Detokenizer":
@@ -96,10 +100,10 @@ class Vocabulary(msgspec.Struct, frozen=True):
         """
         return msgspec.structs.replace(self, markers=self.markers or THINK)
 
-    def without_chat(self) -> "Vocabulary":
+    def for_text_completion(self) -> "Vocabulary":
         """Return a copy for plain text completions, which keeps every character of the output."""
         return msgspec.structs.replace(
-            self, drops_space=False, markers=None, stops=(), tool_format=GENERIC
+            self, strips_leading_space=False, markers=None, stops=(), tool_format=GENERIC_FORMAT
         )
 
 
@@ -108,11 +112,11 @@ class Detokenizer:
 
     def __init__(self, vocabulary: Vocabulary) -> None:
         self._piece = vocabulary.piece
-        self._drops_space = vocabulary.drops_space
+        self._should_strip_space = vocabulary.strips_leading_space
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     @property
-    def is_in_character(self) -> bool:
+    def has_partial_character(self) -> bool:
         """Whether the ids so far end with an unfinished character."""
         pending_bytes, _ = self._decoder.getstate()
         return bool(pending_bytes)
@@ -120,9 +124,9 @@ class Detokenizer:
     def add(self, ids: Sequence[int]) -> str:
         """Return the text that is now certain; empty while a character is unfinished."""
         data = b"".join(map(self._piece, ids))
-        if data and self._drops_space:
+        if data and self._should_strip_space:
             data = data.removeprefix(b" ")
-            self._drops_space = False  # only at the start of the output
+            self._should_strip_space = False  # only at the start of the output
         return self._decoder.decode(data)
 
     def finish(self) -> str:

@@ -39,13 +39,13 @@ from pxd.models.template_files import TOKENIZER_CONFIG
 _TOKEN_TYPE_CONTROL = 3
 
 # Groups of pre-tokenizers, by their names in `tokenizer.ggml.pre`.
-_PLAIN_SPLIT = ("gpt-2", "gpt2", "modern-bert", "roberta-bpe")
-_WHOLE_WORDS = (
+_GPT2_STYLE = ("gpt-2", "gpt2", "modern-bert", "roberta-bpe")
+_LLAMA3_STYLE = (
     *("llama3", "llama-v3", "llama-bpe", "falcon3", "falcon-h1", "pixtral", "midm-2.0", "lfm2"),
     *("jina-v5-nano", "tekken"),
 )
 """Tokenizers that look for a word as a whole before merging parts, and put BOS first."""
-_DIGITS_APART = ("smollm", "starcoder", "refact", "command-r")
+_SPLITS_DIGITS = ("smollm", "starcoder", "refact", "command-r")
 _GLM = ("glm4", "glm5")
 """They split and look for whole words as Llama 3 does, but put no BOS first."""
 _DEEPSEEK_SPLITS = (
@@ -130,7 +130,7 @@ def _build_tokenizer(
 
 def _text_post_processor(metadata: Config) -> TemplateProcessing:
     """Return the step that adds BOS and EOS to a text, if the model wants them."""
-    adds_bos_by_default = metadata["model"] == "llama" or metadata.get("pre") in _WHOLE_WORDS
+    adds_bos_by_default = metadata["model"] == "llama" or metadata.get("pre") in _LLAMA3_STYLE
     adds_bos = metadata.get("add_bos_token", adds_bos_by_default) or metadata["model"] == "gemma4"
     template = ["$A"]  # $A stands for the text.
     special_tokens = []
@@ -160,9 +160,9 @@ def _build_byte_level(metadata: Config) -> Tokenizer | None:
     no `<|endoftext|>`, and knows neither splitting digits nor `ignore_merges`."""
     pre = metadata.get("pre")
     split = GGUF_PRE_TOKENIZER_SPLITS.get("llama3" if pre in _GLM else pre)
-    if pre in _DIGITS_APART:
+    if pre in _SPLITS_DIGITS:
         steps = [Digits(True), ByteLevel(add_prefix_space=False)]
-    elif pre in _PLAIN_SPLIT:
+    elif pre in _GPT2_STYLE:
         steps = [ByteLevel(add_prefix_space=False)]
     elif split or pre == "deepseek-v3":
         patterns = [split] if split else _DEEPSEEK_SPLITS
@@ -171,12 +171,13 @@ def _build_byte_level(metadata: Config) -> Tokenizer | None:
     else:
         return None
     vocabulary = {token: index for index, token in enumerate(metadata["tokens"])}
-    pairs = (merge.partition(" ")[::2] for merge in metadata["merges"])  # "a b" -> ("a", "b")
-    # Like llama.cpp, this ignores merges that lead to no token.
-    merges = [
-        (a, b) for a, b in pairs if a in vocabulary and b in vocabulary and a + b in vocabulary
-    ]
-    whole_words = pre in (*_WHOLE_WORDS, *_GLM)
+    merges = []
+    for merge in metadata["merges"]:
+        left, _, right = merge.partition(" ")
+        # Like llama.cpp, ignore merges that lead to no token.
+        if left in vocabulary and right in vocabulary and left + right in vocabulary:
+            merges.append((left, right))
+    whole_words = pre in (*_LLAMA3_STYLE, *_GLM)
     tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=whole_words))
     tokenizer.pre_tokenizer = Sequence(steps)
     tokenizer.decoder = decoders.ByteLevel()
@@ -188,8 +189,8 @@ def _build_byte_level(metadata: Config) -> Tokenizer | None:
 def _build_sentence_piece(architecture: str, metadata: Config) -> Tokenizer | None:
     kind = metadata["model"]
     is_gemma = architecture.startswith("gemma")
-    # Gemma's builder adds no leading space, and the other one does.
-    prefix_differs = metadata.get("add_space_prefix", True) == is_gemma
+    builder_adds_space = not is_gemma
+    prefix_differs = metadata.get("add_space_prefix", True) != builder_adds_space
     if kind == "llama" and (architecture == "phi3" or prefix_differs):
         return None  # The model treats spaces unlike the builder.
     # Phi-3's builder is also right for Llama, whose own loses one of the spaces that begin a text.

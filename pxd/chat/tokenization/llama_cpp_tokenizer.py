@@ -14,7 +14,7 @@ from transformers import AddedToken, PreTrainedTokenizer
 from pxd.models.errors import ModelError
 
 _llama: Any = llama_cpp
-_ERROR = 4  # GGML_LOG_LEVEL_ERROR
+_LOG_LEVEL_ERROR = 4  # GGML_LOG_LEVEL_ERROR
 
 
 class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
@@ -29,15 +29,15 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
             raise ModelError("it has no tokenizer")
         self._names = tokens
         self._ids = {name: token for token, name in enumerate(tokens)}
-        self.pieces = [self._piece(token) for token in range(len(tokens))]
-        """The bytes that each token id adds to a text. `token_pieces.pieces_of` looks for this."""
+        self.pieces = [self._read_token_bytes(token) for token in range(len(tokens))]
+        """The bytes of each token id. `token_pieces.build_piece_table` reads it."""
         # A sample shows which special tokens llama.cpp puts around a text.
         plain = self._encode("a")
         with_special = self._encode("a", add_special=True)
         start = with_special.index(plain[0]) if plain else len(with_special)
         self._prefix_ids = with_special[:start]
         self._suffix_ids = with_special[start + len(plain) :]
-        self._adds_space = self._text(plain).startswith(" ")
+        self._adds_space = self._join_pieces(plain).startswith(" ")
         super().__init__(added_tokens_decoder=added)  # last, since it calls the methods below
 
     @property
@@ -57,7 +57,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
         return self._prefix_ids + token_ids_0 + self._suffix_ids + second
 
     def convert_tokens_to_string(self, tokens: list[str]) -> str:
-        text = self._text([self._ids[name] for name in tokens])
+        text = self._join_pieces([self._ids[name] for name in tokens])
         return text.removeprefix(" ") if self._adds_space else text
 
     def _convert_token_to_id(self, token: str) -> int | None:
@@ -66,7 +66,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
     def _convert_id_to_token(self, index: int) -> str:
         return self._names[index]
 
-    def _text(self, tokens: list[int]) -> str:
+    def _join_pieces(self, tokens: list[int]) -> str:
         return b"".join(self.pieces[token] for token in tokens).decode(errors="replace")
 
     def _encode(self, text: str, *, add_special: bool = False) -> list[int]:
@@ -82,7 +82,7 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
                 return list(tokens[:count])
             capacity = -count  # A negative result is the capacity that llama.cpp needs.
 
-    def _piece(self, token: int) -> bytes:
+    def _read_token_bytes(self, token: int) -> bytes:
         capacity = 64
         while True:
             piece = ctypes.create_string_buffer(capacity)
@@ -98,7 +98,7 @@ def _load_vocab_only(file: Path) -> int:
     errors: list[str] = []
 
     def collect_error(level: int, text: bytes, _: object) -> None:
-        if level == _ERROR:
+        if level == _LOG_LEVEL_ERROR:
             errors.append(text.decode(errors="replace").strip())
 
     parameters = _llama.llama_model_default_params()

@@ -14,7 +14,7 @@ _BYTE_TOKEN = re.compile(r"<0x([0-9A-F]{2})>")
 _SPACE = "\N{LOWER ONE EIGHTH BLOCK}"  # how SentencePiece writes a space
 
 
-def _bytes_of_characters() -> dict[str, int]:
+def _build_byte_level_alphabet() -> dict[str, int]:
     """GPT-2's alphabet: printable bytes stand for themselves, the others follow from U+0100."""
     printed = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
     hidden = [byte for byte in range(256) if byte not in printed]
@@ -23,10 +23,10 @@ def _bytes_of_characters() -> dict[str, int]:
     }
 
 
-_BYTE_OF_CHARACTER = _bytes_of_characters()
+_BYTE_OF_CHARACTER = _build_byte_level_alphabet()
 
 
-def pieces_of(tokenizer: Any) -> list[bytes | None]:
+def build_piece_table(tokenizer: Any) -> list[bytes | None]:
     """Return the bytes that each token id adds in the middle of a text; None for an unused id."""
     if pieces_from_llama_cpp := getattr(tokenizer, "pieces", None):
         return list(pieces_from_llama_cpp)
@@ -59,13 +59,17 @@ def pieces_of(tokenizer: Any) -> list[bytes | None]:
 
 def _decode_after_word(tokenizer: Any, names: dict[int, str], tokens: list[int]) -> Iterator[str]:
     """Return what each token adds after a word: some decoders treat a first token differently."""
-    word = next((token for token in tokens if names[token].isalpha()), None)
-    begin = [] if word is None else [word]
-    before, *texts = decode_each(tokenizer, [begin, *([*begin, token] for token in tokens)])
-    return (text.removeprefix(before) for text in texts)
+    context_ids = []
+    for token in tokens:
+        if names[token].isalpha():
+            context_ids = [token]
+            break
+    sequences = [[*context_ids, token] for token in tokens]
+    context_text, *texts = decode_batch(tokenizer, [context_ids, *sequences])
+    return (text.removeprefix(context_text) for text in texts)
 
 
-def decode_each(tokenizer: Any, texts: list[list[int]]) -> list[str]:
+def decode_batch(tokenizer: Any, texts: list[list[int]]) -> list[str]:
     """Decode each list of token ids, and keep special tokens."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is not None:

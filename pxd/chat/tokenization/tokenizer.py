@@ -24,21 +24,21 @@ from pxd.chat.embedding_inputs import (
     InputTokens,
     encode_input,
 )
-from pxd.chat.images.image_marks import MARK, with_marks
+from pxd.chat.images.image_marks import IMAGE_MARK, insert_image_marks
 from pxd.chat.images.image_tokens import PromptImages, expand_images
 from pxd.chat.infill import InfillEncoder
-from pxd.chat.probes import ProbePrompts, probes_of
-from pxd.chat.reasoning import THINK, WRAP_UP, markers_of
+from pxd.chat.probes import ProbePrompts, build_probe_prompts
+from pxd.chat.reasoning import THINK, WRAP_UP_SENTENCE, detect_reasoning_markers
+from pxd.chat.template_renderer import Render
 from pxd.chat.templates import (
     PLAIN_STOPS,
     ChatTemplate,
-    Render,
-    plain_template,
-    python_template,
+    load_python_template,
+    render_plain_dialogue,
 )
 from pxd.chat.tokenization.detokenizer import Vocabulary
-from pxd.chat.tokenization.token_pieces import decode_each, pieces_of
-from pxd.chat.tokenization.tokenizer_settings import safe_options
+from pxd.chat.tokenization.token_pieces import build_piece_table, decode_batch
+from pxd.chat.tokenization.tokenizer_settings import build_safe_load_options
 from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf
@@ -76,7 +76,7 @@ def check_tokenizer(path: Path) -> None:
         )
 
 
-def has_code(path: Path) -> bool:
+def has_remote_code(path: Path) -> bool:
     """Whether a model has remote code for its tokenizer. Raises `ModelError`."""
     config = path / "tokenizer_config.json"
     auto_map = read_json(config).get("auto_map") if config.is_file() else None
@@ -124,32 +124,35 @@ class ChatTokenizer:
             infill: The template for fill-in-the-middle, if the model has one.
             image_template: The template for chats with images, if it is a different one.
         """
-        self._image_source = image_template
+        self._image_template_source = image_template
         self._tokenizer = tokenizer
         self._modelfile = modelfile or Modelfile()
-        self._is_plain = render is None and not tokenizer.chat_template
-        self._render = plain_template if self._is_plain else render  # None for Jinja
-        pieces = pieces_of(tokenizer)
+        self._lacks_template = render is None and not tokenizer.chat_template
+        self._python_template = (
+            render_plain_dialogue if self._lacks_template else render
+        )  # None for Jinja
+        pieces = build_piece_table(tokenizer)
         added = tokenizer.added_tokens_decoder
         # Test whether the tokenizer drops the space at the start of a decoded text.
-        [decoded] = decode_each(tokenizer, [[_find_token_with_space(pieces)]])
+        [decoded] = decode_batch(tokenizer, [[_find_token_with_space(pieces)]])
         vocabulary = Vocabulary(
             pieces=pieces,
-            drops_space=self._is_plain or not decoded.startswith(" "),
-            markers=markers_of(tokenizer),
+            strips_leading_space=self._lacks_template or not decoded.startswith(" "),
+            markers=detect_reasoning_markers(tokenizer),
             eos=eos,
-            stops=PLAIN_STOPS if self._is_plain else (),
+            stops=PLAIN_STOPS if self._lacks_template else (),
             control=tuple(token for token, entry in added.items() if entry.special),
             embedding=embedding or EmbeddingConfig(),
-            has_chat_template=not self._is_plain or self._modelfile.has_template,
-            knows_effort=render is None and "reasoning_effort" in str(tokenizer.chat_template),
-            wrap_up=tuple(self._encode(WRAP_UP, MAX_TOKENS)),
+            has_chat_template=not self._lacks_template or self._modelfile.has_template,
+            supports_reasoning_effort=render is None
+            and "reasoning_effort" in str(tokenizer.chat_template),
+            wrap_up=tuple(self._encode(WRAP_UP_SENTENCE, MAX_TOKENS)),
         )
         if config is not None:
-            vocabulary = _with_request_defaults(vocabulary, config)
+            vocabulary = _apply_request_defaults(vocabulary, config)
         self._infill = InfillEncoder(tokenizer, infill, vocabulary.piece) if infill else None
         if self._infill:
-            infill_eos = tuple(dict.fromkeys((*eos, *self._infill.ends)))
+            infill_eos = tuple(dict.fromkeys((*eos, *self._infill.stop_token_ids)))
             vocabulary = msgspec.structs.replace(vocabulary, infill_eos=infill_eos)
         self.base_vocabulary = vocabulary
 
@@ -178,7 +181,7 @@ class ChatTokenizer:
         eos = list(config.eos)
         if isinstance(tokenizer.eos_token_id, int):
             eos.append(tokenizer.eos_token_id)
-        render = python_template(tokenizer.init_kwargs.get("chat_template_type"))
+        render = load_python_template(tokenizer.init_kwargs.get("chat_template_type"))
         embedding = read_embedding(path)
         # Some tokenizers add FIM tokens for which their models have no embeddings.
         added = tokenizer.added_tokens_decoder
@@ -208,7 +211,7 @@ class ChatTokenizer:
         """Return prompts to test the model with. Raises `ModelError` if chats cannot be encoded."""
         if self.base_vocabulary.embedding.encoder:
             return ProbePrompts((), ())
-        return probes_of(self._tokenizer, self._encode_chat)
+        return build_probe_prompts(self._tokenizer, self._encode_chat)
 
     def encode_input(self, text: str | TextPair, max_tokens: int, *, truncate: bool) -> InputTokens:
         """Tokenize a text to embed, or a pair to rerank. Raises `ModelError`."""
@@ -236,7 +239,7 @@ class ChatTokenizer:
             PromptTooLong: The prompt has more than `max_tokens` tokens.
             ModelError: The template refuses the messages.
         """
-        if self._is_plain and self._modelfile.has_template:
+        if self._lacks_template and self._modelfile.has_template:
             raise ModelError(
                 "this model's only chat template is the TEMPLATE of its Modelfile, which pxd does "
                 "not run; send a raw prompt, or pull a GGUF file that has a Jinja chat template"
@@ -250,8 +253,8 @@ class ChatTokenizer:
         max_tokens: int = MAX_TOKENS,
         tools: Sequence[Tool] = (),
     ) -> list[int]:
-        text = self._write(self._template, messages, options or {}, tools)
-        if self._is_plain:
+        text = self._render_prompt(self._template, messages, options or {}, tools)
+        if self._lacks_template:
             return self.encode_text(text, max_tokens)
         # Templates write special tokens at the beginning themselves.
         return self._encode(text, max_tokens)
@@ -265,15 +268,19 @@ class ChatTokenizer:
         tools: Sequence[Tool] = (),
     ) -> tuple[list[int], tuple[ImageSpan, ...]]:
         """Like `encode_chat`, for messages with at least one image; also returns the spans."""
-        if self._is_plain or self._render is not None:
+        if self._lacks_template or self._python_template is not None:
             raise ModelError(
                 "images need the Jinja chat template of the original model; put its "
                 "chat_template.jinja beside config.json, and use no other template"
             )
-        template = self._image_template
         _, first_layout = images[0]
-        template.placeholder = first_layout.placeholder
-        text = self._write(template, with_marks(messages), options, tools)
+        text = self._render_prompt(
+            self._image_template,
+            insert_image_marks(messages),
+            options,
+            tools,
+            first_layout.placeholder,
+        )
         return expand_images(text, images, partial(self._encode, max_tokens=max_tokens))
 
     def image_processor(self, path: Path) -> "ModelImageProcessor | GgufImageProcessor":
@@ -286,12 +293,13 @@ class ChatTokenizer:
             return GgufImageProcessor(path, partial(self._encode, max_tokens=MAX_TOKENS))
         return ModelImageProcessor(path, self._tokenizer)
 
-    def _write(
+    def _render_prompt(
         self,
         template: ChatTemplate,
         messages: Sequence[Message],
         options: Mapping[str, Any],
         tools: Sequence[Tool],
+        image_placeholder: str = "",
     ) -> str:
         """Render the prompt's text, and turn the template's exceptions into `ModelError`s."""
         response_prefix = ""
@@ -300,7 +308,7 @@ class ChatTokenizer:
             # The model is to continue this message, so append its text to the rendered prompt.
             *messages, last = messages
             response_prefix = last.content
-            if MARK.search(response_prefix):
+            if IMAGE_MARK.search(response_prefix):
                 raise ModelError(
                     "the model continues the last message, which is the assistant's, so that "
                     "cannot have images; put them in a user message"
@@ -310,7 +318,8 @@ class ChatTokenizer:
         from jinja2 import TemplateError
 
         try:
-            text = template.write(_with_modelfile(self._modelfile, messages), options, tools)
+            chat = _prepend_modelfile_messages(self._modelfile, messages)
+            text = template.write(chat, options, tools, image_placeholder)
         except ModelError:
             raise
         except Exception as error:
@@ -331,13 +340,13 @@ class ChatTokenizer:
             return text
         if text.rstrip().endswith(markers.begin):
             # This template opens the reasoning whatever the options say.
-            return text + markers.end + (markers.after or "\n\n")
+            return text + markers.end + (markers.content_begin_after_reasoning or "\n\n")
         # End with the marker that opens content, if the model has one, exactly once.
-        return text.removesuffix(markers.plain) + markers.plain
+        return text.removesuffix(markers.content_begin) + markers.content_begin
 
     def encode_text(self, text: str, max_tokens: int = MAX_TOKENS) -> list[int]:
         """Tokenize a raw prompt, with BOS if the model uses it. Raises `PromptTooLong`."""
-        ids = self._encode(text, max_tokens, special=True)
+        ids = self._encode(text, max_tokens, add_special_tokens=True)
         eos_id = self._tokenizer.eos_token_id
         # Some tokenizers append an end-of-text token.
         has_added_eos = (
@@ -359,11 +368,13 @@ class ChatTokenizer:
                 raise PromptTooLong(len(ids))
         return ids
 
-    def _encode(self, text: str, max_tokens: int, *, special: bool = False) -> list[int]:
+    def _encode(self, text: str, max_tokens: int, *, add_special_tokens: bool = False) -> list[int]:
         """Encode a long text's beginning first, so that one far too long is not read whole."""
         num_chars = CHARACTERS_PER_TOKEN * (max_tokens + CUT_MARGIN_TOKENS)
         while True:
-            ids = list(self._tokenizer.encode(text[:num_chars], add_special_tokens=special))
+            ids = list(
+                self._tokenizer.encode(text[:num_chars], add_special_tokens=add_special_tokens)
+            )
             if num_chars >= len(text):
                 break
             # Only tokens near the cut differ from those of the whole text.
@@ -376,13 +387,17 @@ class ChatTokenizer:
 
     @cached_property
     def _template(self) -> ChatTemplate:
-        if self._render is not None:
-            return self._learn(self._render, "")
+        if self._python_template is not None:
+            return self._probe_template(self._python_template, "")
         return self._load_jinja(None)
 
     @cached_property
     def _image_template(self) -> ChatTemplate:
-        return self._load_jinja(self._image_source) if self._image_source else self._template
+        return (
+            self._load_jinja(self._image_template_source)
+            if self._image_template_source
+            else self._template
+        )
 
     def _load_jinja(self, source: str | None) -> ChatTemplate:
         """Load the template `source`, or the tokenizer's own for None."""
@@ -390,9 +405,11 @@ class ChatTokenizer:
         accept_llama_cpp_templates()
         text = source or self._tokenizer.chat_template
         # A tokenizer may have several templates by name. Their source is only searched for words.
-        return self._learn(render, "".join(text.values()) if isinstance(text, dict) else text)
+        return self._probe_template(
+            render, "".join(text.values()) if isinstance(text, dict) else text
+        )
 
-    def _learn(self, render: Render, source: str) -> ChatTemplate:
+    def _probe_template(self, render: Render, source: str) -> ChatTemplate:
         """Wrap `render` in a `ChatTemplate`, which tests it to learn what it supports."""
         base = self.base_vocabulary
         eos = [base.piece(token).decode(errors="replace") for token in base.eos]
@@ -413,7 +430,7 @@ class ChatTokenizer:
                 raise OptionRefused(f"{name[:64]!r} cannot be set by a request")
 
 
-def _with_request_defaults(vocabulary: Vocabulary, config: ModelConfig) -> Vocabulary:
+def _apply_request_defaults(vocabulary: Vocabulary, config: ModelConfig) -> Vocabulary:
     temperature, top_p, top_k, min_p = config.sampling
     repetition_penalty, penalty_window = config.penalties
     return msgspec.structs.replace(
@@ -430,13 +447,15 @@ def _with_request_defaults(vocabulary: Vocabulary, config: ModelConfig) -> Vocab
 
 def _find_token_with_space(pieces: list[bytes | None]) -> int:
     """Return a token that begins with a space, or 0 if there is none."""
-    spaced = (token for token, piece in enumerate(pieces) if piece and piece[:1] == b" ")
-    return next(spaced, 0)
+    for token_id, piece in enumerate(pieces):
+        if piece and piece.startswith(b" "):
+            return token_id
+    return 0
 
 
 def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
     check_tokenizer(path)
-    if has_code(path) and not run_code and not (path / "tokenizer.json").is_file():
+    if has_remote_code(path) and not run_code and not (path / "tokenizer.json").is_file():
         # For some models, transformers would make up another one.
         raise ModelError(
             f"the tokenizer in {path} is custom code, which is not allowed to run here"
@@ -448,11 +467,11 @@ def _load_tokenizer(path: Path, *, run_code: bool) -> Any:
     from huggingface_hub.errors import StrictDataclassError
     from transformers import AutoTokenizer, PreTrainedConfig
 
-    safe = safe_options(path)
+    safe_options = build_safe_load_options(path)
 
     def load(**options: Any) -> Any:
         return AutoTokenizer.from_pretrained(
-            str(path), trust_remote_code=run_code, local_files_only=True, **safe, **options
+            str(path), trust_remote_code=run_code, local_files_only=True, **safe_options, **options
         )
 
     try:
@@ -481,7 +500,7 @@ def _load_from_gguf(path: Path) -> Any:
         raise ModelError(f"the tokenizer in its GGUF file cannot be loaded: {reason}") from error
 
 
-def _with_modelfile(modelfile: Modelfile, chat: Sequence[Message]) -> list[Message]:
+def _prepend_modelfile_messages(modelfile: Modelfile, chat: Sequence[Message]) -> list[Message]:
     """Put a Modelfile's messages before a chat, and its system message unless the chat has one."""
     preset = [Message(message.role, message.content) for message in modelfile.messages]
     if chat[0].role in ("system", "developer"):

@@ -19,12 +19,12 @@ from typing import Literal
 import psutil
 import trio
 
-from pxd.chat.tokenization.chat_worker import LIMITS, Job, JobResult, reply_decoder
+from pxd.chat.tokenization.chat_worker import FRAME_LIMITS, Job, JobResult, reply_decoder
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.process.worker_socket import socket_pair
 from pxd.wire import WireError, encode, read_frame
 
-Kind = Literal["short", "long", "grammar", "image"]
+JobKind = Literal["short", "long", "grammar", "image"]
 Fork = Callable[[socket.socket], Awaitable[psutil.Process]]
 """Starts a worker that reads from this socket."""
 
@@ -35,13 +35,13 @@ LOWEST_PRIORITY = 19  # a nice value
 BYTES_PER_S = 16 << 20
 """The throughput limit for a queue's jobs, which the event loop has to copy. One request may have
 many choices."""
-MAX_LARGE = 4
+MAX_LARGE_JOBS = 4
 """How many long chats and grammars may run at once, over all tenants. Each may take much memory."""
 MAX_IMAGE_JOBS = 2
 """How many image jobs may run at once. With their own slots, they never delay text."""
 IMAGE_BURST = 8
 """A queue for images may use this many times more in a burst: one photo takes seconds."""
-MAX_KEPT = 64 << 20
+MAX_RETAINED_BYTES = 64 << 20
 """A worker that has grown by more bytes is ended after its job."""
 IDLE_S = 60.0
 TIMEOUT_S = 180.0
@@ -62,9 +62,12 @@ class _Worker:
         self.stream = stream
         self.process = process
         self.is_demoted = False  # whether it runs at `LOWEST_PRIORITY`
-        self.seconds = 0.0
+        self.cpu_time_s = 0.0
         """The worker's total CPU time at the last measurement."""
         self.initial_rss = process.memory_info().rss
+
+    def measure_rss_growth(self) -> int:
+        return int(self.process.memory_info().rss - self.initial_rss)
 
     async def read_exactly(self, size: int) -> bytearray:
         data = bytearray()
@@ -79,7 +82,7 @@ class _Worker:
 class _Queue:
     """Runs one job at a time, in a worker that it keeps for the next."""
 
-    def __init__(self, kind: Kind) -> None:
+    def __init__(self, kind: JobKind) -> None:
         # Held for a whole job. The tasks that wait for this lock are the queue.
         self.lock = trio.Lock()
         self.used_at = trio.current_time()
@@ -99,16 +102,16 @@ class _Queue:
             trio.lowlevel.notify_closing(worker.stream.socket)
             worker.stream.socket.close()
 
-    async def run(self, fork: Fork, job: Job, memory: int) -> JobResult:
-        """Run a job, for which the worker may grow by `memory` bytes. Hold `lock` for this."""
+    async def run(self, fork: Fork, job: Job, max_growth_bytes: int) -> JobResult:
+        """Run a job within its CPU and memory limits. The caller must hold `lock`."""
         await trio.sleep_until(self._byte_budget.ready_at(0))  # until earlier jobs are paid for
         # Encode only now, so that waiting jobs hold no copies.
-        frame = encode(job, 0, LIMITS)
+        frame = encode(job, 0, FRAME_LIMITS)
         reply = None
         self._byte_budget.charge(trio.current_time(), len(frame))
         try:
             worker = await self._ensure_worker(fork)
-            reply = await self._run_with_limits(worker, frame, job.seconds, memory)
+            reply = await self._run_with_limits(worker, frame, job.seconds, max_growth_bytes)
         except psutil.Error as error:
             raise WorkerEnded from error
         finally:
@@ -119,7 +122,7 @@ class _Queue:
         return reply
 
     async def _ensure_worker(self, fork: Fork) -> _Worker:
-        """Return the worker. Replace it if it has died, or is demoted with half its burst back."""
+        """Return the worker. Replace it if it has died, or has earned its normal priority back."""
         if worker := self._worker:
             # Only a new process gets the normal priority back.
             now = trio.current_time()
@@ -135,54 +138,60 @@ class _Queue:
         self._worker = _Worker(stream, process)
         return self._worker
 
-    def _charge_usage(self, worker: _Worker) -> int:
-        """Charge the worker's CPU time, and demote it if over budget. Return its RSS growth."""
+    def _charge_cpu_time(self, worker: _Worker) -> None:
+        """Charge the worker's CPU time, and demote it if over budget."""
         now = trio.current_time()
         cpu_times = worker.process.cpu_times()
         seconds = cpu_times.user + cpu_times.system
         if not worker.is_demoted:
-            self._cpu_budget.charge(now, seconds - worker.seconds)
+            self._cpu_budget.charge(now, seconds - worker.cpu_time_s)
             if not self._cpu_budget.has(now, 0):
                 worker.process.nice(LOWEST_PRIORITY)
                 worker.is_demoted = True
-        worker.seconds = seconds
-        return int(worker.process.memory_info().rss - worker.initial_rss)
+        worker.cpu_time_s = seconds
 
     async def _run_with_limits(
         self, worker: _Worker, frame: bytes, max_cpu_s: float, max_growth_bytes: int
     ) -> JobResult:
         """Send a job, and await its reply. Raises `LimitExceeded` or `WorkerEnded`."""
-        exceeded_limit = ""  # names the limit, once `watch` finds one exceeded
+        exceeded_limit: str | None = None
         reply = None
-        cpu_deadline = worker.seconds + max_cpu_s
 
         async def watch() -> None:
             nonlocal exceeded_limit
             with suppress(psutil.Error):
-                # Count polls instead of using the clock: a laptop's sleep is not the job's time.
-                for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
-                    await trio.sleep(POLL_S)
-                    if self._charge_usage(worker) > max_growth_bytes:
-                        exceeded_limit = f"{max_growth_bytes >> 20} MiB of memory"
-                        break
-                    if worker.seconds > cpu_deadline:
-                        exceeded_limit = f"{max_cpu_s:.0f} s of CPU time"
-                        break
-                else:
-                    exceeded_limit = f"{TIMEOUT_S:.0f} s"
+                exceeded_limit = await self._wait_until_over_limit(
+                    worker, max_cpu_s, max_growth_bytes
+                )
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
             with suppress(EOFError, trio.BrokenResourceError, trio.ClosedResourceError, WireError):
                 await worker.stream.send_all(frame)
-                reply, _ = await read_frame(worker.read_exactly, reply_decoder, LIMITS)
+                reply, _ = await read_frame(worker.read_exactly, reply_decoder, FRAME_LIMITS)
             nursery.cancel_scope.cancel()
         if reply is None:
             raise LimitExceeded(exceeded_limit) if exceeded_limit else WorkerEnded()
-        if self._charge_usage(worker) > MAX_KEPT:
+        self._charge_cpu_time(worker)
+        if worker.measure_rss_growth() > MAX_RETAINED_BYTES:
             self.close()
         return reply
+
+    async def _wait_until_over_limit(
+        self, worker: _Worker, max_cpu_s: float, max_growth_bytes: int
+    ) -> str:
+        """Poll the worker until it exceeds a limit, and return a description of that limit."""
+        cpu_deadline = worker.cpu_time_s + max_cpu_s
+        # Count polls instead of using the clock, so that a suspended laptop causes no timeout.
+        for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
+            await trio.sleep(POLL_S)
+            self._charge_cpu_time(worker)
+            if worker.measure_rss_growth() > max_growth_bytes:
+                return f"{max_growth_bytes >> 20} MiB of memory"
+            if worker.cpu_time_s > cpu_deadline:
+                return f"{max_cpu_s:.0f} s of CPU time"
+        return f"{TIMEOUT_S:.0f} s"
 
 
 class TokenizerPool:
@@ -190,12 +199,12 @@ class TokenizerPool:
 
     def __init__(self, fork: Fork) -> None:
         self._fork = fork
-        self._queues: dict[tuple[str, Kind], _Queue] = {}
-        large = trio.Semaphore(MAX_LARGE)
+        self._queues: dict[tuple[str, JobKind], _Queue] = {}
+        large = trio.Semaphore(MAX_LARGE_JOBS)
         self._slots = {"long": large, "grammar": large, "image": trio.Semaphore(MAX_IMAGE_JOBS)}
 
-    async def run(self, tenant: str, kind: Kind, job: Job, memory: int) -> JobResult:
-        """Have a worker do a job, for which it may grow by `memory` bytes.
+    async def run(self, tenant: str, kind: JobKind, job: Job, max_growth_bytes: int) -> JobResult:
+        """Have a worker do a job, for which it may grow by `max_growth_bytes`.
 
         Raises `LimitExceeded`, `WorkerEnded`, and whatever encoding and forking raise.
         """
@@ -203,7 +212,7 @@ class TokenizerPool:
         # The lock comes first, so that a queue holds at most one of the shared slots. Short jobs
         # need no slot.
         async with queue.lock, self._slots.get(kind, nullcontext()):
-            return await queue.run(self._fork, job, memory)
+            return await queue.run(self._fork, job, max_growth_bytes)
 
     async def close_idle(self) -> None:
         """End workers that are not used any more, and all when this is cancelled."""

@@ -31,21 +31,21 @@ from pxd.chat.grammars import TOO_COMPLEX, GrammarRefused, ToolConstraint
 from pxd.chat.images.image_cache import DecoderStopped, ImageLayoutCache, UnusableImage
 from pxd.chat.probes import ProbePrompts
 from pxd.chat.tokenization.chat_worker import (
-    CHAT_S,
-    LIMITS,
+    CHAT_CPU_LIMIT_S,
+    FRAME_LIMITS,
     Command,
     CompiledGrammar,
-    Counted,
+    CountReply,
     Encode,
-    Encoded,
     EncodeInfill,
     EncodeInput,
+    EncodeReply,
     Job,
     JobRefused,
     JobResult,
     LoadTokenizer,
-    Preprocessed,
-    Probed,
+    PreprocessReply,
+    ProbesReply,
     ReadImage,
     ReadProbes,
     TokenizerLoaded,
@@ -59,7 +59,7 @@ from pxd.chat.tokenization.tokenizer import MAX_TOKENS, OptionRefused, PromptToo
 from pxd.chat.tokenization.tokenizer_pool import (
     POLL_S,
     TIMEOUT_S,
-    Kind,
+    JobKind,
     LimitExceeded,
     TokenizerPool,
     WorkerEnded,
@@ -73,13 +73,13 @@ from pxd.wire import ImageSpan, WireError, encode, read_frame
 log = logging.getLogger("pxd.models")
 
 # Limits of one job: memory in bytes, and CPU time in seconds.
-MEMORY = 2 << 30
-GRAMMAR_S = 3.0
-GRAMMAR_MEMORY = 512 << 20
-IMAGE_S = 20.0
+MAX_MEMORY_BYTES = 2 << 30
+GRAMMAR_CPU_LIMIT_S = 3.0
+MAX_GRAMMAR_MEMORY_BYTES = 512 << 20
+IMAGE_CPU_LIMIT_S = 20.0
 CHARACTERS_PER_S = 250_000
 """Long chats get another second of processor time for every this many characters."""
-MAX_SHORT = 64 << 10
+MAX_SHORT_JOB_BYTES = 64 << 10
 """The size in bytes up to which a chat goes to the queue for short jobs."""
 
 
@@ -103,7 +103,7 @@ class _ForkRequest:
         self.done = trio.Event()
         self.outcome: psutil.Process | ModelError | None = None
 
-    def end(self, outcome: psutil.Process | ModelError) -> None:
+    def resolve(self, outcome: psutil.Process | ModelError) -> None:
         self.outcome = outcome
         self.done.set()
 
@@ -138,7 +138,7 @@ class TokenizerProcess:
         self._run_code = run_code
         self._description = f"the tokenizer and chat template of {name}"
         # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
-        self._send_forks, self._forks = trio.open_memory_channel[_ForkRequest](0)
+        self._fork_request_sender, self._fork_requests = trio.open_memory_channel[_ForkRequest](0)
         self._pool = TokenizerPool(self._fork)
         self._layouts = ImageLayoutCache(self._read_image)
         self._scope = trio.CancelScope()  # of `run`; cancelled by `stop`
@@ -157,12 +157,12 @@ class TokenizerProcess:
         Raises `TokenizerStopped`, `ImagesRefused`, and what `ChatTokenizer.encode_chat` raises.
         """
         command = Encode(prompt, dict(options), max_tokens, tools)
-        command, files = await self._without_files(command, tenant)
-        reply = await self._encode(command, tenant)
-        assert isinstance(reply, Encoded)
+        command, files = await self._replace_images_with_layouts(command, tenant)
+        reply = await self._run_encode_job(command, tenant)
+        assert isinstance(reply, EncodeReply)
         return EncodedPrompt(reply.tokens, reply.images, files)
 
-    async def _without_files(
+    async def _replace_images_with_layouts(
         self, command: Encode, tenant: str
     ) -> tuple[Encode, dict[bytes, bytes]]:
         """Return the command with layouts in place of its image files, and the files by digest."""
@@ -171,23 +171,25 @@ class TokenizerProcess:
         if not images:
             return command, {}
         layouts = await self._layouts.lay_out(images, command.max_tokens, tenant)
-        bare = tuple(
+        chat_without_files = tuple(
             replace(message, images=tuple(replace(image, file=b"") for image in message.images))
             for message in chat
         )
         files = {digest: image.file for (digest, _), image in zip(layouts, images, strict=True)}
-        return replace(command, prompt=bare, images=layouts), files
+        return replace(command, prompt=chat_without_files, images=layouts), files
 
     async def preprocess_image(self, file: bytes, *, tenant: str = "") -> ImageInputs:
         """Return the vision encoder's inputs for an image file. Raises `ModelError`, which is a
         `TokenizerStopped` only if the file is not to blame."""
         reply = await self._read_image(ReadImage("preprocess", file), tenant)
-        assert isinstance(reply, Preprocessed)
+        assert isinstance(reply, PreprocessReply)
         return reply.inputs
 
     async def _read_image(self, command: ReadImage, tenant: str) -> JobResult:
         try:
-            reply = await self._pool.run(tenant, "image", Job(command, IMAGE_S), MEMORY)
+            reply = await self._pool.run(
+                tenant, "image", Job(command, IMAGE_CPU_LIMIT_S), MAX_MEMORY_BYTES
+            )
         except WireError as error:
             raise UnusableImage("the image is too large; scale it down") from error
         except (LimitExceeded, WorkerEnded) as error:
@@ -204,7 +206,7 @@ class TokenizerProcess:
         self, text: str | TextPair, max_tokens: int, *, truncate: bool, tenant: str = ""
     ) -> InputTokens:
         """Run `ChatTokenizer.encode_input` in a worker. May also raise `TokenizerStopped`."""
-        reply = await self._encode(EncodeInput(text, max_tokens, truncate), tenant)
+        reply = await self._run_encode_job(EncodeInput(text, max_tokens, truncate), tenant)
         assert isinstance(reply, InputTokens)
         return reply
 
@@ -212,8 +214,8 @@ class TokenizerProcess:
         self, prefix: str, suffix: str, max_tokens: int, *, tenant: str = ""
     ) -> list[int]:
         """Run `ChatTokenizer.encode_infill` in a worker. May also raise `TokenizerStopped`."""
-        reply = await self._encode(EncodeInfill(prefix, suffix, max_tokens), tenant)
-        assert isinstance(reply, Encoded)
+        reply = await self._run_encode_job(EncodeInfill(prefix, suffix, max_tokens), tenant)
+        assert isinstance(reply, EncodeReply)
         return reply.tokens
 
     async def count(
@@ -225,20 +227,24 @@ class TokenizerProcess:
         tenant: str = "",
     ) -> int:
         """Return the number of tokens that `encode` would return."""
-        command = Encode(prompt, dict(options), MAX_TOKENS, tools, count=True)
-        command, _ = await self._without_files(command, tenant)
-        reply = await self._encode(command, tenant)
-        assert isinstance(reply, Counted)
+        command = Encode(prompt, dict(options), MAX_TOKENS, tools, is_count_only=True)
+        command, _ = await self._replace_images_with_layouts(command, tenant)
+        reply = await self._run_encode_job(command, tenant)
+        assert isinstance(reply, CountReply)
         return reply.tokens
 
-    async def _encode(self, command: Encode | EncodeInput | EncodeInfill, tenant: str) -> JobResult:
+    async def _run_encode_job(
+        self, command: Encode | EncodeInput | EncodeInfill, tenant: str
+    ) -> JobResult:
         """Run a tokenizing job, whose size in bytes decides its queue and its time limit."""
         try:
-            size = len(encode(command, 0, LIMITS))
+            size = len(encode(command, 0, FRAME_LIMITS))
         except (OverflowError, RecursionError, WireError) as error:
             raise OptionRefused(f"an option or a tool is too large or too deep: {error}") from error
-        kind: Kind = "short" if size <= MAX_SHORT else "long"
-        return await self._run(tenant, kind, command, CHAT_S + size // CHARACTERS_PER_S)
+        kind: JobKind = "short" if size <= MAX_SHORT_JOB_BYTES else "long"
+        return await self._run_job(
+            tenant, kind, command, CHAT_CPU_LIMIT_S + size // CHARACTERS_PER_S
+        )
 
     async def write_grammar(
         self,
@@ -255,25 +261,29 @@ class TokenizerProcess:
                 "structured output is not possible with this model, because the last stage "
                 "would have to run the code of its tokenizer"
             )
-        thinks = is_chat and self.vocabulary.ends_in_reasoning(prompt)
-        command = WriteGrammar(constraint, calls, thinks=thinks, chat=is_chat)
-        reply = await self._run(tenant, "grammar", command, GRAMMAR_S)
+        starts_in_reasoning = is_chat and self.vocabulary.ends_in_reasoning(prompt)
+        command = WriteGrammar(
+            constraint, calls, starts_in_reasoning=starts_in_reasoning, is_chat=is_chat
+        )
+        reply = await self._run_job(tenant, "grammar", command, GRAMMAR_CPU_LIMIT_S)
         assert isinstance(reply, CompiledGrammar)
         return reply
 
     async def validate(self, schema: str, text: str, *, tenant: str = "") -> None:
         """Raises `ModelError` if the JSON `text` violates the schema, or cannot be checked."""
-        await self._run(tenant, "long", Validate(schema, text), CHAT_S)
+        await self._run_job(tenant, "long", Validate(schema, text), CHAT_CPU_LIMIT_S)
 
     async def probes(self) -> ProbePrompts:
         """Run `ChatTokenizer.probes` in a worker."""
-        reply = await self._run("", "short", ReadProbes(), CHAT_S)
-        assert isinstance(reply, Probed)
+        reply = await self._run_job("", "short", ReadProbes(), CHAT_CPU_LIMIT_S)
+        assert isinstance(reply, ProbesReply)
         return reply.probes
 
-    async def _run(self, tenant: str, kind: Kind, command: Command, seconds: float) -> JobResult:
+    async def _run_job(
+        self, tenant: str, kind: JobKind, command: Command, seconds: float
+    ) -> JobResult:
         """Have a worker carry out a command. Raises `ModelError` for a refusal."""
-        memory = GRAMMAR_MEMORY if kind == "grammar" else MEMORY
+        memory = MAX_GRAMMAR_MEMORY_BYTES if kind == "grammar" else MAX_MEMORY_BYTES
         try:
             reply = await self._pool.run(tenant, kind, Job(command, seconds), memory)
         except (OverflowError, RecursionError, WireError) as error:
@@ -289,8 +299,8 @@ class TokenizerProcess:
         match reply:
             case TooLong(tokens):
                 raise PromptTooLong(tokens)
-            case JobRefused(reason, options):
-                raise OptionRefused(reason) if options else ModelError(reason)
+            case JobRefused(reason, is_option_error):
+                raise OptionRefused(reason) if is_option_error else ModelError(reason)
         return reply
 
     def _limit_error(self, limit: str) -> TokenizerStopped:
@@ -303,7 +313,7 @@ class TokenizerProcess:
         """Have `run` fork a worker that reads from `connection`. Raises `ModelError`."""
         request = _ForkRequest(connection)
         try:
-            await self._send_forks.send(request)
+            await self._fork_request_sender.send(request)
         except trio.BrokenResourceError:
             raise self._stopped_error() from None
         await request.done.wait()
@@ -323,59 +333,59 @@ class TokenizerProcess:
     ) -> None:
         """Run until `stop`. Raises `ModelError` if the tokenizer cannot be loaded at first."""
         pending_request = None
-        with self._scope, self._forks:
+        with self._scope, self._fork_requests:
             try:
                 # Only this first start may raise. Later failures go to the waiting request.
-                pending_request = await self._serve(None, task_status)
+                pending_request = await self._run_fork_server(None, task_status)
                 while True:
                     # After a failed restart, wait until somebody needs a worker again.
                     if pending_request is None:
-                        pending_request = await self._forks.receive()
-                    first_request = pending_request
+                        pending_request = await self._fork_requests.receive()
+                    retried_request = pending_request
                     try:
-                        pending_request = await self._serve(first_request)
+                        pending_request = await self._run_fork_server(retried_request)
                     except ModelError as error:
-                        first_request.end(error)
+                        retried_request.resolve(error)
                         pending_request = None
             finally:
                 if pending_request is not None and not pending_request.done.is_set():
-                    pending_request.end(self._stopped_error())
+                    pending_request.resolve(self._stopped_error())
 
-    async def _serve(
+    async def _run_fork_server(
         self,
-        first: _ForkRequest | None,
+        retried_request: _ForkRequest | None,
         task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED,
     ) -> _ForkRequest | None:
-        """Start a fork server, and pass it requests, beginning with `first`, until it dies.
+        """Start a fork server, and pass it `retried_request` and all later ones until it dies.
 
         Returns the request that found the server dead, so that the next server can take it.
 
         Raises `ModelError` if the process cannot take chats.
         """
-        async with self._process() as child:
-            self.vocabulary = await self._load(child)
+        async with self._open_process() as child:
+            self.vocabulary = await self._load_tokenizer(child)
             task_status.started(self)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(child.read_output)
                 nursery.start_soon(self._pool.close_idle)
-                request = first or await self._forks.receive()
+                request = retried_request or await self._fork_requests.receive()
                 try:
                     while await _request_worker(request, child):
-                        request = await self._forks.receive()
+                        request = await self._fork_requests.receive()
                 except BaseException:
                     if not request.done.is_set():
-                        request.end(self._stopped_error())
+                        request.resolve(self._stopped_error())
                     raise
                 nursery.cancel_scope.cancel()
         # A new server has died on its very first request, so do not retry that again.
-        if request is first:
+        if request is retried_request:
             raise TokenizerStopped(
                 f"the process of {self._description} ended: {child.describe_exit()}"
             )
         return request
 
     @asynccontextmanager
-    async def _process(self) -> AsyncIterator[ChildProcess]:
+    async def _open_process(self) -> AsyncIterator[ChildProcess]:
         try:
             child = await self._start()
         except OSError as error:
@@ -388,7 +398,7 @@ class TokenizerProcess:
             with trio.CancelScope(shield=True):
                 await child.reap()
 
-    async def _load(self, child: ChildProcess) -> Vocabulary:
+    async def _load_tokenizer(self, child: ChildProcess) -> Vocabulary:
         """Have a new process load the tokenizer. Raises `ModelError`."""
         exceeded_limit = ""
         reply = None
@@ -398,8 +408,8 @@ class TokenizerProcess:
             # Count checks instead of using the clock: a laptop's sleep is not the model's time.
             for _ in range(math.ceil(TIMEOUT_S / POLL_S)):
                 await trio.sleep(POLL_S)
-                if child.resident_bytes > MEMORY:
-                    exceeded_limit = f"{MEMORY >> 20} MiB of memory"
+                if child.resident_bytes > MAX_MEMORY_BYTES:
+                    exceeded_limit = f"{MAX_MEMORY_BYTES >> 20} MiB of memory"
                     break
             else:
                 exceeded_limit = f"{TIMEOUT_S:.0f} s"
@@ -410,8 +420,8 @@ class TokenizerProcess:
             nursery.start_soon(child.read_output)
             with suppress(EOFError, OSError, trio.BrokenResourceError, WireError):
                 load = LoadTokenizer(str(self._path), self._run_code)
-                await child.stream.send_all(encode(load, 0, LIMITS))
-                reply, _ = await read_frame(child.read_exactly, reply_decoder, LIMITS)
+                await child.stream.send_all(encode(load, 0, FRAME_LIMITS))
+                reply, _ = await read_frame(child.read_exactly, reply_decoder, FRAME_LIMITS)
             nursery.cancel_scope.cancel()
         if isinstance(reply, TokenizerLoaded):
             return reply.vocabulary

@@ -30,7 +30,7 @@ _TOKEN_KEY = re.compile(r"_tokens?(_decoder)?$")
 _TOKENIZER_CLASS = re.compile(r"(?!Rag|Auto)\w*(Tokenizer|Backend)")
 
 
-def safe_options(directory: Path) -> dict[str, None]:
+def build_safe_load_options(directory: Path) -> dict[str, None]:
     """Return the `from_pretrained` options that confine the tokenizer to `directory`.
 
     Raises:

@@ -3,9 +3,6 @@
 This runs in the daemon, on schemas from clients. So it checks only the outermost level of each
 value, and takes a bounded number of steps.
 
-References and unions are expanded into *alternatives*. An alternative is a tuple of subschemas, its
-*parts*. A value matches the schema if it matches all parts of any one alternative.
-
 For example, `<parameter=limit>5</parameter>` gives the number 5 if the schema says "integer", and
 the text "5" if it says "string".
 """
@@ -13,7 +10,7 @@ the text "5" if it says "string".
 import json
 import operator
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import regex
@@ -21,6 +18,9 @@ import regex
 from pxd.chat.tools.python_calls import PythonReader
 
 Schema = dict[str, Any]
+Alternative = tuple[Schema, ...]
+"""One way to satisfy a schema: a value must match all of these subschemas. For example,
+{"allOf": [A], "anyOf": [B, C]} has one alternative with A and B, and one with A and C."""
 Elements = list[tuple[str, "str | Elements"]]
 """The keys and the contents of nested tags."""
 
@@ -52,7 +52,7 @@ _TYPES = {
 }
 
 
-def typed_arguments(
+def coerce_arguments(
     texts: Mapping[str, str], schema: Schema, *, prefers_text: bool = False
 ) -> dict[str, Any]:
     """Convert each text to a value that `schema` allows for its key; else keep the text.
@@ -64,14 +64,16 @@ def typed_arguments(
     min_errors = None
     # In a union of objects, one argument may decide the types of the others.
     # So convert them for each alternative, and keep the result with the fewest errors.
-    for parts in walker.alternatives([schema]):
+    for alternative in walker.expand([schema]):
         values = {}
         num_errors = 0
         for key, text in texts.items():
-            values[key], is_allowed = walker.convert(text, walker.schemas_for_key(parts, key))
+            values[key], is_allowed = walker.convert(text, walker.schemas_for_key(alternative, key))
             if not is_allowed:
                 num_errors += 1
-        required = (key for part in parts for key in _as_list(part.get("required", [])))
+        required = (
+            key for subschema in alternative for key in _as_list(subschema.get("required", []))
+        )
         num_errors += sum(1 for key in required if isinstance(key, str) and key not in texts)
         if min_errors is None or num_errors < min_errors:
             best = values
@@ -81,68 +83,83 @@ def typed_arguments(
     return best
 
 
-def typed_elements(elements: Elements, schema: Schema, item_key: str) -> dict[str, Any]:
-    """Like `typed_arguments`, for nested tags. The items of an array have the key `item_key`."""
+def coerce_nested_arguments(elements: Elements, schema: Schema, item_key: str) -> dict[str, Any]:
+    """Like `coerce_arguments`, for nested tags. The items of an array have the tag `item_key`.
+
+    For example, `<ids><item>1</item><item>2</item></ids>` may become {"ids": [1, 2]}.
+    """
     walker = _SchemaWalker(schema)
-
-    def convert_object(
-        children: Elements, alternatives: Sequence[Sequence[Schema]]
-    ) -> dict[str, Any]:
-        return {
-            key: convert(
-                child, [{"allOf": walker.schemas_for_key(parts, key)} for parts in alternatives]
-            )
-            for key, child in children
-        }
-
-    def convert(content: str | Elements, choices: list[Schema]) -> Any:
-        """Convert an element's text or children to a value that one of `choices` allows."""
-        schemas = [{"anyOf": choices}] if choices else []
-        if isinstance(content, str):
-            value, fits = walker.convert(content, schemas)
-            if fits or content.strip():
-                return value
-            content = []  # A blank that may not be a string is an empty array or object.
-        alternatives = list(walker.alternatives(schemas))
-        arrays = [parts for parts in alternatives if _all_allow(parts, [])]
-        objects = [parts for parts in alternatives if _all_allow(parts, {})]
-        if arrays and all(key == item_key for key, _ in content):
-            items = [{"allOf": [part.get("items") for part in parts]} for parts in arrays]
-            return [convert(child, items) for _, child in content]
-        return convert_object(content, objects) if content or objects else None
-
-    return convert_object(elements, list(walker.alternatives([schema])))
+    return _coerce_object(walker, elements, list(walker.expand([schema])), item_key)
 
 
-def flat_alternatives(schema: Any, root: Schema) -> Iterator[Schema]:
+def _coerce_object(
+    walker: "_SchemaWalker", children: Elements, alternatives: Sequence[Alternative], item_key: str
+) -> dict[str, Any]:
+    values = {}
+    for key, child in children:
+        choices = [{"allOf": walker.schemas_for_key(option, key)} for option in alternatives]
+        values[key] = _coerce_element(walker, child, choices, item_key)
+    return values
+
+
+def _coerce_element(
+    walker: "_SchemaWalker", content: str | Elements, choices: list[Schema], item_key: str
+) -> Any:
+    """Convert an element's text or children to a value that one of `choices` allows."""
+    schemas = [{"anyOf": choices}] if choices else []
+    if isinstance(content, str):
+        value, is_allowed = walker.convert(content, schemas)
+        if is_allowed or content.strip():
+            return value
+        content = []  # Blank text where no string is allowed means an empty array or object.
+    alternatives = list(walker.expand(schemas))
+    arrays = [option for option in alternatives if _allows_value(option, [])]
+    objects = [option for option in alternatives if _allows_value(option, {})]
+    if arrays and all(key == item_key for key, _ in content):
+        item_choices = [{"allOf": [schema.get("items") for schema in array]} for array in arrays]
+        return [_coerce_element(walker, child, item_choices, item_key) for _, child in content]
+    if content or objects:
+        return _coerce_object(walker, content, objects, item_key)
+    return None
+
+
+def flatten_alternatives(schema: Any, root: Schema) -> Iterator[Schema]:
     """Yield the ways to satisfy a part of `root`, without references or unions at their top."""
-    for parts in _SchemaWalker(root).alternatives([schema]):
+    for alternative in _SchemaWalker(root).expand([schema]):
         merged: Schema = {}
-        for part in parts:
-            combined = merged | part
+        for subschema in alternative:
+            combined = merged | subschema
             if "properties" in merged:
-                combined["properties"] = merged["properties"] | part.get("properties", {})
+                combined["properties"] = merged["properties"] | subschema.get("properties", {})
             if "required" in merged:
-                combined["required"] = merged["required"] + part.get("required", [])
+                combined["required"] = merged["required"] + subschema.get("required", [])
             merged = combined
         for keyword in ("$ref", "allOf", "anyOf", "oneOf"):
             merged.pop(keyword, None)
         yield merged
 
 
-def resolve(root: Schema, reference: Any) -> Any:
+def resolve_ref(root: Schema, reference: Any) -> Any:
     """Return the part of `root` that a `$ref` points to, or None if there is none."""
     if not isinstance(reference, str) or not reference.startswith("#"):
         return None
-    part: Any = root
+    subschema: Any = root
     for step in unquote(reference).split("/")[1:]:
-        if isinstance(part, list) and step.isdecimal() and int(step) < len(part):
-            part = part[int(step)]
-        elif isinstance(part, dict):
-            part = part.get(step.replace("~1", "/").replace("~0", "~"))  # JSON Pointer's escapes
+        if isinstance(subschema, list) and step.isdecimal() and int(step) < len(subschema):
+            subschema = subschema[int(step)]
+        elif isinstance(subschema, dict):
+            subschema = subschema.get(
+                step.replace("~1", "/").replace("~0", "~")
+            )  # JSON Pointer's escapes
         else:
             return None
-    return part if reference == "#" or reference.startswith("#/") else None
+    return subschema if reference == "#" or reference.startswith("#/") else None
+
+
+class _Union(NamedTuple):
+    """The branches of an `anyOf` or `oneOf` that is still to be expanded."""
+
+    branches: list[Any]
 
 
 class _SchemaWalker:
@@ -153,46 +170,48 @@ class _SchemaWalker:
         self._root = root
         self.steps_left = _MAX_STEPS
 
-    def alternatives(
-        self, schemas: Sequence[Any], taken: tuple[Schema, ...] = ()
-    ) -> Iterator[tuple[Schema, ...]]:
+    def expand(self, schemas: Sequence[Any], collected: Alternative = ()) -> Iterator[Alternative]:
         """Yield the alternatives that satisfy all `schemas`.
 
         Args:
-            schemas: What is left to expand. A tuple among them is a union.
-            taken: The parts collected so far. Skipping repeats of them ends `$ref` cycles.
+            schemas: The schemas and `_Union`s that are left to expand.
+            collected: The subschemas expanded so far. Skipping repeats ends `$ref` cycles.
         """
         self.steps_left -= 1 + len(schemas)
         if not schemas or self.steps_left <= 0:
-            self.steps_left -= sum(map(_step_cost, taken))
-            yield taken if self.steps_left > 0 else ()  # No parts allow any value.
+            self.steps_left -= sum(map(_step_cost, collected))
+            yield collected if self.steps_left > 0 else ()  # An empty one allows anything.
             return
         first, *rest = schemas
-        if isinstance(first, tuple):
-            for choice in first:
+        if isinstance(first, _Union):
+            for choice in first.branches:
                 if self.steps_left > 0:
-                    yield from self.alternatives([choice, *rest], taken)
+                    yield from self.expand([choice, *rest], collected)
         elif first is False:  # This schema allows nothing.
             return
-        elif not isinstance(first, dict) or any(first is part for part in taken):
-            yield from self.alternatives(rest, taken)
+        elif not isinstance(first, dict) or any(first is subschema for subschema in collected):
+            yield from self.expand(rest, collected)
         else:
             self.steps_left -= _step_cost(first)
-            unions = [tuple(_as_list(first[key])) for key in ("anyOf", "oneOf") if key in first]
-            rest += [resolve(self._root, first.get("$ref")), *_as_list(first.get("allOf")), *unions]
-            yield from self.alternatives(
-                [schema for schema in rest if schema is not None], (*taken, first)
+            unions = [_Union(_as_list(first[key])) for key in ("anyOf", "oneOf") if key in first]
+            rest += [
+                resolve_ref(self._root, first.get("$ref")),
+                *_as_list(first.get("allOf")),
+                *unions,
+            ]
+            yield from self.expand(
+                [schema for schema in rest if schema is not None], (*collected, first)
             )
 
-    def schemas_for_key(self, parts: Sequence[Schema], key: str) -> list[Any]:
-        """Return the schemas that apply to the value of `key` in an object with these `parts`."""
-        self.steps_left -= len(parts)
+    def schemas_for_key(self, alternative: Sequence[Schema], key: str) -> list[Any]:
+        """Return the schemas that apply to the value of `key` in an object of `alternative`."""
+        self.steps_left -= len(alternative)
         if self.steps_left <= 0:
             return []
         schemas = []
-        for part in parts:
-            matching = [_as_dict(part.get("properties")).get(key)]
-            for pattern, schema in _as_dict(part.get("patternProperties")).items():
+        for subschema in alternative:
+            matching = [_as_dict(subschema.get("properties")).get(key)]
+            for pattern, schema in _as_dict(subschema.get("patternProperties")).items():
                 self.steps_left -= _PATTERN_STEPS
                 if self.steps_left <= 0:
                     break
@@ -202,7 +221,7 @@ class _SchemaWalker:
                 except TimeoutError:
                     self.steps_left -= _TIMEOUT_STEPS
             matching = [schema for schema in matching if schema is not None]
-            schemas += matching or [part.get("additionalProperties")]
+            schemas += matching or [subschema.get("additionalProperties")]
         return schemas
 
     def convert(self, text: str, schemas: Sequence[Any]) -> tuple[Any, bool]:
@@ -213,33 +232,42 @@ class _SchemaWalker:
         - the value that it parses to, if that is allowed;
         - the text itself, allowed or not.
         """
-        alternatives = list(self.alternatives(schemas))
-        allowing_text = [parts for parts in alternatives if _all_allow(parts, text)]
+        alternatives = list(self.expand(schemas))
+        allowing_text = [
+            alternative for alternative in alternatives if _allows_value(alternative, text)
+        ]
         if allowing_text and self._prefers_text:
             return text, True
-        if any("enum" in part or "const" in part for parts in allowing_text for part in parts):
+        if any(
+            "enum" in subschema or "const" in subschema
+            for alternative in allowing_text
+            for subschema in alternative
+        ):
             return text, True
-        for value in _parse_candidates(text.strip(), python=not allowing_text):
+        for value in _parse_candidates(text.strip(), allows_python=not allowing_text):
             # A number such as 3.10 would lose a digit.
             is_lossy = type(value) in (int, float) and str(value) != text.strip()
             # A number beyond its bounds is still a number, unless it may be a string.
             allowing_value = [
-                parts
-                for parts in alternatives
-                if _all_allow(parts, value, bounded=bool(allowing_text))
+                alternative
+                for alternative in alternatives
+                if _allows_value(alternative, value, checks_bounds=bool(allowing_text))
             ]
             if not allowing_value:
                 continue
-            if is_lossy and any(part.get("type") for parts in allowing_text for part in parts):
+            if is_lossy and any(
+                subschema.get("type") for alternative in allowing_text for subschema in alternative
+            ):
                 continue  # The schema explicitly allows a string, which keeps all digits.
             return value, True
         return text, bool(allowing_text)
 
 
-def _step_cost(part: Schema) -> int:
+def _step_cost(subschema: Schema) -> int:
     """Return the steps to charge for scanning a part's top-level lists and strings."""
     values = (
-        part.get(key) for key in ("$ref", "allOf", "anyOf", "enum", "oneOf", "required", "type")
+        subschema.get(key)
+        for key in ("$ref", "allOf", "anyOf", "enum", "oneOf", "required", "type")
     )
     return sum(len(value) for value in values if isinstance(value, list | str)) // _ITEMS_PER_STEP
 
@@ -253,35 +281,39 @@ def _matches(pattern: str, key: str) -> bool:
         return False
 
 
-def _all_allow(parts: Sequence[Schema], value: Any, *, bounded: bool = True) -> bool:
-    """Whether all `parts` allow the type and value, and with `bounded` also its magnitude."""
-    for part in parts:
+def _allows_value(alternative: Sequence[Schema], value: Any, *, checks_bounds: bool = True) -> bool:
+    """Check a value against `type`, `enum` and `const`, and optionally `minimum` and the like."""
+    for subschema in alternative:
         # A missing `type` or `enum` defaults to one that the value satisfies.
-        types = _as_list(part.get("type") or list(_TYPES[type(value)]))
-        values = [part["const"]] if "const" in part else _as_list(part.get("enum", [value]))
-        if value is None and part.get("nullable"):
+        types = _as_list(subschema.get("type") or list(_TYPES[type(value)]))
+        values = (
+            [subschema["const"]]
+            if "const" in subschema
+            else _as_list(subschema.get("enum", [value]))
+        )
+        if value is None and subschema.get("nullable"):
             continue
         if value not in values or not any(kind in types for kind in _TYPES[type(value)]):
             return False
         for keyword, holds in _BOUNDS.items():
-            bound: Any = part.get(keyword)
+            bound: Any = subschema.get(keyword)
             are_numbers = {type(value), type(bound)} <= {int, float}
-            if bounded and are_numbers and not holds(value, bound):
+            if checks_bounds and are_numbers and not holds(value, bound):
                 return False
     return True
 
 
-def _parse_candidates(word: str, *, python: bool) -> list[Any]:
+def _parse_candidates(word: str, *, allows_python: bool) -> list[Any]:
     """Return the non-string values that `word` may stand for in JSON.
 
-    With `python`, Python literals count too: some templates print them, and so do their models.
+    With `allows_python`, Python literals count too, since some models write them.
     """
     try:
         try:
             value = json.loads(_PYTHON_TO_JSON.get(word, word), strict=False)
         except ValueError:
             reader = PythonReader(word)
-            value = reader.value() if python else word
+            value = reader.read_value() if allows_python else word
             if reader.position < len(word):
                 return []
         # Raises for NaN.

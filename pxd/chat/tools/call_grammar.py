@@ -21,11 +21,11 @@ from typing import Any
 
 from llguidance import LLMatcher, regex_to_lark
 
-from pxd.chat.lark_rules import LarkRules, escaped, quoted
-from pxd.chat.tools.argument_types import Schema, flat_alternatives
-from pxd.chat.tools.tool_formats import JSON_TYPES, PLACEHOLDER, ToolCallFormat, json_type_of
+from pxd.chat.lark_rules import LarkRules, escape_regex, quote_literal
+from pxd.chat.tools.argument_types import Schema, flatten_alternatives
+from pxd.chat.tools.tool_formats import JSON_TYPES, PLACEHOLDER, ToolCallFormat, get_json_type
 
-_TRACKED_KEYS = 64
+_MAX_TRACKED_KEYS = 64
 """The parameter of an llguidance rule has this many bits."""
 _ANY_KEY = "/[A-Za-z0-9_$][A-Za-z0-9_.-]{0,63}/"
 _VARIABLES = {"{id}": "/[A-Za-z0-9_-]{1,40}/", "{number}": "/[0-9]{1,4}/"}
@@ -55,45 +55,48 @@ class CallGrammar:
     def __init__(
         self,
         rules: LarkRules,
-        form: ToolCallFormat,
+        tool_format: ToolCallFormat,
         schema: Schema,
         json_rule: Callable[[Schema], str],
     ) -> None:
         """`json_rule` returns the expression for JSON that matches a schema."""
         self._rules = rules
-        self._tool_format = form
+        self._tool_format = tool_format
         self._root = schema
         self._json_rule = json_rule
         self._rule_names: dict[str, str] = {}
 
-    def body(self, name: str) -> str:
+    def match_body(self, name: str) -> str:
         """Return the expression for a call's body, given the expression for the tool's `name`."""
-        form = self._tool_format
-        if form.notation == "json":
+        tool_format = self._tool_format
+        if tool_format.notation == "json":
             return self._json_rule(self._root)
-        if form.notation == "object":
+        if tool_format.notation == "object":
             arguments = self._json_rule(self._root)
-            return marker_rule(self._rules, form.envelope, name=name, arguments=arguments)
-        if form.notation == "quoted":
-            return self._value(self._root)
-        objects = list(self._alternatives(self._root))
-        if form.notation == "python":
-            lists = (self._members(part, self._keyword_argument, '"," " "?') for part in objects)
+            return marker_rule(self._rules, tool_format.envelope, name=name, arguments=arguments)
+        if tool_format.notation == "quoted":
+            return self._match_value(self._root)
+        objects = list(self._split_by_type(self._root))
+        if tool_format.notation == "python":
+            lists = (
+                self._match_members(part, self._match_keyword_argument, '"," " "?')
+                for part in objects
+            )
             return f'{name} "(" {self._rules.choice(lists)} ")"'
         # Some templates print an empty line in a call without arguments.
-        return self._rules.choice(map(self._children, objects)) + ' "\\n"?'
+        return self._rules.choice(map(self._match_child_tags, objects)) + ' "\\n"?'
 
-    def _alternatives(self, schema: Any) -> Iterator[Schema]:
+    def _split_by_type(self, schema: Any) -> Iterator[Schema]:
         """Split a schema into alternatives with one `type` each, and perhaps a `const`."""
-        for part in flat_alternatives(schema, self._root):
+        for part in flatten_alternatives(schema, self._root):
             types = part.get("type") or list(JSON_TYPES)
             values = [part["const"]] if "const" in part else part.get("enum")
             if values is None:
                 yield from (part | {"type": name} for name in JSON_TYPES if name in types)
             else:
-                yield from ({"type": json_type_of(value), "const": value} for value in values)
+                yield from ({"type": get_json_type(value), "const": value} for value in values)
 
-    def _recursive_rule(self, key: object, write: Callable[[], str]) -> str:
+    def _define_recursive_rule(self, key: object, write: Callable[[], str]) -> str:
         """Name a rule before it is written, because a schema may refer to itself."""
         text = json.dumps(key)
         if text not in self._rule_names:
@@ -102,18 +105,21 @@ class CallGrammar:
             self._rules.lines.append(f"{name}: {write()}")
         return self._rule_names[text]
 
-    def _members(self, schema: Schema, member: Callable[[str, Any], str], separator: str) -> str:
+    def _match_members(
+        self, schema: Schema, match_member: Callable[[str, Any], str], separator: str
+    ) -> str:
         """Match an object's members in any order: each at most once, and all that are required.
 
-        This writes two parametric rules that refer to each other: `one_more` matches a member, and
-        `rest` either ends or goes on after a separator. Required keys have the lowest bits.
+        This uses llguidance's parametric rules, whose parameter is a bit set of the keys written so
+        far. For a required key `a` (bit 0) and an optional key `b` (bit 1), the result is:
 
-        Their parameter is a bit set of the keys that were written. In llguidance's syntax,
-        `rule::x` passes x, `_` is the current value, and `%if` puts a condition on an alternative.
-        Keys beyond `_TRACKED_KEYS`, and those not in the schema, have no bit and may repeat.
+            member::_ : A rest::set_bit(0) %if bit_clear(0) | B rest::set_bit(1) %if bit_clear(1)
+            rest::_   : "" %if is_ones([0:1]) | "," member::_ %if bit_count_lt(_, 2)
+
+        Keys beyond `_MAX_TRACKED_KEYS`, and those not in the schema, have no bit and may repeat.
 
         Args:
-            member: Returns a member's expression, given its key's expression and value's schema.
+            match_member: Builds one member from its key's expression and its value's schema.
         """
         # A required key without a schema of its own gets True, which allows any value.
         required = dict.fromkeys(schema.get("required", ()), True)
@@ -122,32 +128,32 @@ class CallGrammar:
         additional = schema.get("additionalProperties", "properties" not in schema)
         if patterns := schema.get("patternProperties"):
             additional = {"anyOf": list(patterns.values())}
-        one_more = self._rules.new_name()
+        member_rule = self._rules.new_name()
         rest = self._rules.new_name()
         options = []
         for bit, (key, value) in enumerate(properties.items()):
-            if not any(self._alternatives(value)):  # No value is allowed for this key.
+            if not any(self._split_by_type(value)):  # No value is allowed for this key.
                 continue
-            state = f"set_bit({bit}) %if bit_clear({bit})" if bit < _TRACKED_KEYS else "_"
-            options.append(f"{member(quoted(key), value)} {rest}::{state}")
+            state = f"set_bit({bit}) %if bit_clear({bit})" if bit < _MAX_TRACKED_KEYS else "_"
+            options.append(f"{match_member(quote_literal(key), value)} {rest}::{state}")
         if additional is not False:
-            options.append(f"{member(_ANY_KEY, additional)} {rest}::_")
+            options.append(f"{match_member(_ANY_KEY, additional)} {rest}::_")
         if not options:
             return '""'
         if not properties:
-            return self._repeat({}, member(_ANY_KEY, additional), separator)
+            return self._match_items({}, match_member(_ANY_KEY, additional), separator)
         done = '""'
         if required:
-            done += f" %if is_ones([0:{min(len(required), _TRACKED_KEYS)}])"
-        self._rules.lines.append(f"{one_more}::_ : {' | '.join(options)}")
-        more = f"{separator} {one_more}::_"
-        if additional is False and len(properties) <= _TRACKED_KEYS:
+            done += f" %if is_ones([0:{min(len(required), _MAX_TRACKED_KEYS)}])"
+        self._rules.lines.append(f"{member_rule}::_ : {' | '.join(options)}")
+        more = f"{separator} {member_rule}::_"
+        if additional is False and len(properties) <= _MAX_TRACKED_KEYS:
             # A separator after the last key would be a dead end.
             more += f" %if bit_count_lt(_, {len(options)})"
         self._rules.lines.append(f"{rest}::_ : {done} | {more}")
-        return self._rules.rule(f"{one_more}::0x0" if required else f'"" | {one_more}::0x0')
+        return self._rules.rule(f"{member_rule}::0x0" if required else f'"" | {member_rule}::0x0')
 
-    def _repeat(self, schema: Schema, item: str, separator: str) -> str:
+    def _match_items(self, schema: Schema, item: str, separator: str) -> str:
         """Match as many separated items as the array's `schema` allows."""
         min_items = schema.get("minItems", 0)
         max_items = schema.get("maxItems")
@@ -159,7 +165,7 @@ class CallGrammar:
         items = item if max_items == 1 else f"{item} ({separator} {item}){{{bounds}}}"
         return self._rules.rule(items if min_items else f"({items})?")
 
-    def _json(self, schema: Schema) -> str:
+    def _match_json(self, schema: Schema) -> str:
         """Match a JSON value. Python's constants are allowed too, as many templates print them."""
         constants: Any = {"boolean": [True, False], "null": [None]}.get(schema["type"], [])
         if "const" in schema:
@@ -175,7 +181,7 @@ class CallGrammar:
             schema = json.loads(text.replace('"$ref": "#', '"$ref": "#/$defs/root'))
         return self._json_rule(schema)
 
-    def _text(self, schema: Schema, end: str) -> str:
+    def _match_raw_string(self, schema: Schema, end: str) -> str:
         """Match a string without escapes, and the marker that ends it."""
         if "const" in schema:
             return self._rules.literal(schema["const"] + end)
@@ -183,28 +189,28 @@ class CallGrammar:
         if schema.keys() & {"minLength", "maxLength"}:
             terms.append(f"/(?s:.){{{schema.get('minLength', 0)},{schema.get('maxLength', '')}}}/")
         for pattern in (schema.get("pattern"), _FORMATS.get(schema.get("format", ""))):
-            if pattern and (terminal := _search_pattern(pattern)):
+            if pattern and (terminal := _pattern_to_terminal(pattern)):
                 terms.append(terminal)
         if not terms:
             return self._rules.up_to(end.lstrip() or end)
         # And it must not contain its end marker.
-        terms.append(f"~/(?s:.*){escaped(end.strip() or end)}(?s:.*)/")
+        terms.append(f"~/(?s:.*){escape_regex(end.strip() or end)}(?s:.*)/")
         return self._rules.up_to(end, " & ".join(terms))
 
-    def _children(self, schema: Schema) -> str:
+    def _match_child_tags(self, schema: Schema) -> str:
         """Match the elements of an object or an array, in the `tags` notation."""
         tags = self._tool_format.tags
         separator = self._rules.literal(tags.separator)
 
         def write() -> str:
             if schema["type"] != "array":
-                return self._members(schema, self._element, separator)
-            item = self._element(quoted(tags.item_key), _item_schema(schema))
-            return self._repeat(schema, item, separator)
+                return self._match_members(schema, self._match_tag, separator)
+            item = self._match_tag(quote_literal(tags.item_key), _item_schema(schema))
+            return self._match_items(schema, item, separator)
 
-        return self._recursive_rule(schema, write)
+        return self._define_recursive_rule(schema, write)
 
-    def _element(self, key: str, schema: Any) -> str:
+    def _match_tag(self, key: str, schema: Any) -> str:
         """Match one value with its opening and closing tags."""
         tags = self._tool_format.tags
         # `key` is an expression: `_ANY_KEY`, or a quoted name that can go into the closing tag.
@@ -212,45 +218,48 @@ class CallGrammar:
         # The value ends at the tag's fixed beginning, before any placeholder.
         literal_end = PLACEHOLDER.split(end)[0]
         options = []
-        for part in self._alternatives(schema):
+        for part in self._split_by_type(schema):
             if part["type"] == "string":
-                value = self._text(part, literal_end)
+                value = self._match_raw_string(part, literal_end)
             elif tags.item_key and part["type"] in ("array", "object") and "const" not in part:
-                value = f"{self._children(part)} {self._rules.literal(literal_end)}"
+                value = f"{self._match_child_tags(part)} {self._rules.literal(literal_end)}"
             else:
-                value = f"{self._json(part)} {self._rules.literal(literal_end)}"
+                value = f"{self._match_json(part)} {self._rules.literal(literal_end)}"
             begin = marker_rule(self._rules, tags.begin_for(part["type"]), key=key)
             rest = marker_rule(self._rules, end.removeprefix(literal_end), key=key)
             options.append(f"{begin} {value} {rest}")
         return self._rules.choice(options)
 
-    def _keyword_argument(self, key: str, schema: Any) -> str:
-        return f'{key} "=" {self._value(schema)}'
+    def _match_keyword_argument(self, key: str, schema: Any) -> str:
+        return f'{key} "=" {self._match_value(schema)}'
 
-    def _dict_entry(self, key: str, schema: Any) -> str:
+    def _match_dict_entry(self, key: str, schema: Any) -> str:
         if self._tool_format.notation == "python":
-            key = self._rules.choice(f"{quoted(mark)} {key} {quoted(mark)}" for mark in "'\"")
-        return f'{key} ":" " "? {self._value(schema)}'
+            key = self._rules.choice(
+                f"{quote_literal(mark)} {key} {quote_literal(mark)}" for mark in "'\""
+            )
+        return f'{key} ":" " "? {self._match_value(schema)}'
 
-    def _value(self, schema: Any) -> str:
-        """Match a value in the `python` or `quoted` notation."""
+    def _match_value(self, schema: Any) -> str:
+        """Match a value in the `python` or `quote_literal` notation."""
         # This must stay lazy: the rule needs its name before a recursive schema is expanded.
-        options = map(self._typed_value, self._alternatives(schema))
-        return self._recursive_rule(schema, lambda: self._rules.choice(options))
+        options = map(self._match_typed_value, self._split_by_type(schema))
+        return self._define_recursive_rule(schema, lambda: self._rules.choice(options))
 
-    def _typed_value(self, schema: Schema) -> str:
+    def _match_typed_value(self, schema: Schema) -> str:
         comma = '"," " "?'
         if "const" in schema:
-            return self._json(schema)
+            return self._match_json(schema)
         if schema["type"] == "object":
-            return f'"{{" {self._members(schema, self._dict_entry, comma)} "}}"'
+            return f'"{{" {self._match_members(schema, self._match_dict_entry, comma)} "}}"'
         if schema["type"] == "array":
-            return f'"[" {self._repeat(schema, self._value(_item_schema(schema)), comma)} "]"'
+            item = self._match_value(_item_schema(schema))
+            return f'"[" {self._match_items(schema, item, comma)} "]"'
         if schema["type"] == "string" and (quote := self._tool_format.quote):
-            return f"{self._rules.literal(quote)} {self._text(schema, quote)}"
+            return f"{self._rules.literal(quote)} {self._match_raw_string(schema, quote)}"
         if schema["type"] == "string" and not schema.keys() & _STRING_KEYWORDS:
-            return self._rules.choice([self._json(schema), _SINGLE_QUOTED])
-        return self._json(schema)
+            return self._rules.choice([self._match_json(schema), _SINGLE_QUOTED])
+        return self._match_json(schema)
 
 
 def _item_schema(array: Schema) -> Any:
@@ -259,12 +268,12 @@ def _item_schema(array: Schema) -> Any:
     return {"anyOf": items} if isinstance(items, list) else items
 
 
-def _search_pattern(pattern: str) -> str:
-    """Return a terminal for the texts in which `pattern` is found; empty if it is invalid."""
+def _pattern_to_terminal(pattern: str) -> str | None:
+    """Return a terminal for the texts in which `pattern` is found; None if it is invalid."""
     before = "" if pattern.startswith("^") else "(?s:.*)"
     inner, num_anchors = re.subn(r"(?<!\\)\$$", "", pattern.removeprefix("^"))
     after = "" if num_anchors else "(?s:.*)"
     # "dw" limits \d and \w to ASCII, as in JSON Schema.
     terminal = f"/{before}({regex_to_lark(inner, 'dw')}){after}/"
-    # The validator returns an error message, or "".
-    return "" if LLMatcher.validate_grammar(f"start: {terminal}") else terminal
+    error_message = LLMatcher.validate_grammar(f"start: {terminal}")
+    return None if error_message else terminal

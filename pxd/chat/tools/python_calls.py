@@ -14,7 +14,7 @@ import regex
 T = TypeVar("T")
 
 
-class Unfinished(ValueError):
+class UnterminatedArgument(ValueError):
     """The text ends within an argument, so an end marker there is part of that argument."""
 
 
@@ -45,28 +45,23 @@ class PythonReader:
         self._text = text
         self.position = position
 
-    def calls(self) -> list[tuple[str, dict[str, Any]]]:
+    def read_calls(self) -> list[tuple[str, dict[str, Any]]]:
         """Read `name(key=value)`, or several of them in a list or one after the other."""
-        if self._skip("["):
+        if self._accept("["):
             return self._read_items("]", self._read_call)
         calls = [self._read_call()]
-        while self._skip(",;") or _NAME.match(self._text, self.position):
+        while self._accept(",;") or _NAME.match(self._text, self.position):
             calls.append(self._read_call())
         return calls
 
-    def value(self) -> Any:
+    def read_value(self) -> Any:
         """Read a literal."""
-        if self._skip("["):
-            return self._read_items("]", self.value)
-        if self._skip("("):
+        if self._accept("["):
+            return self._read_items("]", self.read_value)
+        if self._accept("("):
             return self._read_tuple()
-        if self._skip("{"):
-            entries = self._read_items("}", self._read_entry)
-            if entries and all(len(entry) == 1 for entry in entries):
-                return [value for [value] in entries]  # a set
-            if any(isinstance(key, list | dict) for key, *_ in entries):
-                raise ValueError("not a key")
-            return dict(entries)
+        if self._accept("{"):
+            return self._read_dict_or_set()
         if _QUOTE.match(self._text, self.position):
             return self._read_string()
         word = self._expect(_WORD).lower()
@@ -79,22 +74,34 @@ class PythonReader:
 
     def _read_call(self) -> tuple[str, dict[str, Any]]:
         name = self._expect(_NAME)
-        return name, dict(self._read_items(")", lambda: (self._expect(_KEY), self.value())))
+        return name, dict(self._read_items(")", self._read_keyword_argument))
+
+    def _read_keyword_argument(self) -> tuple[str, Any]:
+        key = self._expect(_KEY)
+        return key, self.read_value()
 
     def _read_tuple(self) -> Any:
-        if self._skip(")"):
+        if self._accept(")"):
             return []
-        first = self.value()
-        if self._skip(")"):
+        first = self.read_value()
+        if self._accept(")"):
             return first  # only parentheses, and not a tuple
-        if not self._skip(","):
+        if not self._accept(","):
             raise ValueError("a comma is missing")
-        return [first, *self._read_items(")", self.value)]
+        return [first, *self._read_items(")", self.read_value)]
+
+    def _read_dict_or_set(self) -> Any:
+        entries = self._read_items("}", self._read_entry)
+        if entries and all(len(entry) == 1 for entry in entries):
+            return [value for [value] in entries]  # a set
+        if any(isinstance(key, list | dict) for key, *_ in entries):
+            raise ValueError("not a key")
+        return dict(entries)
 
     def _read_entry(self) -> list[Any]:
         """Read `[key, value]` of a dict, or `[item]` of a set."""
-        key = self.value()
-        return [key, self.value()] if self._skip(":") else [key]
+        key = self.read_value()
+        return [key, self.read_value()] if self._accept(":") else [key]
 
     def _read_string(self) -> str:
         """Read a string. Adjacent literals are joined, as in Python."""
@@ -103,7 +110,7 @@ class PythonReader:
             prefix, quote = opened.groups()
             match = _STRINGS[quote].match(self._text, opened.end())
             if match is None:
-                raise Unfinished
+                raise UnterminatedArgument
             self.position = match.end()
             is_raw = prefix in ("r", "R")
             parts.append(match[1] if is_raw else _ESCAPE.sub(_unescape, match[1]))
@@ -114,15 +121,15 @@ class PythonReader:
     def _read_items(self, end: str, read: Callable[[], T]) -> list[T]:
         """Read comma-separated items, through the closing bracket `end`."""
         items = []
-        while not self._skip(end):
+        while not self._accept(end):
             items.append(read())
-            if self._skip(end):
+            if self._accept(end):
                 break
-            if not self._skip(","):
+            if not self._accept(","):
                 raise ValueError("a comma is missing")
         return items
 
-    def _skip(self, characters: str) -> bool:
+    def _accept(self, characters: str) -> bool:
         """Consume the next character if it is among `characters`, and return whether it was."""
         match = _NEXT.match(self._text, self.position)
         if not match or not match[1] or match[1] not in characters:

@@ -8,6 +8,7 @@ marker that belongs to neither text nor a call, and is dropped.
 
 import secrets
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
 
@@ -15,9 +16,10 @@ import msgspec
 import regex
 
 from pxd.chat.conversation import Tool, ToolCall
-from pxd.chat.tools.call_reader import any_of, reader_for
-from pxd.chat.tools.python_calls import Unfinished
-from pxd.chat.tools.tool_formats import GENERIC, TAG, ToolCallFormat
+from pxd.chat.tools.call_reader import get_call_reader
+from pxd.chat.tools.marker_patterns import any_of
+from pxd.chat.tools.python_calls import UnterminatedArgument
+from pxd.chat.tools.tool_formats import GENERIC_FORMAT, TAG, ToolCallFormat
 
 MAX_CALL_LENGTH = 1 << 20
 """A call with more characters is treated as text."""
@@ -44,24 +46,37 @@ _Position = Literal["start", "text", "after call"]
 
 
 @lru_cache(maxsize=256)
-def _markers(form: ToolCallFormat, position: _Position, *, has_tools: bool) -> regex.Pattern[str]:
+def _compile_marker_pattern(
+    tool_format: ToolCallFormat, position: _Position, *, has_tools: bool
+) -> regex.Pattern[str]:
     """Compile a pattern for all markers that can come next. Its groups say which kind matched."""
-    reader = reader_for(form)
+    reader = get_call_reader(tool_format)
     openings = list(reader.openings)
     markup = list(reader.markup)
     if position == "start":
-        openings += [rf"\A\s*+{pattern}" for pattern in reader.first_openings]
+        openings += [rf"\A\s*+{pattern}" for pattern in reader.openings_at_start]
     if position == "after call":
-        openings.append(rf"\A\s*+{reader.next_opening}")
+        openings.append(rf"\A\s*+{reader.opening_after_call}")
         markup += [rf"\A\s*+{pattern}" for pattern in reader.markup_after_call]
     if position != "text":
-        markup += [rf"\A\s*+{pattern}" for pattern in reader.first_markup]
+        markup += [rf"\A\s*+{pattern}" for pattern in reader.leading_markup]
     if not has_tools:
         return regex.compile(f"(?P<markup>{any_of(markup)})")
     # The generic format has no leads, so all its openings are the same.
-    generic = reader_for(GENERIC).openings[0]
+    generic = get_call_reader(GENERIC_FORMAT).openings[0]
     markup.append(reader.empty_section)
     return regex.compile(f"{any_of(openings)}|(?P<generic>{generic})|(?P<markup>{any_of(markup)})")
+
+
+@dataclass
+class _OpenCall:
+    """A tool call whose opening is in the buffer, but whose end has not been found yet."""
+
+    opening: regex.Match[str]
+    search_from: int
+    """The buffer offset at which the search for the end marker resumes."""
+    num_false_ends: int = 0
+    """How many end markers have turned out to be inside an argument."""
 
 
 class ToolCallParser:
@@ -71,23 +86,20 @@ class ToolCallParser:
     offered count, as in vLLM: an agent then tells its model, while text would end its work.
     """
 
-    def __init__(self, form: ToolCallFormat, tools: Sequence[Tool]) -> None:
-        """The generic format is understood beside `form`. Without `tools`, calls stay text."""
-        self._tool_format = form
+    def __init__(self, tool_format: ToolCallFormat, tools: Sequence[Tool]) -> None:
+        """The generic format is always understood too. Without `tools`, calls stay text."""
+        self._tool_format = tool_format
         self._schemas = {tool.name: tool.parameters for tool in tools}
         self._position: _Position = "start"
-        self._pending = ""  # text that has arrived, but was not returned yet
-        self._is_output_cut = False
+        self._buffer = ""  # text that has arrived, but was not returned yet
+        self._is_truncated = False
         self._num_calls = 0
-        # The call in progress: its opening in the held text, and the search for its end.
-        self._opening: regex.Match[str] | None = None
-        self._search_from = 0
-        self._num_false_ends = 0
+        self._open_call: _OpenCall | None = None
 
     def add(self, text: str) -> tuple[str, tuple[CallDelta, ...]]:
         """Take more content, and return the text and the calls that are now complete."""
-        self._pending += text
-        return self._parse_held(final=False)
+        self._buffer += text
+        return self._parse_buffer(is_final=False)
 
     def finish(self, *, cut: bool = False) -> tuple[str, tuple[CallDelta, ...]]:
         """Return what was held back, now that the output has ended.
@@ -95,112 +107,120 @@ class ToolCallParser:
         If the output was `cut` short, a partial call after complete ones is dropped. Clients would
         take it for content.
         """
-        self._is_output_cut = cut
-        content, calls = self._parse_held(final=True)
+        self._is_truncated = cut
+        content, calls = self._parse_buffer(is_final=True)
         if self._num_calls and not content.strip():
             content = ""
         return content, calls
 
-    def _parse_held(self, *, final: bool) -> tuple[str, tuple[CallDelta, ...]]:
-        """Consume all text and calls that are complete. `final` means that no more will come."""
+    def _parse_buffer(self, *, is_final: bool) -> tuple[str, tuple[CallDelta, ...]]:
+        """Consume all text and calls that are complete. `is_final` ends the output."""
         content = ""
         calls: list[CallDelta] = []
         while True:
-            if self._opening is None:
-                content += self._take_text(final=final)
-            taken = self._take_call(self._opening, final=final) if self._opening else None
-            if taken is None:
-                return content, tuple(calls)
-            self._opening = None
-            text, deltas = taken
+            if self._open_call is None:
+                content += self._consume_text(is_final=is_final)
+            if self._open_call is None:
+                break  # No call has begun.
+            parsed = self._consume_call(self._open_call, is_final=is_final)
+            if parsed is None:
+                break  # The call is not complete yet.
+            self._open_call = None
+            text, deltas = parsed
             content += text
             calls += deltas
+        return content, tuple(calls)
 
-    def _take_text(self, *, final: bool) -> str:
-        """Take the text before the next call, and drop markup. Set `_opening` if a call begins."""
+    def _consume_text(self, *, is_final: bool) -> str:
+        """Consume the text before the next call, without markup. Set `_open_call` if one begins."""
         content = ""
-        is_cut_off = self._is_output_cut and self._num_calls > 0
+        is_cut_off = self._is_truncated and self._num_calls > 0
         if is_cut_off:
             # The output may have been cut within a character of the next call's marker.
-            self._pending = self._pending.removesuffix("\N{REPLACEMENT CHARACTER}")
-        takes_all = final and not is_cut_off
+            self._buffer = self._buffer.removesuffix("\N{REPLACEMENT CHARACTER}")
+        should_flush = is_final and not is_cut_off
         while True:
-            markers = _markers(self._tool_format, self._position, has_tools=bool(self._schemas))
-            undecided = self._first_undecided(markers)
-            match = markers.search(self._pending)
-            if match is None or (match.start() >= undecided and not takes_all):
+            markers = _compile_marker_pattern(
+                self._tool_format, self._position, has_tools=bool(self._schemas)
+            )
+            partial_marker_start = self._find_partial_marker(markers)
+            match = markers.search(self._buffer)
+            if match is None or (match.start() >= partial_marker_start and not should_flush):
                 break
-            before = self._pending[: match.start()].rstrip("\n")
+            before = self._buffer[: match.start()].rstrip("\n")
             content += before
             if match["markup"] is None:
-                self._take(len(before))
-                # Match again, because `_take` has shifted all offsets.
-                self._opening = markers.match(self._pending, match.start() - len(before))
-                self._search_from = match.end() - len(before)
-                self._num_false_ends = 0
+                self._consume(len(before))
+                # Match again, because `_consume` has shifted all offsets.
+                opening = markers.match(self._buffer, match.start() - len(before))
+                if opening is not None:
+                    self._open_call = _OpenCall(opening, search_from=match.end() - len(before))
                 return content
-            self._take(match.end())
-        if takes_all:
-            return content + self._take(len(self._pending))
-        return content + self._take(len(self._pending[:undecided].rstrip("\n")))
+            self._consume(match.end())
+        if should_flush:
+            return content + self._consume(len(self._buffer))
+        return content + self._consume(len(self._buffer[:partial_marker_start].rstrip("\n")))
 
-    def _take(self, length: int) -> str:
+    def _consume(self, length: int) -> str:
         """Remove the first `length` pending characters and return them. Updates `_position`."""
-        taken = self._pending[:length]
-        self._pending = self._pending[length:]
+        taken = self._buffer[:length]
+        self._buffer = self._buffer[length:]
         if taken:
             self._position = "text"
         return taken
 
-    def _first_undecided(self, markers: regex.Pattern[str]) -> int:
+    def _find_partial_marker(self, markers: regex.Pattern[str]) -> int:
         """Return where the first marker begins that further text could complete or extend."""
-        for start in range(max(0, len(self._pending) - _LOOKBACK), len(self._pending)):
-            if markers.fullmatch(self._pending, start, partial=True):
+        for start in range(max(0, len(self._buffer) - _LOOKBACK), len(self._buffer)):
+            if markers.fullmatch(self._buffer, start, partial=True):
                 return start
-        return len(self._pending)
+        return len(self._buffer)
 
-    def _take_call(
-        self, opening: regex.Match[str], *, final: bool
+    def _consume_call(
+        self, call: _OpenCall, *, is_final: bool
     ) -> tuple[str, list[CallDelta]] | None:
-        """Take the call in progress, as text if it is broken. None means that it goes on."""
+        """Return (text, calls), or None if more output is needed. A malformed call is text."""
+        opening = call.opening
         if opening.groupdict().get("self_closing"):
-            return self._accept([ToolCall("", opening["name"], "{}")], opening, opening.end())
-        reader = reader_for(GENERIC if opening["generic"] else self._tool_format)
+            return self._emit_calls([ToolCall("", opening["name"], "{}")], opening, opening.end())
+        reader = get_call_reader(GENERIC_FORMAT if opening["generic"] else self._tool_format)
         while True:
-            closing = reader.end.search(self._pending, self._search_from) if reader.end else None
-            too_long = (
-                len(self._pending) > MAX_CALL_LENGTH or self._num_false_ends == MAX_FALSE_ENDS
+            closing = (
+                reader.end_pattern.search(self._buffer, call.search_from)
+                if reader.end_pattern
+                else None
             )
+            too_long = len(self._buffer) > MAX_CALL_LENGTH or call.num_false_ends == MAX_FALSE_ENDS
             if too_long:
                 # What follows may still belong to an argument.
                 # So give up on calls: without tools, the rest of the output stays text.
                 self._schemas = {}
-                return self._take(len(self._pending)), []
-            if closing is None and not final:
-                self._search_from = max(self._search_from, len(self._pending) - _LOOKBACK)
+                return self._consume(len(self._buffer)), []
+            if closing is None and not is_final:
+                call.search_from = max(call.search_from, len(self._buffer) - _LOOKBACK)
                 return None
-            end = closing.end() if closing else len(self._pending)
+            end = closing.end() if closing else len(self._buffer)
             try:
-                calls, end = reader.read(self._pending[:end], opening, self._schemas)
+                calls, end = reader.read(self._buffer[:end], opening, self._schemas)
             except (RecursionError, ValueError) as error:
-                if closing and isinstance(error, Unfinished):
+                if closing and isinstance(error, UnterminatedArgument):
                     # That end marker was inside an argument. Look for the next one.
-                    self._search_from = end
-                    self._num_false_ends += 1
+                    call.search_from = end
+                    call.num_false_ends += 1
                     continue
-                text = self._take(end)
-                is_cut_off = closing is None and self._is_output_cut and self._num_calls > 0
+                text = self._consume(end)
+                is_cut_off = closing is None and self._is_truncated and self._num_calls > 0
                 if is_cut_off:
                     return "", []
                 return text, []
-            return self._accept(calls, opening, end)
+            return self._emit_calls(calls, opening, end)
 
-    def _accept(
+    def _emit_calls(
         self, calls: Sequence[ToolCall], opening: regex.Match[str], end: int
     ) -> tuple[str, list[CallDelta]]:
         """Consume the held text up to `end`, and return its calls with ids and indices."""
         is_marked = self._position == "after call" or "<" in opening[0] or TAG.search(opening[0])
-        text = self._take(end)
+        text = self._consume(end)
         if not is_marked and any(call.name not in self._schemas for call in calls):
             # Only the name tells such a call from an answer in JSON.
             return text, []

@@ -143,7 +143,7 @@ class ToolCallFormat(msgspec.Struct, frozen=True):
         if self.notation == "python":
             return ", ".join(f"{key}={self.write_value(value)}" for key, value in arguments.items())
         return self.tags.separator.join(
-            self.tags.begin_for(json_type_of(value)).replace("{key}", key)
+            self.tags.begin_for(get_json_type(value)).replace("{key}", key)
             + self.write_value(value)
             + self.tags.end.replace("{key}", key)
             for key, value in arguments.items()
@@ -172,7 +172,7 @@ JSON_TYPES: dict[str, type] = {
 }
 
 
-def json_type_of(value: Any) -> str:
+def get_json_type(value: Any) -> str:
     return next(name for name, python_type in JSON_TYPES.items() if type(value) is python_type)
 
 
@@ -183,12 +183,12 @@ def first_marker(text: str) -> str:
     return literal[: tag.end()] if tag else literal
 
 
-GENERIC = ToolCallFormat(
+GENERIC_FORMAT = ToolCallFormat(
     call_begin="<tool_call>\n", call_end="\n</tool_call>", separator="\n", origin="generic"
 )
 """The format for models whose templates do not know tools. It is understood from any model."""
 
-HARMONY = ToolCallFormat(
+HARMONY_FORMAT = ToolCallFormat(
     "json",
     call_begin="<|channel|>commentary to=functions.{name} <|constrain|>json<|message|>",
     separator="<|end|><|start|>assistant",
@@ -197,7 +197,7 @@ HARMONY = ToolCallFormat(
 )
 """gpt-oss writes this header, though its template prints the recipient before the channel."""
 
-ASSUMED = {
+FALLBACK_FORMATS = {
     # Granite 3 and Phi-4-mini.
     "<|tool_call|>": ToolCallFormat(
         section_begin="<|tool_call|>[", separator=", ", section_end="]", origin="assumed"

@@ -17,7 +17,7 @@ from functools import partial
 import msgspec
 from llguidance import LLMatcher, LLTokenizer
 
-from pxd.chat.grammars import LIMITS, build_token_table, error_of
+from pxd.chat.grammars import PARSER_LIMITS, build_token_table, get_matcher_error
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.process import memory
 from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
@@ -58,14 +58,16 @@ def _work(table: LLTokenizer, connection: socket.socket) -> None:
     credit_s = burst_s
     command, _ = frames.receive()
     set_cpu_time_alarm(BUILD_S + MASK_S * len(command.tokens))
-    matcher = LLMatcher(table, command.grammar.decode(errors="replace"), log_level=0, limits=LIMITS)
+    matcher = LLMatcher(
+        table, command.grammar.decode(errors="replace"), log_level=0, limits=PARSER_LIMITS
+    )
     matcher.consume_tokens(list(command.tokens))
     tokens: Sequence[int] = ()
     while credit_s > 0:
         set_cpu_time_alarm(credit_s)
         began = time.thread_time()
         matcher.consume_tokens(list(tokens))
-        masked = Masked(matcher.compute_bitmask(), error_of(matcher))
+        masked = Masked(matcher.compute_bitmask(), get_matcher_error(matcher))
         # Each mask earns `average_s`, and pays for the time that it took.
         credit_s = min(credit_s + average_s - (time.thread_time() - began), burst_s)
         frames.send(masked)

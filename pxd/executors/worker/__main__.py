@@ -170,22 +170,22 @@ def _try_chat(path: Path) -> ToolSupport:
 
     This runs in the worker because both are untrusted and may take any time.
     """
-    from pxd.chat.tokenization.chat_worker import CHAT_S, LOAD_S
-    from pxd.chat.tokenization.tokenizer import ChatTokenizer, has_code
+    from pxd.chat.tokenization.chat_worker import CHAT_CPU_LIMIT_S, LOAD_CPU_LIMIT_S
+    from pxd.chat.tokenization.tokenizer import ChatTokenizer, has_remote_code
     from pxd.models.errors import ModelError
 
     try:
         log.info("testing the tokenizer")
-        limit_cpu_time(LOAD_S)
+        limit_cpu_time(LOAD_CPU_LIMIT_S)
         tokenizer = ChatTokenizer.load(path)
         log.info("testing the chat template, if it has one")
-        limit_cpu_time(CHAT_S)
+        limit_cpu_time(CHAT_CPU_LIMIT_S)
         tokenizer.probes()
         tool_format = tokenizer.vocabulary.tool_format
         return ToolSupport(bool(tool_format.refusal), tool_format.describe()[:MAX_REASON])
     except ModelError as error:
         # Remote code runs only in the tokenizer's process, and only with --trust-remote-code.
-        if not has_code(path):
+        if not has_remote_code(path):
             raise ExecutorError(str(error)) from error
         return ToolSupport()
     finally:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import msgspec
 
-from pxd.chat.reasoning import markers_of
+from pxd.chat.reasoning import detect_reasoning_markers
 from pxd.models.config import ModelConfig
 from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import infill_template
@@ -31,8 +31,8 @@ def read_capabilities(directory: Path) -> tuple[str, ...]:
         return (task,)
     template = read_templates(directory).get(DEFAULT)
     added_tokens = _added_tokens(directory)
-    # `markers_of` expects a tokenizer. This stand-in avoids loading one.
-    reasoning_markers = markers_of(
+    # `detect_reasoning_markers` expects a tokenizer. This stand-in avoids loading one.
+    reasoning_markers = detect_reasoning_markers(
         SimpleNamespace(get_vocab=lambda: added_tokens, chat_template=template)
     )
     fim_template = infill_template(added_tokens, ModelConfig.read(directory).infill_template)

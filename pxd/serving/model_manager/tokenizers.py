@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from pxd.chat.tokenization.tokenizer import has_code
+from pxd.chat.tokenization.tokenizer import has_remote_code
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, start_process
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import ModelDemand
@@ -118,7 +118,7 @@ class Tokenizers:
     async def check_code(self, name: str, revision: Revision | None = None) -> None:
         """Try out a model's tokenizer if it is remote code: no other process runs it."""
         path, revision = await self._source.files(name, revision)
-        if await in_thread(has_code, path):
+        if await in_thread(has_remote_code, path):
             # Its user may have just withdrawn their trust.
             for key in [key for key in self._tokenizers if key[0] == name]:
                 self._tokenizers.pop(key).stop()
@@ -131,7 +131,7 @@ class Tokenizers:
     async def _start_tokenizer(self, name: str, path: Path, revision: Revision) -> TokenizerProcess:
         """Start a tokenizer process. A tokenizer with untrusted code is tried without that code,
         and `CodeRefused` is raised only if that fails."""
-        is_code = await in_thread(has_code, path)
+        is_code = await in_thread(has_remote_code, path)
         code_directory = (
             await self._trusted_code_directory(name, path, revision) if is_code else None
         )

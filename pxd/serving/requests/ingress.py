@@ -391,7 +391,7 @@ def _adapt_vocabulary(
 ) -> Vocabulary:
     """Return the vocabulary with the markers and EOS tokens that apply to this request."""
     if not is_chat:
-        vocabulary = vocabulary.without_chat()
+        vocabulary = vocabulary.for_text_completion()
     elif generation.constraint is None:
         vocabulary = vocabulary.with_think_tags()
     if generation.suffix:
@@ -435,7 +435,7 @@ def _check_parameters(model: str, vocabulary: Vocabulary, generation: Generation
 def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:
     """Check that the model's tokenizer has these token ids. Raises `InvalidRequest`."""
     for token in tokens:
-        if not vocabulary.knows(token):
+        if not vocabulary.has_token(token):
             raise InvalidRequest(
                 f"{field}: {model} has no token {token}", param=field, code="unknown_token"
             )

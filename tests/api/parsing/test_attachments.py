@@ -50,7 +50,9 @@ def shown(message: Message) -> str:
     """With each file in its place."""
     content = message.content
     for image in reversed(message.images):
-        content = f"{content[: image.at]}<{image.file.decode('latin-1')}>{content[image.at :]}"
+        content = (
+            f"{content[: image.offset]}<{image.file.decode('latin-1')}>{content[image.offset :]}"
+        )
     return f"{message.role}: {content}"
 
 

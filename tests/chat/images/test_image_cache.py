@@ -14,7 +14,7 @@ from pxd.chat.images import image_cache
 from pxd.chat.images.image_cache import ImagesRefused
 from pxd.chat.tokenization.chat_worker import Job, JobResult, ReadImage
 from pxd.chat.tokenization.tokenizer import PromptTooLong
-from pxd.chat.tokenization.tokenizer_pool import Kind, TokenizerPool
+from pxd.chat.tokenization.tokenizer_pool import JobKind, TokenizerPool
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from tests.chat.images.hostile_images import hostile_files
 from tests.chat.images.image_messages import ONE, THREE, TWO, said
@@ -27,7 +27,9 @@ async def test_images_in_the_limited_process(
 ) -> None:
     directory, tasks, run = make_processor_files("mistral3", tmp_path), [], TokenizerPool.run
 
-    async def record(pool: TokenizerPool, who: str, kind: Kind, job: Job, limit: int) -> JobResult:
+    async def record(
+        pool: TokenizerPool, who: str, kind: JobKind, job: Job, limit: int
+    ) -> JobResult:
         if isinstance(job.command, ReadImage):
             tasks.append(job.command.task)
         return await run(pool, who, kind, job, limit)
@@ -80,10 +82,10 @@ async def test_images_in_the_limited_process(
                 os.kill(worker.process.pid, signal.SIGKILL)
             assert await chat.count((said("user", TWO),), {})
 
-            monkeypatch.setattr(image_cache, "MAX_KEPT", 8)
+            monkeypatch.setattr(image_cache, "MAX_ENTRIES", 8)
             for _, file in islice(hostile_files(0, ["/etc/passwd"]), 18):
                 with suppress(ImagesRefused):
                     await chat.count((said("user", file),), {})
             await chat.count((said("user", noise_png(1, 1)),), {})
-            assert len(chat._layouts._known) == 8
+            assert len(chat._layouts._entries) == 8
             chat.stop()

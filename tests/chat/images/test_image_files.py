@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from pxd.chat.images.image_files import decode_image, image_size
+from pxd.chat.images.image_files import decode_image, read_image_size
 from pxd.models.errors import ModelError
 from tests.chat.images.hostile_images import chunk, png
 
@@ -113,4 +113,4 @@ def test_a_png_with_right_checksums_and_too_few_rows_is_refused() -> None:
 )
 def test_the_header_is_enough_to_refuse(file: bytes, advice: str) -> None:
     with pytest.raises(ModelError, match=advice):
-        image_size(file)
+        read_image_size(file)

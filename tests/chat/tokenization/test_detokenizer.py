@@ -82,8 +82,8 @@ def test_single_pieces(token: str, expected: str | bytes) -> None:
 
 @pytest.mark.parametrize("token", [1 << 31, 1 << 40, BYTE_LEVEL.get_vocab_size()])
 def test_an_unknown_id_has_no_bytes(token: int) -> None:
-    assert BYTES.knows(BYTE_LEVEL.get_vocab_size() - 1)
-    assert not BYTES.knows(token)
+    assert BYTES.has_token(BYTE_LEVEL.get_vocab_size() - 1)
+    assert not BYTES.has_token(token)
     assert BYTES.piece(token) == b""
 
 

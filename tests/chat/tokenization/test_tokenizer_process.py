@@ -48,14 +48,14 @@ def directory(tmp_path: Path) -> Path:
 async def test_what_takes_too_much_is_stopped_and_others_go_on(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tokenizer_process, "MEMORY", 500 << 20)
+    monkeypatch.setattr(tokenizer_process, "MAX_MEMORY_BYTES", 500 << 20)
     monkeypatch.setattr(tokenizer_pool, "POLL_S", 0.01)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             chat: TokenizerProcess = await nursery.start(TokenizerProcess("greedy", directory).run)
             encoded = await chat.encode((Message("user", "hi"),), {}, 100)
             tokens = encoded.tokens
-            assert all(chat.vocabulary.knows(token) for token in tokens)
+            assert all(chat.vocabulary.has_token(token) for token in tokens)
             with pytest.raises(PromptTooLong) as caught:
                 await chat.encode((Message("user", "hi"),), {}, len(tokens) - 1)
             assert caught.value.tokens == len(tokens)
@@ -76,7 +76,7 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
                 await chat.validate(json.dumps({"$ref": (directory / "config.json").as_uri()}), "1")
 
             assert await chat.count((Message("user", "hi"),), {}) == len(tokens)
-            monkeypatch.setattr(tokenizer_process, "GRAMMAR_S", 0.5)
+            monkeypatch.setattr(tokenizer_process, "GRAMMAR_CPU_LIMIT_S", 0.5)
             for constraint in EXPENSIVE:
                 with pytest.raises(GrammarRefused, match="too complex"):
                     await chat.write_grammar(constraint, None, tokens, is_chat=True)
@@ -98,7 +98,7 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokenizer_pool, "CPU_BURST_S", 0.1)
-    monkeypatch.setattr(tokenizer_process, "CHAT_S", DEADLINE_S)
+    monkeypatch.setattr(tokenizer_process, "CHAT_CPU_LIMIT_S", DEADLINE_S)
     hi, spin = (Message("user", "hi"),), (Message("user", "spin"),)
 
     def demoted() -> list[psutil.Process]:
@@ -110,7 +110,7 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
             chat: TokenizerProcess = await nursery.start(TokenizerProcess("busy", directory).run)
             async with trio.open_nursery() as guests:
                 guests.start_soon(partial(chat.count, spin, {}, tenant="a"))
-                long = (*spin, Message("user", "x" * tokenizer_process.MAX_SHORT))
+                long = (*spin, Message("user", "x" * tokenizer_process.MAX_SHORT_JOB_BYTES))
                 guests.start_soon(partial(chat.count, long, {}, tenant="b"))
                 while len(busy := demoted()) < 2:
                     await trio.sleep(0.05)

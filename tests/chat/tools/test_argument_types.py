@@ -7,7 +7,7 @@ import jsonschema
 import pydantic
 import pytest
 
-from pxd.chat.tools.argument_types import typed_arguments
+from pxd.chat.tools.argument_types import coerce_arguments
 from pxd.serving.requests.generation import Tool
 from tests.chat.tools.parsed_output import divide
 
@@ -79,7 +79,7 @@ def of(schema: Any) -> dict[str, Any]:
     ],
 )
 def test_each_keyword(schema: dict[str, Any], text: str, value: Any) -> None:
-    arguments = typed_arguments({"a": text}, schema)
+    arguments = coerce_arguments({"a": text}, schema)
     assert json.dumps(arguments) == json.dumps({"a": value})
     jsonschema.validate(arguments, schema)
 
@@ -88,8 +88,8 @@ def test_one_argument_decides_the_type_of_another() -> None:
     kinds = [
         {"properties": {"by": {"const": by}, "a": a}} for by, a in (("id", NUMBER), ("zip", TEXT))
     ]
-    assert typed_arguments({"a": "1", "by": "zip"}, {"anyOf": kinds})["a"] == "1"
-    assert typed_arguments({"a": "1", "by": "id"}, {"anyOf": kinds})["a"] == 1
+    assert coerce_arguments({"a": "1", "by": "zip"}, {"anyOf": kinds})["a"] == "1"
+    assert coerce_arguments({"a": "1", "by": "id"}, {"anyOf": kinds})["a"] == 1
 
 
 def test_hostile_schemas_end() -> None:
@@ -97,4 +97,4 @@ def test_hostile_schemas_end() -> None:
     slow = {"patternProperties": {"((a{999}){999}){999}": TEXT, "(": TEXT, "(a|aa)+$": TEXT}}
     key = "a" * 99 + "b"
     for schema in (many, {"$ref": "#"}, slow, {"anyOf": 3, "properties": [], "$ref": "#/anyOf/x"}):
-        assert typed_arguments({key: "x"}, schema | {"required": ["z"]}) == {key: "x"}
+        assert coerce_arguments({key: "x"}, schema | {"required": ["z"]}) == {key: "x"}

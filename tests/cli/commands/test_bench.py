@@ -36,7 +36,7 @@ def test_prompts_have_the_asked_length_and_share_only_the_asked_prefix() -> None
 def test_the_standard_loads_find_a_long_prompt_that_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standard_loads, "SIZES", [standard_loads.LoadSize(64, 2, 8)])
     monkeypatch.setattr(standard_loads, "DURATION_S", 0.01)
-    monkeypatch.setattr(standard_loads, "prefill_s", lambda *_: 0.0)
+    monkeypatch.setattr(standard_loads, "estimate_prefill_s", lambda *_: 0.0)
     monkeypatch.setattr(standard_loads, "LONG_PROMPTS", (2000, 1000, 500))
 
     def respond(body: Body) -> Response:

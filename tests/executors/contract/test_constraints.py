@@ -72,7 +72,7 @@ def go_on(
 
 def sampling_for(vocabulary: Vocabulary, schema: Schema, **options: Any) -> SamplingParams:
     constraint = Constraint("json_schema", json.dumps(schema))
-    grammar = write_grammar(vocabulary, constraint, None, thinks=False)
+    grammar = write_grammar(vocabulary, constraint, None, starts_in_reasoning=False)
     # White space is allowed, but makes answers long.
     spaces = [token for token, piece in enumerate(vocabulary.pieces) if piece and piece.isspace()]
     bias = tuple((token, -100.0) for token in spaces)

@@ -40,7 +40,7 @@ def go_on(grammar: bytes, seed: int, answer: tuple[int, ...] = ()) -> tuple[int,
 def test_every_finished_answer_fits_also_after_a_kill(schema: Schema, seed: int) -> None:
     vocabulary = demo().vocabulary
     constraint = Constraint("json_schema", json.dumps(schema))
-    grammar = write_grammar(vocabulary, constraint, None, thinks=False)
+    grammar = write_grammar(vocabulary, constraint, None, starts_in_reasoning=False)
     answer = go_on(grammar, seed)
     if answer[-1] in vocabulary.eos:
         text = b"".join(map(vocabulary.piece, answer[:-1])).decode()
@@ -52,7 +52,7 @@ def test_a_grammar_that_grows_expensive_fails_alone() -> None:
     """llguidance's own limits let this one take longer with every token."""
     vocabulary = demo().vocabulary
     ambiguous, plain = (
-        write_grammar(vocabulary, constraint, None, thinks=False)
+        write_grammar(vocabulary, constraint, None, starts_in_reasoning=False)
         for constraint in (
             Constraint("lark", 'start: s "!"\ns: s s | s s s | /[a-z]/'),
             Constraint("regex", "[a-z]{9}"),

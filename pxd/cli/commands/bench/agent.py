@@ -7,10 +7,10 @@ from rich.text import Text
 
 from pxd.bench.agent_replay import (
     TurnResult,
-    fit_session,
+    build_calibrated_session,
+    fetch_context_length,
     median_seconds,
     replay_session,
-    server_context,
 )
 from pxd.bench.chat_stream import ChatServer, RequestFailed
 from pxd.bench.warm_up import WarmServer
@@ -33,7 +33,7 @@ def print_session(server: ChatServer, options: BenchOptions) -> int:
 
     async def replay(warm: WarmServer, context: int, show: progress.Show) -> None:
         """Append to `results` turn by turn, so that they survive an error or Ctrl-C."""
-        turns = await fit_session(warm, context, options.timeout)
+        turns = await build_calibrated_session(warm, context, options.timeout)
         show(f"turn 1 of {len(turns)}: {NAMES['first']}")
         async for result in replay_session(warm, turns, options.timeout):
             results.append(result)
@@ -43,7 +43,7 @@ def print_session(server: ChatServer, options: BenchOptions) -> int:
 
     with progress.shown() as show:
         warm = wait_until_warm(server, options, show)
-        limit = trio.run(server_context, warm, options.timeout)
+        limit = trio.run(fetch_context_length, warm, options.timeout)
         context = min(filter(None, (limit, options.context, MAX_SESSION_CONTEXT)))
         if context < MIN_SESSION_CONTEXT:
             raise CommandError(

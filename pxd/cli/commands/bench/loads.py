@@ -117,7 +117,7 @@ def _format_progress(run: LoadRun) -> str:
     """Return a line such as "4 streams: 7 completed, 4 running, 12 of 30 s"."""
     pattern = run.pattern
     states = Counter(timing.state for timing in run.timings)
-    elapsed_s = time.monotonic() - run.timings[0].sent if run.timings else 0.0
+    elapsed_s = time.monotonic() - run.timings[0].sent_at if run.timings else 0.0
     of_all = f" of {pattern.requests}" if pattern.requests else ""
     failed = f", {states['failed']} failed" if states["failed"] else ""
     # The duration only limits sending. It says nothing about a single request, or the last ones.

@@ -52,7 +52,7 @@ def _print_loads(
     finally:
         if options.as_json:
             print_json({"url": server.url, "model": warm.model, "loads": results})
-        elif any(map(wording.latency_rows, results)):
+        elif any(map(wording.format_latency_rows, results)):
             output.show("", Text(wording.LEGEND, GREY))
     if any(result.interrupted for result in results):
         return INTERRUPTED
@@ -71,9 +71,9 @@ def _load_conversations(options: BenchOptions) -> list[BenchRequest]:
 
 
 def _render_result(result: LoadResult) -> Iterator[RenderableType]:
-    yield Text(wording.title(result), "bold")
-    body: list[RenderableType] = [Text(line) for line in wording.summary(result)]
-    if rows := wording.latency_rows(result):
+    yield Text(wording.format_title(result), "bold")
+    body: list[RenderableType] = [Text(line) for line in wording.format_summary(result)]
+    if rows := wording.format_latency_rows(result):
         cells_by_column = zip(*rows, strict=True)
         columns = (
             Column(header, cells, right=bool(header))
@@ -82,6 +82,6 @@ def _render_result(result: LoadResult) -> Iterator[RenderableType]:
         body.append(table(*columns))
     body += [Text(note, AMBER) for note in result.notes]
     if result.failed:
-        body.append(Text(f"✗ {wording.failures(result)}", RED))
+        body.append(Text(f"✗ {wording.format_failures(result)}", RED))
         body += [Text(f"{count} x {error}", RED) for error, count in result.errors.items()]
     yield from (Padding.indent(part, 2) for part in body)

@@ -93,15 +93,15 @@ def _with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
     shift = 0  # The length of the notes so far, by which later images shift.
     for image in message.images:
         if image.field not in reasons:
-            kept.append(replace(image, at=image.at + shift))
+            kept.append(replace(image, offset=image.offset + shift))
             continue
         # Break the line after text, or after a note at the very end, which has no trailing break.
         leading_break = (
-            "\n" if image.at > copied_until or (pieces and image.at == len(text)) else ""
+            "\n" if image.offset > copied_until or (pieces and image.offset == len(text)) else ""
         )
-        trailing_break = "\n" if image.at < len(text) else ""
+        trailing_break = "\n" if image.offset < len(text) else ""
         note = f"{leading_break}[Attachment omitted: {reasons[image.field]}]{trailing_break}"
-        pieces += [text[copied_until : image.at], note]
-        copied_until = image.at
+        pieces += [text[copied_until : image.offset], note]
+        copied_until = image.offset
         shift += len(note)
     return replace(message, content="".join((*pieces, text[copied_until:])), images=tuple(kept))

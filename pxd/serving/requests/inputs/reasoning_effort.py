@@ -41,14 +41,14 @@ def with_reasoning(options: dict[str, Any], setting: Reasoning | None) -> dict[s
 
 
 def reasoning_budget(
-    options: dict[str, Any], setting: int | None, *, knows_effort: bool
+    options: dict[str, Any], setting: int | None, *, supports_reasoning_effort: bool
 ) -> int | None:
     """Return the token budget of a request that sets none. None means no limit.
 
     That is the model's `setting`, or less if `options` ask for little or no reasoning and the chat
     template does not support efforts.
     """
-    if knows_effort:
+    if supports_reasoning_effort:
         return setting
     if options.get("enable_thinking") is False:
         return 0

@@ -70,7 +70,9 @@ def with_reasoning_budget(
     generation: Generation, settings: ModelSettings, vocabulary: Vocabulary
 ) -> Generation:
     budget = reasoning_budget(
-        generation.template_options, settings.reasoning_budget, knows_effort=vocabulary.knows_effort
+        generation.template_options,
+        settings.reasoning_budget,
+        supports_reasoning_effort=vocabulary.supports_reasoning_effort,
     )
     return _fill_unset(generation, {"reasoning_budget": budget})
 

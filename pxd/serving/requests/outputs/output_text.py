@@ -43,7 +43,7 @@ class OutputText:
         self._one_call = one_call
         if allowed:
             # Tell the reasoning parser which markers enclose a tool call.
-            self._reasoning.call = vocabulary.tool_format.outer_markers
+            self._reasoning.tool_call_markers = vocabulary.tool_format.outer_markers
         # How many characters have entered the stop matcher, and how many it has passed on.
         self._decoded_chars = 0
         self._emitted_chars = 0

@@ -43,7 +43,7 @@ class ReasoningBudget:
             if (
                 self._tokens_left <= 0
                 and parser.is_reasoning
-                and not self._detokenizer.is_in_character
+                and not self._detokenizer.has_partial_character
             ):
                 self._tokens_left = None
                 return num_kept, self._closing

@@ -57,7 +57,7 @@ def test_a_note_has_a_line_and_other_images_keep_their_places() -> None:
     [message] = omit((Message("tool", "abc", images=images),), dict.fromkeys("wyz", "no"))
     note = "[Attachment omitted: no]"
     assert message.content == f"a\n{note}\nbc\n{note}\n{note}"
-    assert [message.content[image.at] for image in message.images] == ["c"]
+    assert [message.content[image.offset] for image in message.images] == ["c"]
 
 
 def test_the_oldest_images_go_and_later_turns_keep_the_prefix() -> None:

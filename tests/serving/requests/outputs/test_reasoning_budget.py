@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from pxd.chat.reasoning import THINK, WRAP_UP
+from pxd.chat.reasoning import THINK, WRAP_UP_SENTENCE
 from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.generation import Generation
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
@@ -64,8 +64,8 @@ async def test_a_grammar_holds_after_a_spent_budget(monkeypatch: pytest.MonkeyPa
             "<think>" + " the" * 300,
             256,
             "<think>"
-            + " the" * (256 - len(encode(WRAP_UP) + encode("\n</think>")))
-            + f"{WRAP_UP}\n</think>",
+            + " the" * (256 - len(encode(WRAP_UP_SENTENCE) + encode("\n</think>")))
+            + f"{WRAP_UP_SENTENCE}\n</think>",
         ),
     ],
     ids=["none", "character", "ends-itself", "content", "wrap-up"],
@@ -84,7 +84,7 @@ def test_the_cut_follows_from_the_tokens_alone(
 
 
 @pytest.mark.parametrize(
-    ("asked", "effort", "setting", "knows_effort", "expected"),
+    ("asked", "effort", "setting", "supports_reasoning_effort", "expected"),
     [
         (5000, "low", 100, False, 5000),
         (None, "high", 100, False, 100),
@@ -95,9 +95,15 @@ def test_the_cut_follows_from_the_tokens_alone(
     ],
 )
 def test_which_budget_counts(
-    asked: int | None, effort: str, setting: int | None, knows_effort: bool, expected: int | None
+    asked: int | None,
+    effort: str,
+    setting: int | None,
+    supports_reasoning_effort: bool,
+    expected: int | None,
 ) -> None:
     generation = Generation(reasoning_budget=asked, template_options=thinking_options(effort))
-    vocabulary = msgspec.structs.replace(demo().vocabulary, knows_effort=knows_effort)
+    vocabulary = msgspec.structs.replace(
+        demo().vocabulary, supports_reasoning_effort=supports_reasoning_effort
+    )
     settings = ModelSettings(reasoning_budget=setting)
     assert with_reasoning_budget(generation, settings, vocabulary).reasoning_budget == expected
