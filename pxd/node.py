@@ -29,7 +29,7 @@ from pxd.cluster.records import Device, LastUsed, NodeRecord
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import DoctorReport
 from pxd.executors.client.devices import store_speeds
-from pxd.executors.client.executor_choice import software
+from pxd.executors.client.executor_choice import software_fingerprint
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import UNUSED_GPU
 from pxd.memory_budget import assign_memory_offers
@@ -252,7 +252,7 @@ class Node:
             incarnation=state.incarnation,
             pxd=pxd.__version__,
             devices=assign_memory_offers(settings, devices),
-            software=software(settings, devices) if devices else "",
+            software=software_fingerprint(settings, devices) if devices else "",
             reserved=memory_budget.DAEMON_BYTES,
             max_layers=settings.max_layers,
             tensor_parallel=settings.tensor_parallel,

@@ -15,13 +15,9 @@ import trio
 import pxd
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors.client.devices import (
-    environment_of,
-    measure_devices,
-    stored_devices,
-    with_free_memory,
-)
-from pxd.executors.client.executor_choice import with_preferred
+from pxd.executors.client.devices import load_cached_devices, measure_devices, query_free_memory
+from pxd.executors.client.executor_choice import add_preferred_executor
+from pxd.executors.client.gpu_visibility import environment_for_device
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import UNUSED_GPU
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
@@ -125,7 +121,7 @@ class _Daemon:
 async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources:
     """Load the node's identity, find its devices, and create the executor pool."""
     # An endpoint (`--memory 0`) has no devices. Others reuse earlier measurements.
-    stored = () if settings.is_endpoint else stored_devices(settings)
+    stored = () if settings.is_endpoint else load_cached_devices(settings)
     devices = _apply_executor_choice(stored, settings)
     are_devices_known = bool(devices) or settings.is_endpoint
     await trio.to_thread.run_sync(import_quickly, "pxd.node")
@@ -136,7 +132,7 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
     if not are_devices_known:
         measured = await measure_devices(settings, unused_gpu_reasons.append)
         devices = _apply_executor_choice(measured, settings)
-    devices = await with_free_memory(devices)
+    devices = await query_free_memory(devices)
     executors = _prepare_executors(devices, settings, nursery)
     memory.release()
     nursery.start_soon(_trim_memory_regularly)
@@ -152,7 +148,7 @@ async def _trim_memory_regularly() -> None:
 
 def _apply_executor_choice(devices: tuple[Device, ...], settings: Settings) -> tuple[Device, ...]:
     """Apply `--executor` to each device's list of engines."""
-    return tuple(with_preferred(settings.executor, device) for device in devices)
+    return tuple(add_preferred_executor(settings.executor, device) for device in devices)
 
 
 def _prepare_executors(
@@ -168,7 +164,7 @@ def _prepare_executors(
     suggests_mlx = (
         settings.executor == "auto" and safetensors_device.kind == "cpu" and kinds == ("torch",)
     )
-    environments = [environment_of(device) for device in devices]
+    environments = [environment_for_device(device) for device in devices]
 
     def open_new(kind: str, device: int) -> WorkerExecutor:
         if device >= len(devices):

@@ -26,9 +26,9 @@ from packaging.tags import parse_tag, sys_tags
 
 from pxd import hardware
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.devices import device_environment
-from pxd.executors.client.environments import python_for
-from pxd.executors.client.unusable_gpu import expected_maker
+from pxd.executors.client.environments import resolve_worker_python
+from pxd.executors.client.gpu_visibility import device_environment
+from pxd.executors.client.unusable_gpu import detect_gpu_vendor
 
 PINS = Path(__file__).with_name("constraints.txt")
 RECIPE = Path(__file__).with_name("llama_cpp.cmake")
@@ -69,7 +69,7 @@ def find_backends() -> list[str]:
     if sys.platform == "darwin":
         return ["metal"]
     backends = []
-    if (maker := expected_maker()) == "NVIDIA":
+    if (maker := detect_gpu_vendor()) == "NVIDIA":
         # The wheels use the libraries of CUDA that come with PyTorch.
         has_12 = any(Path(sys.prefix).glob("lib/*/site-packages/nvidia/*/lib/libcudart.so.12"))
         backends.append("cu125" if has_12 else "cu130")
@@ -173,7 +173,7 @@ def install(wheel: Path, *, needs_gpu: bool) -> None:
     """Install a wheel, and let it multiply matrices. Raises `Unavailable` if that fails."""
     _uv_pip("install", "--constraint", str(PINS), "diskcache")
     _uv_pip("install", "--reinstall", "--no-deps", "--compile-bytecode", str(wheel))
-    python, variables = python_for(LLAMA_CPP)
+    python, variables = resolve_worker_python(LLAMA_CPP)
     variables |= device_environment(0 if needs_gpu else None)
     try:
         command = [python, "-P", "-c", _PROBE]

@@ -145,8 +145,8 @@ def _preload(kind: str) -> None:
     if kind != "torch":
         hide_torch()
     cache_transformers_index()
-    for part in ("loader:load_runner", "describe:describe"):
-        Backend("torch" if kind == "torch" else "mlx")._load(part)
+    for module, name in (("loader", "load_runner"), ("describe", "describe")):
+        Backend("torch" if kind == "torch" else "mlx")._import_from(module, name)
     for module in (
         "pxd.executors.worker.__main__",
         "pxd.chat.tokenization.tokenizer",

@@ -48,8 +48,8 @@ from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import sandbox
 from pxd.doctor.trusted_links import trusted_links
 from pxd.doctor.vulkan import vulkan
-from pxd.executors.client.devices import measure_first, measure_for_gguf
-from pxd.executors.client.executor_choice import with_preferred
+from pxd.executors.client.devices import measure_for_gguf, measure_primary_device
+from pxd.executors.client.executor_choice import add_preferred_executor
 from pxd.executors.client.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.p2p.address.local_network_privacy import is_local_network_denied
@@ -293,10 +293,10 @@ async def examine_alone(
 async def _measure_device() -> tuple[Device | None, str]:
     """Measure the device as a daemon would. Also return why there is none, or why no GPU."""
     try:
-        device, unused_gpu_reason = await measure_first("auto", ALONE_DEADLINE_S - 2)
+        device, unused_gpu_reason = await measure_primary_device("auto", ALONE_DEADLINE_S - 2)
     except (ExecutorError, ExecutorDied) as error:
         return None, str(error)
-    return with_preferred("auto", device), unused_gpu_reason
+    return add_preferred_executor("auto", device), unused_gpu_reason
 
 
 async def _find_taken_ports(ports: Sequence[int]) -> list[int]:

@@ -11,9 +11,9 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord, device_labels
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.executors.client.environments import is_installed, python_for
-from pxd.executors.client.executor_choice import missing_for_images
-from pxd.executors.client.unusable_gpu import ADD_LLAMA_CPP, explain_unused
+from pxd.executors.client.environments import is_installed, resolve_worker_python
+from pxd.executors.client.executor_choice import find_missing_vision_package
+from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT, explain_unused_gpu
 from pxd.executors.protocol import ExecutorError
 from pxd.install_advice import how_to_add
 from pxd.units import format_layer_range
@@ -57,7 +57,7 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
     if failure:
         return [findings.warning("engine", f"{text}, not on a GPU", failure, details)]
     if device.kind == "cpu" and gpu:
-        reason, remedy = explain_unused(gpu)
+        reason, remedy = explain_unused_gpu(gpu)
         text += f", not on the {gpu} GPU: {reason}"
         return [findings.warning("engine", text, remedy, details)]
     preferred = [_check_preferred(kind) for kind in device.executors_for_format(gguf=False)[:-1]]
@@ -66,7 +66,7 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
 
 def _check_preferred(kind: str) -> Finding:
     try:
-        python_for(kind)
+        resolve_worker_python(kind)
     except ExecutorError as error:
         return findings.warning("engine", f"{kind} is not used", str(error))
     return findings.ok("engine", f"{kind} is installed, and is tried first for each model")
@@ -84,14 +84,20 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
             "sees none of this node's devices" if is_installed(LLAMA_CPP) else "is not installed"
         )
         return [
-            findings.warning("engine", f"llama.cpp {reason}, so GGUF cannot run", ADD_LLAMA_CPP)
+            findings.warning(
+                "engine", f"llama.cpp {reason}, so GGUF cannot run", INSTALL_LLAMA_CPP_HINT
+            )
         ]
     text = f"llama.cpp runs GGUF models on {', '.join(seen)}"
     unseen = [name for name in names if name not in seen]
     if gpu and all(device.kind == "cpu" for device in devices):
         unseen.append(f"the {gpu} GPU")
     if unseen:
-        return [findings.warning("engine", f"{text}, not on {', '.join(unseen)}", ADD_LLAMA_CPP)]
+        return [
+            findings.warning(
+                "engine", f"{text}, not on {', '.join(unseen)}", INSTALL_LLAMA_CPP_HINT
+            )
+        ]
     return [findings.ok("engine", text)]
 
 
@@ -102,7 +108,7 @@ def images(device: Device | None) -> list[Finding]:
         return []
     results = []
     for kind in device.executors:
-        if missing := missing_for_images(kind):
+        if missing := find_missing_vision_package(kind):
             text = f"{kind} lacks {missing}, so models here cannot see images"
             results.append(findings.warning("engine", text, remedy))
     return results

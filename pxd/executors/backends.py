@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import Device
-from pxd.executors.kv_cache.offload_thread import Report
+from pxd.executors.kv_cache.offload_thread import OffloadReporter
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.torch.patches import without_compiler
 from pxd.install_advice import how_to_add
@@ -36,26 +36,26 @@ class Backend:
         check_kind(kind)
         self.kind = kind
 
-    def shard_engine(self, report: Report) -> "ShardEngine":
+    def shard_engine(self, report: OffloadReporter) -> "ShardEngine":
         """Make the engine for one rank of a tensor-parallel group. `report` is as in `engine`."""
         from pxd.executors.tensor_parallel.shard_engine import ShardEngine
 
-        return ShardEngine(self._load("loader:load_runner"), report)
+        return ShardEngine(self._import_from("loader", "load_runner"), report)
 
-    def engine(self, report: Report = lambda _: None) -> "Engine":
+    def engine(self, report: OffloadReporter = lambda _: None) -> "Engine":
         """Make an engine. It may call `report` from any thread, once for every finished copy."""
         from pxd.executors.worker.engine import Engine
 
-        return Engine(self._load("loader:load_runner"), report)
+        return Engine(self._import_from("loader", "load_runner"), report)
 
     def encoder_engine(self, spec: LoadSpec, progress: Progress) -> "EncoderEngine":
         """Load an encoder. Raises `ExecutorError`."""
         from pxd.executors.worker.encoder_engine import EncoderEngine
 
-        backend = self._for_encoder(Path(spec.path))
-        return EncoderEngine(backend._load("encoder:load_encoder"), spec, progress)
+        backend = self._choose_encoder_backend(Path(spec.path))
+        return EncoderEngine(backend._import_from("encoder", "load_encoder"), spec, progress)
 
-    def _for_encoder(self, path: Path) -> "Backend":
+    def _choose_encoder_backend(self, path: Path) -> "Backend":
         """This backend, or PyTorch's for the encoders that MLX has no code for."""
         from pxd.executors.loading.model_files import open_files
 
@@ -80,21 +80,20 @@ class Backend:
 
         if is_encoder(path):
             description = describe_encoder(path, open_files(path), variant)
-            self._for_encoder(path)._load("encoder:check_encoder")(path)
+            self._choose_encoder_backend(path)._import_from("encoder", "check_encoder")(path)
             return description
-        return cast(ModelDescription, self._load("describe:describe")(path, variant))
+        return cast(ModelDescription, self._import_from("describe", "describe")(path, variant))
 
     def measure(self) -> Device:
         """Measure the device for one to two seconds."""
-        return cast(Device, self._load("measure:measure")())
+        return cast(Device, self._import_from("measure", "measure")())
 
     def free_gpu_memory(self) -> int:
         """Return the free bytes of the GPU. Only llama.cpp implements this."""
-        return cast(int, self._load("measure:free_gpu_memory")())
+        return cast(int, self._import_from("measure", "free_gpu_memory")())
 
-    def _load(self, part: str) -> Any:
-        """Import "module:name" from this kind's package."""
-        module, _, name = part.partition(":")
+    def _import_from(self, module: str, name: str) -> Any:
+        """Do `from <this backend's package>.<module> import <name>`."""
         try:
             if self.kind == "torch":
                 import_quickly("torch")

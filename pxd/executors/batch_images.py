@@ -37,7 +37,7 @@ class BatchImages:
     """The tokens that belong to images, ascending."""
 
     @classmethod
-    def of(
+    def from_rows(
         cls,
         rows: Sequence[Row],
         images: Sequence[Sequence[ImageSpan]],
@@ -56,7 +56,7 @@ class BatchImages:
         indices: list[int] = []
         embeddings = []
         row_start = 0
-        looks_ahead = False
+        has_bidirectional_image = False
         for row, spans in zip(rows, images, strict=True):
             positions = np.arange(row.position, row.position + row.count)
             rope[:, row_start : row_start + row.count] = rope_positions(positions, spans)
@@ -72,20 +72,17 @@ class BatchImages:
                 indices += in_batch
                 if span.bidirectional:
                     ends[in_batch.start : in_batch.stop] = span.end - 1
-                    looks_ahead = True
+                    has_bidirectional_image = True
                 if encoded is not None:
-                    embeddings.append(
-                        encoded[span.digest][
-                            :, overlap_start - span.start : overlap_end - span.start
-                        ]
-                    )
+                    in_image = slice(overlap_start - span.start, overlap_end - span.start)
+                    embeddings.append(encoded[span.digest][:, in_image])
             row_start += row.count
-        has_grid = any(span.rows for spans in images for span in spans)
-        if not (has_grid or looks_ahead or embeddings):
+        has_mrope = any(span.rows for spans in images for span in spans)
+        if not (has_mrope or has_bidirectional_image or embeddings):
             return None
         return cls(
-            rope_positions=rope if has_grid else None,
-            attention_ends=ends if looks_ahead else None,
+            rope_positions=rope if has_mrope else None,
+            attention_ends=ends if has_bidirectional_image else None,
             embeddings=np.concatenate(embeddings, axis=1) if embeddings else None,
             indices=np.array(indices, np.int64),
         )

@@ -35,7 +35,7 @@ from pxd.wire import (
     ToolSupport,
 )
 
-DEFAULT_SCRATCH = 1 << 30
+DEFAULT_SCRATCH_BYTES = 1 << 30
 """Bytes of scratch space for a stage whose working memory is not limited."""
 
 
@@ -76,7 +76,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
     logprobs: Logprobs | None = None
 
 
-class Findings(msgspec.Struct, frozen=True):
+class ValidationResults(msgspec.Struct, frozen=True):
     """The outcomes of a load's validations, for later loads to reuse; see
     `checks/cached_results.py`."""
 
@@ -114,9 +114,9 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     offload_owner: tuple[str, int] = ("", 0)  # the model's name, and the stage's device
     shard: Shard | None = None  # None unless the stage is a group
     collective: CollectiveKind = "tls"  # for that TP group's all-reduces
-    findings: Findings = Findings()  # from an earlier load of the same stage
+    findings: ValidationResults = ValidationResults()  # from an earlier load of the same stage
     left_out: tuple[FastPath, ...] = ()  # neither tried nor used
-    is_memory_promised: bool = False  # see `stage_memory.host_memory`
+    is_memory_promised: bool = False  # see `stage_memory.available_host_memory`
 
     @property
     def cache_target(self) -> CacheTarget:
@@ -125,7 +125,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def scratch_bytes(self) -> int:
         """The part of the working memory for attention and sampling; see `worker/step_size.py`."""
-        return self.working_bytes // 2 or DEFAULT_SCRATCH
+        return self.working_bytes // 2 or DEFAULT_SCRATCH_BYTES
 
     @property
     def min_working_bytes(self) -> int:
@@ -140,7 +140,7 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     clipped: bool = False  # see `CacheSize`
     allocated_bytes: Count | None = None  # see `CacheSpec`
     fast_paths: tuple[FastPath, ...] = ()
-    findings: Findings = Findings()
+    findings: ValidationResults = ValidationResults()
 
 
 class CacheSize(msgspec.Struct, frozen=True):
@@ -215,7 +215,7 @@ StepOutput = tuple[Tensor, Buffer] | tuple[StepSample, ...]
 That is a token, an embedding or an error, and may be None after a rejected draft token."""
 
 
-def token_of(result: StepSample) -> int | None:
+def get_token_id(result: StepSample) -> int | None:
     """The token id of a result from the sampler, if it has one."""
     if isinstance(result, TokenWithLogprobs):
         return result.token

@@ -71,9 +71,7 @@ class Sequence:
     request: EngineRequest
     hashes: BlockHashes
     images: tuple[ImageSpan, ...] = ()  # the request's, with the keys of encodings as digests
-    encoded_image_keys: Container[
-        bytes
-    ] = ()  # the keys of the encodings that the first stage has now
+    encoded_image_keys: Container[bytes] = ()  # a live view of the image cache
     number: int = field(init=False)
     tokens: list[int] = field(init=False)  # the prompt and the output so far
     max_length: int = field(init=False)
@@ -92,9 +90,7 @@ class Sequence:
     num_announced_blocks: int = 0  # how many of them the stages know
     num_committed_blocks: int = 0  # how many of them are in the prefix cache
     prefix_hit_blocks: tuple[int, ...] = ()  # the cached blocks that it starts from
-    copy_source_blocks: list[int] = field(
-        default_factory=list
-    )  # hits to copy from, held until it is announced
+    copy_source_blocks: list[int] = field(default_factory=list)  # hits that stages will copy
     num_matched: int = 0  # blocks of its prefix that were cached; with state, not all are hits
 
     # The rest is for models with recurrent or sliding-window state; see `checkpoint_manager.py`.

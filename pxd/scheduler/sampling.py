@@ -178,7 +178,7 @@ class SamplingState:
         self._suppressed: Tokens = np.array(suppressed, np.int64)
         counted = history if history is not None and params.has_penalties else History()
         self.counts = TokenCounts(counted, vocab_size, params.penalty_window)
-        self.pool = Pooler(task.pooling) if isinstance(task, Embed) else None
+        self.pooler = Pooler(task.pooling) if isinstance(task, Embed) else None
         self._scored = scored_tokens(task) if task else ()
 
     def prompt_token(self, position: int) -> int | None:

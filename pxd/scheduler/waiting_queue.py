@@ -166,13 +166,13 @@ class WaitingQueue:
         return self._entries[chosen.key.number].sequence
 
     def peek_least_served(self, first: Sequence) -> Sequence:
-        """The next request of the source that has received least; `peek` if that is its source."""
+        """The next request of the source that has received least; `first` if that is its source."""
         keys = [*self._preempted.keys, *(queue.keys[0] for queue in self._queues.values())]
         sequences = [first, *(self._entries[key.number].sequence for key in keys)]
         return min(sequences, key=lambda sequence: self._sources.start_tag(sequence.request.source))
 
     def admit(self, sequence: Sequence, *, in_turn: bool = True) -> None:
-        """Remove a request that is now admitted: the `peek` one, or one that overtakes it."""
+        """Remove a request that is now admitted: the result of `peek`, or one that overtakes it."""
         if in_turn:
             self._num_turns += 1
         entry = self._entries[sequence.number]

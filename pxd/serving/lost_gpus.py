@@ -6,8 +6,8 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.records import Device
-from pxd.executors.client.devices import environment_of
-from pxd.executors.client.unusable_gpu import ACCEPT, LOST_GPU
+from pxd.executors.client.gpu_visibility import environment_for_device
+from pxd.executors.client.unusable_gpu import CPU_ONLY_HINT, LOST_GPU
 from pxd.executors.client.worker_process import measure_device
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.serving.cluster import Cluster
@@ -21,7 +21,7 @@ def mark_lost(cluster: Cluster, index: int, why: str) -> None:
     """Publish that this node's device with this index is lost."""
     problem = (
         f"the GPU {cluster.record.devices[index].name} is gone or unusable: {why}; "
-        f"check its driver, or restart the machine. {ACCEPT}"
+        f"check its driver, or restart the machine. {CPU_ONLY_HINT}"
     )
     log.error("%s", problem)
     _publish(cluster, index, problem)
@@ -59,7 +59,7 @@ async def _works(gpu: Device) -> bool:
             *gpu.executors_for_format(gguf=True),
             *gpu.executors_for_format(gguf=False)[-1:],
         ):
-            await measure_device(kind=kind, environment=environment_of(gpu))
+            await measure_device(kind=kind, environment=environment_for_device(gpu))
     except (ExecutorError, ExecutorDied) as error:
         log.debug("the GPU %s is still unusable: %s", gpu.name, error)
         return False

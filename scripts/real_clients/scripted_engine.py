@@ -12,7 +12,7 @@ import numpy as np
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
-from pxd.executors.kv_cache.offload_thread import Report
+from pxd.executors.kv_cache.offload_thread import OffloadReporter
 from pxd.executors.protocol import (
     CacheSize,
     LoadSpec,
@@ -119,7 +119,7 @@ class ScriptedEngine:
 
 
 class ScriptedBackend(Backend):
-    def engine(self, _report: Report = lambda _: None) -> Engine:
+    def engine(self, _report: OffloadReporter = lambda _: None) -> Engine:
         return cast(Engine, ScriptedEngine())
 
 

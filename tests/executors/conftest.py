@@ -45,13 +45,13 @@ def same_stage_is_checked_once(request: pytest.FixtureRequest) -> Iterator[None]
         if is_plain and (split := sys.modules.get("pxd.executors.torch.split")):
             patch.setattr(split, "plan_stages", _once(split.plan_stages, _skeleton))
         if is_plain and (loader := sys.modules.get("pxd.executors.mlx.loader")):
-            read_files = loader.read_files
+            open_stage_files = loader.open_stage_files
 
             def note(spec: LoadSpec) -> Any:
                 _loading.spec = spec
-                return read_files(spec)
+                return open_stage_files(spec)
 
-            patch.setattr(loader, "read_files", note)
+            patch.setattr(loader, "open_stage_files", note)
             for name in ("supports_batches", "supports_speculation"):
                 patch.setattr(loader, name, _once(getattr(loader, name), _mlx_stage))
         yield

@@ -141,7 +141,7 @@ def without_effects(
     reference: ImageReference, pipeline: ScheduledPipeline
 ) -> Iterator[tuple[str, float]]:
     """The name of each effect that the model has, and the difference without it."""
-    vision, of = read_vision(reference.path), BatchImages.of
+    vision, of = read_vision(reference.path), BatchImages.from_rows
     assert vision is not None
     changes: dict[str, tuple[object, Any]] = {
         "embeddings": (True, lambda _: {"embeddings": None}),
@@ -157,7 +157,7 @@ def without_effects(
 
         if applies:
             pipeline.start()
-            with mock.patch.object(BatchImages, "of", changed):
+            with mock.patch.object(BatchImages, "from_rows", changed):
                 _, error = run(reference, pipeline, reference.prompt)
             yield name, error
 

@@ -39,7 +39,7 @@ from pxd.cluster.replicated import next_stamp
 from pxd.doctor.findings import DoctorReport
 from pxd.executors.mlx.tensors import from_wire
 from pxd.executors.protocol import StepRejected
-from pxd.executors.worker.step_checks import check_hidden
+from pxd.executors.worker.step_checks import check_hidden_states
 from pxd.identity import IdentityError, Keyring, NodeState
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
@@ -162,7 +162,7 @@ def _hidden_states(data: bytes) -> None:
     """What an executor does with a step of the stage before it."""
     step, body = drive(wire.read_frame(Bytes(data).read, wire.frame_decoder))
     if isinstance(step, wire.Step) and step.rows:
-        check_hidden(step, HIDDEN)
+        check_hidden_states(step, HIDDEN)
         array = from_wire(step.tensor, body)
         mx.eval(array)
         if array.shape != (sum(row.count for row in step.rows), HIDDEN):

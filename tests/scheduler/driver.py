@@ -32,7 +32,7 @@ def drain(scheduler: Scheduler, pipeline: Pipeline) -> dict[int, list[int]]:
             assert not scheduler.requests
             assert not pipeline.open
             assert set(finished) == set(answers)
-            assert pool(scheduler).used == 0
+            assert pool(scheduler).num_used == 0
             return answers
         for result in scheduler.step_done(*flying.popleft()):
             assert result.request not in finished

@@ -197,7 +197,7 @@ class SharingPipeline:
             assert users == [request], "a shared block is never written to"
             self.content[table[place]] = [*self.content.get(table[place], ())[:offset], token]
         self.open[request] = begin + len(tokens)
-        self.tables.written(request, begin, self.open[request])
+        self.tables.mark_written(request, begin, self.open[request])
 
     def _compute(self, step: PlannedStep) -> list[SampledToken]:
         sampled, offset = [], 0

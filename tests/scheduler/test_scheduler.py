@@ -215,11 +215,11 @@ def test_what_a_failed_request_has_left_is_not_used_again() -> None:
     step = scheduler.schedule()
     assert step is not None
     scheduler.step_done(step.number, pipeline.run(step))
-    assert pool(scheduler).cached == 2
+    assert pool(scheduler).num_cached == 2
     step = scheduler.schedule()
     assert step is not None
     assert scheduler.step_failed(step.number) == [0]
-    assert pool(scheduler).cached == 0
+    assert pool(scheduler).num_cached == 0
 
 
 def test_releases_of_a_failed_step_are_not_lost() -> None:
@@ -425,14 +425,14 @@ def test_shared_blocks_are_held_by_all_who_use_them() -> None:
         assert step is not None
         sampled = [SampledToken(0, len(common) + 1, 9)] if step.rows[0].num_samples else []
         scheduler.step_done(step.number, sampled)
-    used = pool(scheduler).used
+    used = pool(scheduler).num_used
     scheduler.add(request(1, [*common, 2], 30))
     step = scheduler.schedule()
     assert step is not None
     [new_request] = step.new_requests
     [allocation] = [allocation for allocation in step.new_blocks if allocation.request == 1]
     assert allocation.blocks[:2] == new_request.hits
-    assert pool(scheduler).used == used + 1
+    assert pool(scheduler).num_used == used + 1
     scheduler.cancel(0)
     assert pool(scheduler).ref_count(new_request.hits[0]) == 1
 

@@ -30,12 +30,12 @@ from pxd.executors.protocol import (
     CacheSize,
     ExecutorDied,
     ExecutorError,
-    Findings,
     LoadSpec,
     MemoryReport,
     ProbeResult,
     StageInfo,
     StepResult,
+    ValidationResults,
 )
 from pxd.executors.worker.messages import Checked, ImageEncoded, Suspects
 from pxd.models.config import RequestDefaults
@@ -299,7 +299,7 @@ class ArithmeticExecutor:
                 can_rollback=node.can_rollback,
                 takes_images=node.takes_images,
             ),
-            findings=Findings(node.baseline, {"trial": b""}),
+            findings=ValidationResults(node.baseline, {"trial": b""}),
         )
 
     async def resize(self, kv_bytes: int) -> CacheSize:

@@ -13,7 +13,7 @@ from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
 from pxd.control.inputs import inputs_from_members
-from pxd.executors.client.executor_per_model import combine
+from pxd.executors.client.executor_per_model import merge_descriptions
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
@@ -40,17 +40,17 @@ def test_a_description_holds_for_both_executors() -> None:
     torch = replace(description(3), kv_bytes_per_token=(4, 0, 9), state_bytes=(0, 7, 0))
     sglang = replace(description(3), kv_bytes_per_token=(6, 6, 6), splits=())
     sglang = replace(sglang, layer_bytes=(2 * GIB,) * 3)
-    both = combine({"sglang": sglang, "torch": torch})
+    both = merge_descriptions({"sglang": sglang, "torch": torch})
     assert dict(both.shardings) == {"sglang": sglang.sharding, "torch": torch.sharding}
     both = replace(both, shardings=())
     assert both == replace(torch, kv_bytes_per_token=(6, 6, 9), layer_bytes=sglang.layer_bytes)
     for refusing, other in (("sglang", torch), ("torch", sglang)):
-        found = combine({"sglang": sglang, "torch": torch, refusing: NO})
+        found = merge_descriptions({"sglang": sglang, "torch": torch, refusing: NO})
         assert dict(found.shardings).keys() == {"sglang", "torch"} - {refusing}
         refusals = (ExecutorRefusal(refusing, "no such layers"),)
         assert found == replace(other, refusals=refusals, shardings=found.shardings)
     with pytest.raises(ExecutorError, match="no such layers"):
-        combine({"sglang": ExecutorError("another reason"), "torch": NO})
+        merge_descriptions({"sglang": ExecutorError("another reason"), "torch": NO})
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_description_holds_for_both_executors() -> None:
 )
 def test_what_only_the_other_executor_gets_right(changes: dict[str, Any], words: str) -> None:
     answers = {"sglang": replace(description(), **changes), "torch": description()}
-    [refusal] = combine(answers).refusals
+    [refusal] = merge_descriptions(answers).refusals
     assert refusal.executor == "sglang"
     assert words in refusal.reason
 

@@ -46,6 +46,6 @@ async def test_the_record_follows_even_beside_a_failed_stage(
 
 def test_promised_memory_need_not_be_free(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hardware, "memory_available", lambda: 0)
-    assert stage_memory.host_memory() == 0
+    assert stage_memory.available_host_memory() == 0
     monkeypatch.setattr(stage_memory, "_is_promised", True)
-    assert stage_memory.host_memory() == hardware.memory_total()
+    assert stage_memory.available_host_memory() == hardware.memory_total()

@@ -17,7 +17,7 @@ import msgspec
 from huggingface_hub import constants
 
 from pxd.executors.backends import Backend
-from pxd.executors.kv_cache.offload_thread import Report
+from pxd.executors.kv_cache.offload_thread import OffloadReporter
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,
@@ -89,7 +89,10 @@ class RemoteEngine:
     """See `pxd.executors.worker.engine.Engine`. Raises `EOFError` once the process is gone."""
 
     def __init__(
-        self, kind: str = "sglang", prepare: Sequence[Prepare] = (), report: Report = lambda _: None
+        self,
+        kind: str = "sglang",
+        prepare: Sequence[Prepare] = (),
+        report: OffloadReporter = lambda _: None,
     ) -> None:
         self._ours, theirs = socket.socketpair()
         self._scratch = scratch.choose_directory_path(None)
@@ -103,7 +106,7 @@ class RemoteEngine:
         self._reader = threading.Thread(target=self._read, args=[report], daemon=True)
         self._reader.start()
 
-    def _read(self, report: Report) -> None:
+    def _read(self, report: OffloadReporter) -> None:
         with contextlib.suppress(EOFError, ConnectionError):
             while True:
                 reply, body = self._frames.receive()

@@ -36,7 +36,7 @@ from pxd.doctor.full.private_cluster import (
     private_cluster,
 )
 from pxd.doctor.full.requests import Requests, tokens_per_s
-from pxd.executors.client.environments import python_for
+from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.protocol import ExecutorError
 from pxd.models.store.local_models import gguf_of
 from pxd.units import format_layer_range
@@ -298,7 +298,7 @@ class ModelCheck:
         completions = [completion for group in self._completions.values() for completion in group]
         (self._root / engine_alone.COMPLETIONS).write_bytes(msgspec.json.encode(completions))
         path = self._model.path
-        python, environment = python_for(self._kind)
+        python, environment = resolve_worker_python(self._kind)
         arguments = (self._kind, path if path.is_dir() else gguf_of(path), self._root)
         # On a busy machine, more threads than idle cores would mostly wait for each other.
         num_cores = psutil.cpu_count(logical=False) or 1

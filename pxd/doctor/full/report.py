@@ -21,7 +21,7 @@ from pxd.doctor.full import model_check
 from pxd.doctor.full.model_check import ModelCheck
 from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny
 from pxd.doctor.full.redact import model_name, redact
-from pxd.executors.client.environments import is_installed, releases
+from pxd.executors.client.environments import describe_versions, is_installed
 from pxd.views.formats import GIB, device, gib, plural
 
 
@@ -97,7 +97,7 @@ def _describe_setup() -> list[Finding]:
     if driver := hardware.nvidia_driver():
         versions.append(f"NVIDIA driver {driver}")
     # SGLang has an environment of its own.
-    versions += dict.fromkeys(map(releases, ("torch", "sglang")))
+    versions += dict.fromkeys(map(describe_versions, ("torch", "sglang")))
     machine = f"{device(hardware.device_name())}, {cores}, {memory}, {system}"
     terms = (
         "error: the difference of log probabilities, at the median token",

@@ -15,14 +15,15 @@ from pxd.executors.protocol import Mismatch
 ResultT = TypeVar("ResultT")
 
 _outcomes: dict[str, bytes] | None = None
-"""Each trial's result as msgpack, by name. None outside `remembering`, where nothing is cached."""
+"""Each trial's result as msgpack, by name. None outside `cache_trial_results`, where nothing is
+cached."""
 
 _PASSED = ""
 """The outcome of a check that found nothing wrong. Any other is the message of its `Mismatch`."""
 
 
 @contextmanager
-def remembering(earlier: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
+def cache_trial_results(earlier: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
     """Cache trials within this context. Yields the outcomes, starting with the `earlier` ones."""
     global _outcomes
     _outcomes = dict(earlier)
@@ -32,26 +33,26 @@ def remembering(earlier: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
         _outcomes = None
 
 
-def run_once(name: str, kind: type[ResultT], trial: Callable[[], ResultT]) -> ResultT:
+def run_once(name: str, result_type: type[ResultT], trial: Callable[[], ResultT]) -> ResultT:
     """Return the cached result of `trial`, or run it. An exception is not cached."""
     if _outcomes is None:
         return trial()
     if name not in _outcomes:
         _outcomes[name] = msgspec.msgpack.encode(trial())
-    return msgspec.msgpack.decode(_outcomes[name], type=kind)
+    return msgspec.msgpack.decode(_outcomes[name], type=result_type)
 
 
 def check_once(name: str, check: Callable[[], object]) -> None:
     """Run `check` unless its outcome is cached. A `Mismatch` is cached too, and raised again."""
 
-    def mismatch() -> str:
+    def run_check() -> str:
         try:
             check()
         except Mismatch as error:
             return str(error)
         return _PASSED
 
-    outcome = run_once(name, str, mismatch)
+    outcome = run_once(name, str, run_check)
     if outcome != _PASSED:
         raise Mismatch(outcome)
 

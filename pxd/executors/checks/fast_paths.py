@@ -1,12 +1,10 @@
-"""Decides on optional kernels and modes when a stage loads, and keeps the outcomes for its report.
+"""Decides which fast paths (optional kernels and modes, such as CUDA graphs) a stage uses.
 
-Most of them need hardware that pxd's tests do not have, so none is used on trust. The outcomes
-are global to the process, which holds one stage. As a path may crash that process, the daemon is
-told beforehand which ones to suspect; see `client/fallbacks.py`.
+Most need hardware that pxd's tests do not have, so they are validated when the stage loads. A
+validation may crash the process. So the daemon is told beforehand which paths to suspect, and
+disables them for the next attempt; see `client/fallbacks.py`.
 
-Such a kernel or mode is a *fast path*. Its outcome is a `FastPath`, whose `reason` says why it is
-not used, and is empty if it is used. The *suspects* are the paths that the daemon leaves out of the
-next load, should this one fail.
+The state is global, because a worker process holds one stage.
 """
 
 import logging
@@ -19,23 +17,25 @@ from pxd.settings import FastPathName
 log = logging.getLogger("pxd.executors")
 
 _outcomes: dict[str, FastPath] = {}
-_left_out: dict[str, FastPath] = {}
+_disabled: dict[str, FastPath] = {}
 _failed: list[str] = []  # the paths whose validation has raised
 _notify: Callable[[Suspects], None] | None = None
 
 
-def leave_out(paths: Iterable[FastPath], notify: Callable[[Suspects], None] | None = None) -> None:
+def disable_fast_paths(
+    paths: Iterable[FastPath], notify: Callable[[Suspects], None] | None = None
+) -> None:
     """Neither try nor use these paths from now on. `notify` gets each change of the suspects."""
-    global _left_out, _notify
-    _left_out = {path.name: path for path in paths}
+    global _disabled, _notify
+    _disabled = {path.name: path for path in paths}
     _notify = notify
 
 
-def is_allowed(name: FastPathName) -> bool:
+def is_fast_path_allowed(name: FastPathName) -> bool:
     """Whether a path may be tried. If it is left out, the reason is recorded for the report."""
-    if name in _left_out:
-        _outcomes[name] = _left_out[name]
-    return name not in _left_out
+    if name in _disabled:
+        _outcomes[name] = _disabled[name]
+    return name not in _disabled
 
 
 def use_fast_path(name: FastPathName) -> bool:
@@ -48,7 +48,7 @@ def try_fast_path(name: FastPathName, validate: Callable[[], object] | None) -> 
 
     `validate` must raise if the path cannot run, or if its results differ from the plain path's.
     """
-    if not is_allowed(name):
+    if not is_fast_path_allowed(name):
         return False
     reason = ""
     try:
@@ -60,9 +60,12 @@ def try_fast_path(name: FastPathName, validate: Callable[[], object] | None) -> 
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
         _failed.append(name)  # It may have left the device unusable.
     record_fast_path(name, reason)
-    # From now on, suspect the paths whose validation failed or, if none did, all that are in use.
-    in_use = tuple(path.name for path in _outcomes.values() if not path.reason)
-    _report_suspects(Suspects(tuple(_failed) or in_use, by_trial=bool(_failed)))
+    if _failed:
+        _report_suspects(Suspects(tuple(_failed), by_trial=True))
+    else:
+        # Should the load fail later, any path in use may be the cause.
+        in_use = tuple(path.name for path in _outcomes.values() if not path.reason)
+        _report_suspects(Suspects(in_use))
     return not reason
 
 
@@ -79,11 +82,11 @@ def record_fast_path(name: str, reason: str = "") -> None:
 
 
 def fast_paths() -> tuple[FastPath, ...]:
-    """The outcomes since `forget_fast_paths`."""
+    """The outcomes since `reset_fast_paths`."""
     return tuple(_outcomes.values())
 
 
-def forget_fast_paths() -> None:
+def reset_fast_paths() -> None:
     _outcomes.clear()
     _failed.clear()
     _report_suspects(Suspects())

@@ -2,9 +2,9 @@
 
 The probe, a short fixed step, shows a device that fails or computes wrongly.
 
-Its result at load is the *reference*. If the probe gives no repeatable, finite result, the
-reference is None, and checks only look for errors. A stage that skips its first layers computes
-something else, so there is a reference for each layer that it has begun at.
+Its result at load is the baseline. If the probe gives no repeatable, finite result, the
+baseline is None, and checks only look for errors. A stage that skips its first layers computes
+something else, so there is a baseline for each layer that it has begun at.
 """
 
 import logging
@@ -21,7 +21,7 @@ from pxd.executors.protocol import (
     TokenWithLogprobs,
 )
 from pxd.executors.worker.messages import Checked
-from pxd.executors.worker.step_errors import code_of
+from pxd.executors.worker.step_errors import classify_step_error
 from pxd.wire import Tensor
 
 if TYPE_CHECKING:
@@ -53,22 +53,22 @@ class HealthCheck:
         self.fault = ""
         """What a check has found; empty while none has failed."""
         self._first_layer = first_layer
-        self.baseline = self._measure_reference(earlier)
-        self._references = {first_layer: self.baseline}
+        self.baseline = self._measure_baseline(earlier)
+        self._baselines = {first_layer: self.baseline}
 
-    def begin_at(self, layer: int) -> None:
+    def set_first_layer(self, layer: int) -> None:
         """Note the first layer that the engine runs now. Raises `ExecutorError`."""
         self._first_layer = layer
-        if layer not in self._references:
-            self._references[layer] = self._measure_reference()
+        if layer not in self._baselines:
+            self._baselines[layer] = self._measure_baseline()
 
-    def _measure_reference(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
+    def _measure_baseline(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
         """Return a reproducible result of the probe; None if results cannot be compared."""
         try:
-            first = _probe(self._engine)
+            first = _run_probe(self._engine)
             if earlier is not None and _is_close(first, earlier):
                 return first
-            second = _probe(self._engine)
+            second = _run_probe(self._engine)
         except StepRejected as error:
             if error.code not in ("not-finite", "out-of-memory"):
                 raise ExecutorError(f"it cannot compute: {error.reason}") from error
@@ -87,25 +87,29 @@ class HealthCheck:
         if self.fault:
             files.delete()
         already_reported = self._damage_reported
-        self._damage_reported = files.damaged
+        self._damage_reported = files.num_damaged
         return Checked(self.fault, self._damage_reported - already_reported)
 
     def _find_fault(self) -> str:
         """Run the probe, and describe what is wrong. Returns an empty string if nothing is."""
-        reference = self._references[self._first_layer]
+        baseline = self._baselines[self._first_layer]
         try:
-            result = _probe(self._engine)
+            result = _run_probe(self._engine)
         except Exception as error:  # noqa: BLE001 - a failing device may raise anything
-            code = error.code if isinstance(error, StepRejected) else code_of(error)
+            code = error.code if isinstance(error, StepRejected) else classify_step_error(error)
             # Neither is the device's fault: requests can use up the memory, and without a
-            # reference, the probe may never have been finite.
-            if code == "out-of-memory" or (code == "not-finite" and reference is None):
+            # baseline, the probe may never have been finite.
+            if code == "out-of-memory" or (code == "not-finite" and baseline is None):
                 return ""
             return f"a test computation failed: {error}"[:MAX_FAULT_CHARACTERS]
-        return "" if agrees(result, reference) else "a test computation gave a different result"
+        return (
+            ""
+            if matches_baseline(result, baseline)
+            else "a test computation gave a different result"
+        )
 
 
-def agrees(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:
+def matches_baseline(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:
     """Whether `result` equals `baseline` up to rounding. Without a baseline, anything agrees."""
     return baseline is None or (result is not None and _is_close(result, baseline))
 
@@ -129,7 +133,7 @@ def _read_hidden(result: ProbeResult) -> NDArray[np.float64]:
     return np.frombuffer(result.hidden, "<f4").astype(np.float64).reshape(len(PROBE_TOKENS), -1)
 
 
-def _probe(engine: "Engine | EncoderEngine") -> ProbeResult:
+def _run_probe(engine: "Engine | EncoderEngine") -> ProbeResult:
     """Run the probe, and convert any hidden states to float32. Raises `StepRejected`."""
     match engine.probe():
         case (TokenWithLogprobs(token, logprobs),):

@@ -10,12 +10,12 @@ PROBE_TOKENS = (5, 17)
 """Token ids that are low enough for any vocabulary."""
 
 
-def probe_step(dtype: DType, width: int, block: int) -> tuple[Step, bytes]:
+def build_probe_step(dtype: DType, width: int, block: int) -> tuple[Step, bytes]:
     """Build the probe's step and body, with its KV in `block`."""
-    return prompt_step(PROBE_TOKENS, dtype, width, (block,), num_samples=1)
+    return build_prompt_step(PROBE_TOKENS, dtype, width, (block,), num_samples=1)
 
 
-def prompt_step(
+def build_prompt_step(
     tokens: Sequence[int], dtype: DType, width: int, blocks: Sequence[int], num_samples: int = 0
 ) -> tuple[Step, bytes]:
     """Build a step that prefills one prompt into `blocks`, and its body.

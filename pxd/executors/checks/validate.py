@@ -29,20 +29,20 @@ log = logging.getLogger("pxd.executors")
 
 TOLERANCE_FLOAT32 = 0.001
 TOLERANCE = 0.03
-"""The `distance` that rounding explains. A wrong position, or padding that counts as history,
-causes several percent at least."""
-MAX_ROUNDING = 0.15
+"""The `median_relative_error` that rounding explains. A wrong position, or padding that counts as
+history, causes several percent at least."""
+MAX_ROUNDING_ERROR = 0.15
 """A model that amplifies rounding gets its measured rounding error as extra tolerance. This caps
 the extra, or any error would pass."""
 
-LENGTHS = (12, 7, 4)
+PROMPT_LENGTHS = (12, 7, 4)
 """The default lengths of the test prompts, in tokens."""
-SHORTEST = 2
+SHORTEST_PROMPT = 2
 """The index of the shortest test prompt, which a batch pads the most."""
 BLOCK_TABLES = ((3, 0), (2,), (1,))
 """The blocks of each test prompt. Only the first prompt may be longer than a block."""
 NUM_BLOCKS = 4
-DECODED = 3
+NUM_DECODED = 3
 """How many consecutive tokens a test decodes."""
 BATCH_ROUNDING_MARGIN = 3
 """A padded batch may have this many times the error of a batch without padding."""
@@ -61,7 +61,7 @@ class Span(NamedTuple):
     end: int
 
 
-def token_by_token(*spans: Span) -> list[list[Span]]:
+def build_decode_steps(*spans: Span) -> list[list[Span]]:
     """The steps that decode spans of the same length in a batch."""
     return [
         [Span(span.prompt, span.start + offset, span.start + offset + 1) for span in spans]
@@ -69,7 +69,9 @@ def token_by_token(*spans: Span) -> list[list[Span]]:
     ]
 
 
-def distance(actual: Floats, expected: Floats, baseline: Floats | float = 0.0) -> float:
+def median_relative_error(
+    actual: Floats, expected: Floats, baseline: Floats | float = 0.0
+) -> float:
     """Return the error of `actual` ``(tokens, n)``, relative to what `expected` adds to `baseline`.
 
     This is the median over tokens, because rounding alone can send single tokens to other experts.
@@ -84,13 +86,13 @@ def distance(actual: Floats, expected: Floats, baseline: Floats | float = 0.0) -
 def check_tolerance(
     what: str, error: float, tolerance: float, rounding: Callable[[], float] = lambda: 0.0
 ) -> None:
-    """Check that `error` is tolerable, and not NaN. Raises `Mismatch`, beginning with `what`.
+    """Check that `max_error` is tolerable, and not NaN. Raises `Mismatch`, beginning with `what`.
 
     `rounding` measures the error that rounding alone causes. It is called only if needed.
     """
     log.debug("%s by %.3g", what, error)
     # Written with `not`, so that NaN fails.
-    if not (error <= tolerance or error <= tolerance + min(rounding(), MAX_ROUNDING)):
+    if not (error <= tolerance or error <= tolerance + min(rounding(), MAX_ROUNDING_ERROR)):
         how = "values that are not finite" if np.isnan(error) else f"{error:.1%}"
         raise Mismatch(f"{what} by {how}")
 
@@ -103,7 +105,7 @@ class Validator:
     """
 
     def __init__(
-        self, runner: ModelRunner, tolerance: float, lengths: Sequence[int] = LENGTHS
+        self, runner: ModelRunner, tolerance: float, lengths: Sequence[int] = PROMPT_LENGTHS
     ) -> None:
         self.runner = runner
         self.tolerance = tolerance
@@ -160,12 +162,13 @@ class Validator:
             cache.clear()
         return {prompt: np.concatenate(parts) for prompt, parts in outputs.items()}
 
-    def whole_prompts(self, forward: Forward | None = None) -> Outputs:
+    def run_whole_prompts(self, forward: Forward | None = None) -> Outputs:
         """Run each prompt alone, in one step."""
         return self.run([[Span(n, 0, length)] for n, length in enumerate(self._lengths)], forward)
 
-    def error(self, actual: Outputs, expected: Outputs, spans: Sequence[Span]) -> float:
-        """The largest `distance` of the spans, relative to what the stage adds to its input."""
+    def max_error(self, actual: Outputs, expected: Outputs, spans: Sequence[Span]) -> float:
+        """The largest `median_relative_error` of the spans, relative to what the stage adds to its
+        input."""
         errors = []
         for prompt, start, end in spans:
             actual_span = actual[prompt][start:end]
@@ -182,7 +185,7 @@ class Validator:
             elif inputs.shape == expected_span.shape:
                 # The residual stream passes the input through, which would hide the layers' errors.
                 baseline = inputs.astype(np.float32)
-            errors.append(distance(actual_span, expected_span, baseline))
+            errors.append(median_relative_error(actual_span, expected_span, baseline))
         return float(np.max(errors))
 
     def check_steps(
@@ -191,29 +194,29 @@ class Validator:
         """Check that batching, chunked prefill and decoding all reproduce `whole`.
 
         All prompts run together: a first chunk up to their `first_chunk_ends`, a second chunk, and
-        `DECODED` single tokens. Then prompt 0 decodes its last `DECODED` tokens alone.
+        `NUM_DECODED` single tokens. Then prompt 0 decodes its last `NUM_DECODED` tokens alone.
 
-        `whole` is the result of `whole_prompts`. Raises `Mismatch`.
+        `whole` is the result of `run_whole_prompts`. Raises `Mismatch`.
         """
         first_chunks = [
             Span(prompt, 0, chunk_end) for prompt, chunk_end in enumerate(first_chunk_ends)
         ]
-        lone_decodes = Span(0, self._lengths[0] - DECODED, self._lengths[0])
+        lone_decodes = Span(0, self._lengths[0] - NUM_DECODED, self._lengths[0])
         batched_ends = [lone_decodes.start, *self._lengths[1:]]
         second_chunks = [
-            Span(prompt, first_chunk_ends[prompt], end - DECODED)
+            Span(prompt, first_chunk_ends[prompt], end - NUM_DECODED)
             for prompt, end in enumerate(batched_ends)
         ]
         # Reversed, so that the rows come in another order than in the steps before.
         batched_decodes = [
-            Span(prompt, end - DECODED, end) for prompt, end in enumerate(batched_ends)
+            Span(prompt, end - NUM_DECODED, end) for prompt, end in enumerate(batched_ends)
         ][::-1]
         outputs = self.run(
             [
                 first_chunks,
                 second_chunks,
-                *token_by_token(*batched_decodes),
-                *token_by_token(lone_decodes),
+                *build_decode_steps(*batched_decodes),
+                *build_decode_steps(lone_decodes),
             ],
             forward,
         )
@@ -223,14 +226,14 @@ class Validator:
             ("decoding in a batch", batched_decodes),
             ("decoding", [lone_decodes]),
         ):
-            error = self.error(outputs, whole, spans)
+            error = self.max_error(outputs, whole, spans)
             check_tolerance(f"{what} differs from a whole prompt", error, self.tolerance)
 
-    def check_batched_decoding(self, nudged: Forward) -> None:
+    def check_batched_decoding(self, perturbed_forward: Forward) -> None:
         """Check that requests of different lengths decode the same in a batch as alone.
 
-        `nudged` is a forward pass that first changes the last bits of the KV cache, to measure the
-        effect of rounding. Raises `Mismatch`.
+        `perturbed_forward` is a forward pass that first changes the last bits of the KV cache, to
+        measure the effect of rounding. Raises `Mismatch`.
         """
 
         def decode_error(
@@ -240,19 +243,21 @@ class Validator:
             prefills = [[Span(prompt, 0, length)] for prompt, length in enumerate(lengths)]
             decodes = [Span(prompt, length, length + 1) for prompt, length in enumerate(lengths)]
             # One more token shows whether the batch has left the KV cache intact.
-            after_batch = Span(SHORTEST, lengths[SHORTEST] + 1, lengths[SHORTEST] + 2)
+            after_batch = Span(
+                SHORTEST_PROMPT, lengths[SHORTEST_PROMPT] + 1, lengths[SHORTEST_PROMPT] + 2
+            )
             plain_steps = [*prefills, *([span] for span in decodes), [after_batch]]
             batched_steps = [*prefills, decodes, [after_batch]]
             outputs = self.run(batched_steps if batched else plain_steps, forward)
-            return self.error(outputs, self.run(plain_steps), [*decodes, after_batch])
+            return self.max_error(outputs, self.run(plain_steps), [*decodes, after_batch])
 
         # Leave two tokens of each prompt: one for the batch, and one for after it.
         uneven_lengths = [length - 2 for length in self._lengths]
 
         def measure_rounding() -> float:
-            cache_rounding = decode_error(uneven_lengths, nudged, batched=False)
+            cache_rounding = decode_error(uneven_lengths, perturbed_forward, batched=False)
             # Equal lengths need no padding, so this error is only that of the batch's kernels.
-            equal_lengths = [uneven_lengths[SHORTEST]] * len(LENGTHS)
+            equal_lengths = [uneven_lengths[SHORTEST_PROMPT]] * len(PROMPT_LENGTHS)
             kernel_rounding = decode_error(equal_lengths, None, batched=True)
             return cache_rounding + BATCH_ROUNDING_MARGIN * kernel_rounding
 
@@ -261,26 +266,28 @@ class Validator:
             "a batch differs from single requests", error, self.tolerance, measure_rounding
         )
 
-    def check_draft_tokens(self, nudged: Forward) -> None:
+    def check_draft_tokens(self, perturbed_forward: Forward) -> None:
         """Check that several tokens in one step give the same outputs as one by one.
 
-        One known model has masks that are right only for whole prompts. `nudged` is as in
-        `check_batched_decoding`. Raises `Mismatch`.
+        One known model has masks that are right only for whole prompts. `perturbed_forward` is as
+        in `check_batched_decoding`. Raises `Mismatch`.
         """
-        draft = Span(0, self._lengths[0] - DECODED, self._lengths[0])
+        draft = Span(0, self._lengths[0] - NUM_DECODED, self._lengths[0])
         prefill = [Span(0, 0, draft.start)]
-        decodes = token_by_token(draft)
+        decodes = build_decode_steps(draft)
         plain = self.run([prefill, *decodes])
         check_tolerance(
             "several tokens in one step differ from single ones",
-            self.error(self.run([prefill, [draft]]), plain, [draft]),
+            self.max_error(self.run([prefill, [draft]]), plain, [draft]),
             self.tolerance,
-            lambda: self.error(self.run([prefill, *decodes], nudged), plain, [draft]),
+            lambda: self.max_error(
+                self.run([prefill, *decodes], perturbed_forward), plain, [draft]
+            ),
         )
 
     def check_decoding(self, what: str, forward: Forward, size: int) -> None:
         """Compare another way to decode `size` requests with the runner's. Raises `Mismatch`."""
-        spans = [Span(prompt, 0, 1 + DECODED) for prompt in range(size)]
-        steps = token_by_token(*spans)
-        error = self.error(self.run(steps, forward), self.run(steps), spans)
+        spans = [Span(prompt, 0, 1 + NUM_DECODED) for prompt in range(size)]
+        steps = build_decode_steps(*spans)
+        error = self.max_error(self.run(steps, forward), self.run(steps), spans)
         check_tolerance(f"{what} differs from plain decoding", error, self.tolerance)

@@ -6,14 +6,13 @@ measured separately from the executors for safetensors, since its build may supp
 `measure_devices` starts a short-lived process for each device and format, and merges the two lists
 into one. The result is cached until the hardware, drivers or libraries change.
 
-Throughout, `gpu` is an index among the GPUs that the daemon sees, and None means the CPU. *Named*
-devices are those given with `--devices`: if one is unusable, the start fails. Without that option,
+Throughout, `gpu` is an index among the GPUs that the daemon sees, and None means the CPU. If a
+device requested with `--devices` is unusable, the start fails. Without that option,
 all devices are tried, and an unusable one only adds a warning to the `problems`.
 """
 
 import logging
 import math
-import os
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -29,12 +28,17 @@ from pxd.executors.client.executor_choice import (
     installed_kinds,
     installed_versions,
 )
+from pxd.executors.client.gpu_visibility import (
+    are_all_gpus_hidden,
+    device_environment,
+    environment_for_device,
+    read_allowed_gpus,
+)
 from pxd.executors.client.unusable_gpu import (
-    ACCEPT,
-    ADD_LLAMA_CPP,
-    REQUIRED,
-    expected_maker,
-    explain_unused,
+    CPU_ONLY_HINT,
+    INSTALL_LLAMA_CPP_HINT,
+    detect_gpu_vendor,
+    explain_unused_gpu,
 )
 from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -43,9 +47,6 @@ from pxd.wire import MAX_DEVICES
 
 log = logging.getLogger("pxd.executors")
 
-_VISIBLE = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
-"""ROCm reads the first of these that is set, CUDA only the last."""
-_VULKAN_VISIBLE = "GGML_VK_VISIBLE_DEVICES"
 MAX_ERROR_CHARACTERS = 300
 FREE_MEMORY_TIMEOUT_S = 30.0
 MIN_INTEGRATED_GAIN = 2.0
@@ -56,66 +57,18 @@ class _Measured(msgspec.Struct, frozen=True):
     devices: tuple[Device, ...]
 
 
-def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, str]:
-    """Return the environment variables that restrict a process to one GPU, or to none.
-
-    `gpu` counts among those that the daemon sees. If it is `required`, the process fails rather
-    than fall back to the CPU.
-    """
-    allowed = _allowed_gpus()
-    if gpu is None:
-        visible = ""
-    elif allowed is None:
-        visible = str(gpu)
-    else:
-        visible = allowed[gpu] if gpu < len(allowed) else ""
-    # ROCm treats an empty variable as unset.
-    return dict.fromkeys(_VISIBLE, visible or "-1") | {
-        _VULKAN_VISIBLE: visible,
-        "GGML_METAL_DEVICES": "0" if gpu is None else "1",
-        REQUIRED: "1" if gpu is not None and required else "",
-    }
-
-
-def environment_of(device: Device) -> dict[str, str]:
-    """Return the environment variables for the executors on a measured device."""
-    if device.kind == "metal":
-        return device_environment(0, required=False)
-    return device_environment(device.gpu)
-
-
-def _allowed_gpus() -> list[str] | None:
-    """Return the GPU numbers or UUIDs that the user has allowed; None if all are allowed."""
-    hip, cuda = map(os.environ.get, _VISIBLE)
-    non_nvidia = hip or os.environ.get(_VULKAN_VISIBLE)
-    # The variables of ROCm and Vulkan count only if the GPUs' maker is not NVIDIA.
-    value = non_nvidia if non_nvidia and hardware.find_gpus()[0] != "NVIDIA" else cuda
-    if value is None:
-        return None
-    entries = [entry.strip() for entry in value.split(",")]
-    # Drivers ignore all entries from the first invalid one on.
-    for index, entry in enumerate(entries):
-        if not entry or entry.startswith("-"):
-            return entries[:index]
-    return entries
-
-
-def _are_all_gpus_hidden() -> bool:
-    return _allowed_gpus() == []
-
-
 def _cache_key(settings: Settings) -> str:
     """Return the cache key of a measurement: the hardware, drivers, options and library builds."""
-    maker, gpus = hardware.find_gpus()
+    vendor, gpus = hardware.find_gpus()
     driver = f"driver {hardware.nvidia_driver()}, card {hardware.has_nvidia_card()}"
     return (
-        f"{hardware.machine_key()}, {maker} GPUs {gpus}, {driver}, visible {_allowed_gpus()}, "
+        f"{hardware.machine_key()}, {vendor} GPUs {gpus}, {driver}, visible {read_allowed_gpus()}, "
         f"Vulkan {hardware.vulkan_drivers()}, denied {hardware.is_gpu_access_denied()}, "
         f"devices {settings.devices}, {settings.executor} of {installed_versions()}"
     )
 
 
-def stored_devices(settings: Settings) -> tuple[Device, ...]:
+def load_cached_devices(settings: Settings) -> tuple[Device, ...]:
     """Return the devices that an earlier start measured; empty if they must be measured."""
     stored = hardware.load_cached(settings.files.hardware, _cache_key(settings), _Measured)
     return stored.devices if stored else ()
@@ -123,15 +76,15 @@ def stored_devices(settings: Settings) -> tuple[Device, ...]:
 
 def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
     """Update the stored speeds from `devices`, matched in order, for later starts."""
-    stored = stored_devices(settings)
+    stored = load_cached_devices(settings)
     pairs = list(zip(stored, devices, strict=False))
     updated = [replace(old, tflops=new.tflops, bandwidth=new.bandwidth) for old, new in pairs]
     # This start may have done without a GPU that is back by now.
     if updated and all(old.gpu == new.gpu for old, new in pairs):
-        _store(settings, (*updated, *stored[len(updated) :]))
+        _write_cache(settings, (*updated, *stored[len(updated) :]))
 
 
-def _store(settings: Settings, devices: tuple[Device, ...]) -> None:
+def _write_cache(settings: Settings, devices: tuple[Device, ...]) -> None:
     try:
         hardware.save_cached(settings.files.hardware, _cache_key(settings), _Measured(devices))
     except OSError as error:
@@ -141,7 +94,7 @@ def _store(settings: Settings, devices: tuple[Device, ...]) -> None:
 async def measure_devices(
     settings: Settings, warn: Callable[[str], None] = lambda _: None
 ) -> tuple[Device, ...]:
-    """Measure the node's devices, GPUs first, and store the result for `stored_devices`.
+    """Measure the node's devices, GPUs first, and store the result for `load_cached_devices`.
 
     This uses llama.cpp and one executor for safetensors. Raises `StartupError` if no engine works.
 
@@ -149,30 +102,32 @@ async def measure_devices(
     start tries it again.
     """
     log.info("benchmarking this machine (first start only)")
-    named = parse_devices(settings.devices)
+    requested = parse_devices(settings.devices)
     try:
-        devices, problems = await _measure_both_formats(settings, named)
+        devices, problems = await _measure_both_formats(settings, requested)
     except (ExecutorError, ExecutorDied) as error:
-        where = f"with --devices {settings.devices}" if named else "on this machine"
+        where = f"with --devices {settings.devices}" if requested else "on this machine"
         raise StartupError(f"no engine works {where}: {error}") from error
-    if not named:
+    if not requested:
         problems = problems or _describe_lost_gpus(settings, devices)
     for problem in problems:
         log.warning("%s", problem)
         warn(problem)
     if not problems:
-        _store(settings, devices)
+        _write_cache(settings, devices)
     return devices
 
 
-async def with_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
+async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
     """Ask llama.cpp how much is free now on each of its GPUs, and set `Device.free`."""
     updated = list(devices)
 
     async def ask(index: int, gpu: Device) -> None:
         try:
             with trio.fail_after(FREE_MEMORY_TIMEOUT_S):
-                async with open_executor(LLAMA_CPP, environment=environment_of(gpu)) as executor:
+                async with open_executor(
+                    LLAMA_CPP, environment=environment_for_device(gpu)
+                ) as executor:
                     updated[index] = replace(gpu, free=await executor.free_gpu_memory())
         except (ExecutorError, ExecutorDied, trio.TooSlowError) as error:
             why = str(error) or "it does not answer"
@@ -187,49 +142,59 @@ async def with_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
 
 
 async def _measure_both_formats(
-    settings: Settings, named: tuple[tuple[int, ...], int] | None
+    settings: Settings, requested: tuple[tuple[int, ...], int] | None
 ) -> tuple[tuple[Device, ...], list[str]]:
     """Return the devices that work for GGUF or safetensors, and why others do not.
 
-    `named` is `--devices`: GPU numbers and a count of CPU devices. Raises `ExecutorError` and
+    `requested` is `--devices`: GPU numbers and a count of CPU devices. Raises `ExecutorError` and
     `ExecutorDied`.
     """
-    gpus, num_cpus = named or (None, 1)  # By default, use all GPUs and one CPU device.
+    gpus, num_cpus = requested or (None, 1)  # By default, use all GPUs and one CPU device.
     gguf_devices, problems = await measure_for_gguf(gpus, with_cpu=num_cpus > 0)
     unusable_for_gguf = set(gpus or ()) - {device.gpu for device in gguf_devices}
     if settings.executor == LLAMA_CPP:
         if unusable_for_gguf or not gguf_devices:
-            why = (
-                f"llama.cpp cannot use GPU {min(unusable_for_gguf)}"
-                if unusable_for_gguf
-                else "llama.cpp is missing"
-            )
-            raise ExecutorError("; ".join(problems) or f"{why}; {ADD_LLAMA_CPP}")
+            raise ExecutorError(_explain_llama_cpp_failure(problems, unusable_for_gguf))
         first = gguf_devices[0]
         if first.kind == "metal":
             return (first,), problems  # A Mac's CPU has no memory beside the GPU's.
-        if not named and first.kind == "cpu" and not _are_all_gpus_hidden() and expected_maker():
-            problems.append(f"llama.cpp cannot use the GPU; {ADD_LLAMA_CPP}. {ACCEPT}")
+        if (
+            not requested
+            and first.kind == "cpu"
+            and not are_all_gpus_hidden()
+            and detect_gpu_vendor()
+        ):
+            problems.append(
+                f"llama.cpp cannot use the GPU; {INSTALL_LLAMA_CPP_HINT}. {CPU_ONLY_HINT}"
+            )
         # The CPU is the last device. `--devices` may name it more than once.
         extra_cpus = [gguf_devices[-1]] * (num_cpus - 1)
         return (*gguf_devices, *extra_cpus), problems
 
     if gpus is None:
-        devices, reasons = await _measure_all(settings)
+        devices, reasons = await _measure_all_for_safetensors(settings)
         gguf_has_gpu = any(device.gpu is not None for device in gguf_devices)
         prefix = "for safetensors, " if gguf_has_gpu else ""
         problems += [prefix + reason for reason in reasons]
     else:
         try:
-            devices = await _measure_named(settings, gpus, num_cpus)
+            devices = await _measure_requested(settings, gpus, num_cpus)
         except ExecutorError:
             if unusable_for_gguf or not gpus or settings.executor != "auto":
                 raise
             # llama.cpp can use all the named GPUs, so they serve GGUF only.
-            devices = await _measure_named(settings, (), num_cpus)
-    gguf_only = _find_gguf_only_gpus(settings, devices, gguf_devices, are_named=bool(named))
-    merged = [_with_llama_cpp(device, gguf_devices) for device in devices]
+            devices = await _measure_requested(settings, (), num_cpus)
+    gguf_only = _find_gguf_only_gpus(settings, devices, gguf_devices, are_requested=bool(requested))
+    merged = [_add_llama_cpp(device, gguf_devices) for device in devices]
     return (*gguf_only, *merged), problems
+
+
+def _explain_llama_cpp_failure(problems: list[str], unusable_gpus: set[int]) -> str:
+    if problems:
+        return "; ".join(problems)
+    if unusable_gpus:
+        return f"llama.cpp cannot use GPU {min(unusable_gpus)}; {INSTALL_LLAMA_CPP_HINT}"
+    return f"llama.cpp is missing; {INSTALL_LLAMA_CPP_HINT}"
 
 
 def _find_gguf_only_gpus(
@@ -237,7 +202,7 @@ def _find_gguf_only_gpus(
     devices: Sequence[Device],
     gguf_devices: Sequence[Device],
     *,
-    are_named: bool,
+    are_requested: bool,
 ) -> list[Device]:
     """Return llama.cpp's GPUs that are worth using, if the safetensors `devices` include none."""
     if any(device.kind != "cpu" for device in devices):
@@ -248,7 +213,7 @@ def _find_gguf_only_gpus(
     # With an explicit `--executor`, no integrated GPU is added unless it is named.
     min_tflops = MIN_INTEGRATED_GAIN * cpu_tflops if settings.executor == "auto" else math.inf
     gpus = [device for device in gguf_devices if device.gpu is not None]
-    return [gpu for gpu in gpus if are_named or gpu.has_own_memory or gpu.tflops > min_tflops]
+    return [gpu for gpu in gpus if are_requested or gpu.has_own_memory or gpu.tflops > min_tflops]
 
 
 async def measure_for_gguf(
@@ -267,9 +232,8 @@ async def measure_for_gguf(
             device = await measure_device(kind=LLAMA_CPP, environment=environment)
         except (ExecutorError, ExecutorDied) as error:
             what = "the CPU" if gpu is None else f"GPU {gpu}"
-            problems.append(
-                f"llama.cpp fails on {what}: {str(error)[:MAX_ERROR_CHARACTERS]}; {ADD_LLAMA_CPP}"
-            )
+            reason = str(error)[:MAX_ERROR_CHARACTERS]
+            problems.append(f"llama.cpp fails on {what}: {reason}; {INSTALL_LLAMA_CPP_HINT}")
             return None
         gpu = gpu if device.kind in GPU_KINDS else None
         device = replace(device, gpu=gpu, gguf_overhead=device.overhead)
@@ -297,14 +261,23 @@ async def measure_for_gguf(
     return devices, problems
 
 
-def _with_llama_cpp(device: Device, gguf_devices: Sequence[Device]) -> Device:
+def _is_same_hardware(device: Device, other: Device) -> bool:
+    """Whether two backends have measured the same CPU or GPU."""
+    if device.gpu != other.gpu:
+        return False
+    if device.kind == other.kind:
+        return True
+    if device.gpu is None:
+        return False
+    # One GPU may appear as two kinds, such as CUDA and Vulkan.
+    has_same_memory = math.isclose(other.memory, device.memory, rel_tol=0.1)
+    return has_same_memory or (other.integrated and device.integrated)
+
+
+def _add_llama_cpp(device: Device, gguf_devices: Sequence[Device]) -> Device:
     """Add llama.cpp to the executors of `device`, if one of `gguf_devices` is the same hardware."""
     for other in gguf_devices:
-        # One GPU may have two kinds, such as CUDA and Vulkan. Then compare its memory.
-        is_as_large = math.isclose(other.memory, device.memory, rel_tol=0.1)
-        is_same_gpu = is_as_large or (other.integrated and device.integrated)
-        is_alike = other.kind == device.kind or (device.gpu is not None and is_same_gpu)
-        if other.gpu == device.gpu and is_alike:
+        if _is_same_hardware(device, other):
             if device.kind == "cpu" and device.executors == ("mlx",):
                 # MLX uses a fraction of a CPU's speed, so such a node is there to run GGUF.
                 device = replace(device, tflops=other.tflops, bandwidth=other.bandwidth)
@@ -322,7 +295,7 @@ def _describe_lost_gpus(settings: Settings, devices: Sequence[Device]) -> list[s
     stored_before = stored.devices if stored else ()
     before = [device.name for device in stored_before if device.kind in GPU_KINDS]
     now = [device.name for device in devices if device.kind in GPU_KINDS]
-    if len(now) >= len(before) or _allowed_gpus() is not None:
+    if len(now) >= len(before) or read_allowed_gpus() is not None:
         return []
     gone = ", ".join((Counter(before) - Counter(now)).elements())
     left = ",".join(device_labels(devices))
@@ -332,35 +305,35 @@ def _describe_lost_gpus(settings: Settings, devices: Sequence[Device]) -> list[s
     ]
 
 
-async def measure_first(
+async def measure_primary_device(
     wanted: ExecutorChoice, timeout: float = MEASURE_TIMEOUT_S
 ) -> tuple[Device, str]:
     """Measure the first GPU, or else the CPU, with the best kind of executor.
 
     Also returns a warning if the machine has a GPU that is not used. Raises `ExecutorError`.
     """
-    # `maker` is empty if no GPU is expected to work.
-    maker = "" if _are_all_gpus_hidden() else expected_maker()
-    environment = device_environment(0, required=bool(maker))
+    # `vendor` is empty if no GPU is expected to work.
+    vendor = "" if are_all_gpus_hidden() else detect_gpu_vendor()
+    environment = device_environment(0, required=bool(vendor))
     failure = ""
     try:
         device = await choose_executor(wanted, timeout=timeout, environment=environment)
     except ExecutorError as error:
-        if not maker:
+        if not vendor:
             raise
         environment = device_environment(None)
         failure = str(error)
         device = await choose_executor(wanted, timeout=timeout, environment=environment)
     if device.kind in GPU_KINDS:
         return replace(device, gpu=0), ""
-    if not maker:
+    if not vendor:
         return device, ""
-    why, remedy = explain_unused(maker, failure)
+    why, remedy = explain_unused_gpu(vendor, failure)
     if wanted == "mlx":
         remedy = "leave out `--executor mlx`"
     return (
         device,
-        f"the {maker} GPU is not used, so models run on the CPU: {why}; {remedy}. {ACCEPT}",
+        f"the {vendor} GPU is not used, so models run on the CPU: {why}; {remedy}. {CPU_ONLY_HINT}",
     )
 
 
@@ -377,7 +350,9 @@ async def _measure(
     return replace(device, gpu=gpu) if device.kind in GPU_KINDS else device
 
 
-async def _measure_named(settings: Settings, gpus: tuple[int, ...], num_cpus: int) -> list[Device]:
+async def _measure_requested(
+    settings: Settings, gpus: tuple[int, ...], num_cpus: int
+) -> list[Device]:
     """Measure the devices that `--devices` names. Raises `ExecutorError` if any is unusable."""
     devices: list[Device] = []
     for gpu in gpus:
@@ -398,14 +373,14 @@ async def _measure_named(settings: Settings, gpus: tuple[int, ...], num_cpus: in
     return devices
 
 
-async def _measure_all(settings: Settings) -> tuple[list[Device], list[str]]:
+async def _measure_all_for_safetensors(settings: Settings) -> tuple[list[Device], list[str]]:
     """Measure all devices for safetensors. Returns those that work, and why others do not."""
-    first, unused = await measure_first(settings.executor)
+    first, unused = await measure_primary_device(settings.executor)
     devices = [first]
     problems = [unused] if unused else []
     if first.gpu is None or not first.has_own_memory:
         return devices, problems
-    allowed = _allowed_gpus()
+    allowed = read_allowed_gpus()
     visible = hardware.find_gpus()[1] if allowed is None else allowed
     num_gpus = min(len(visible), MAX_DEVICES - 1)
     remaining: list[int | None] = list(range(1, num_gpus))

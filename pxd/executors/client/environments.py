@@ -15,51 +15,53 @@ from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.protocol import ExecutorError
 
 _LIBRARIES = ("mlx", "mlx-lm", "mlx-vlm", "llama.cpp", "sglang", "torch", "transformers")
-_COMPLETE = ".pxd-installed"
+_INSTALLED_MARKER = ".pxd-installed"
 """The file that `scripts/setup` writes last."""
 
 
-def distribution_of(name: str) -> str:
+def get_pypi_name(name: str) -> str:
     """Return the PyPI name of a kind of executor. Any other name is returned unchanged."""
     if name not in EXECUTOR_KINDS:
         return name
     return EXECUTOR_KINDS[name].distribution or name
 
 
-def _version(name: str, prefix: Path | None = None) -> str:
-    """A package's release in the environment `prefix`, or in this one; empty if it has none."""
-    package = distribution_of(name)
+def _find_version(name: str, prefix: Path | None = None) -> str | None:
+    """A package's release in the environment `prefix`, or in this one; None if it is absent."""
+    package = get_pypi_name(name)
     # Read the metadata, because `hide_torch` hides modules from a search.
     path = sys.path if prefix is None else [*map(str, prefix.glob("lib/python3*/site-packages"))]
-    return next((dist.version for dist in metadata.distributions(name=package, path=path)), "")
+    for distribution in metadata.distributions(name=package, path=path):
+        return distribution.version
+    return None
 
 
 def is_in_this_environment(kind: str) -> bool:
-    return bool(_version(kind))
+    return bool(_find_version(kind))
 
 
-def _separate_prefix(kind: str) -> Path | None:
+def _find_separate_environment(kind: str) -> Path | None:
     """Return the directory of the kind's own environment; None if it uses the daemon's."""
     prefix = Path(f"{sys.prefix}-{kind}")
-    return prefix if (prefix / _COMPLETE).exists() and not _version(kind) else None
+    return prefix if (prefix / _INSTALLED_MARKER).exists() and not _find_version(kind) else None
 
 
 def is_installed(kind: str) -> bool:
     """Whether an environment has the kind's package, whether or not that works."""
-    return bool(_version(kind, _separate_prefix(kind)))
+    return bool(_find_version(kind, _find_separate_environment(kind)))
 
 
-def releases(kind: str) -> str:
+def describe_versions(kind: str) -> str:
     """The releases of pxd and of the libraries that an executor of `kind` uses."""
-    prefix = _separate_prefix(kind)
+    prefix = _find_separate_environment(kind)
     parts = [f"pxd {pxd.__version__}"]
     for name in _LIBRARIES:
-        if release := _version(name, prefix):
+        if release := _find_version(name, prefix):
             parts.append(f"{name} {release}")
     return " ".join(parts)
 
 
-def python_for(kind: str) -> tuple[str, dict[str, str]]:
+def resolve_worker_python(kind: str) -> tuple[str, dict[str, str]]:
     """Return the interpreter and the environment variables for a kind's workers.
 
     Raises `ExecutorError` if they would run another version of pxd, whose messages may differ.
@@ -68,14 +70,9 @@ def python_for(kind: str) -> tuple[str, dict[str, str]]:
     from pxd.process.child_process import PACKAGE_ROOT, worker_environment
 
     variables = worker_environment()
-    prefix = _separate_prefix(kind)
+    prefix = _find_separate_environment(kind)
     if kind == LLAMA_CPP:
-        # Its wheels for NVIDIA's GPUs lack CUDA's libraries, which come with PyTorch.
-        cuda = sorted(map(str, Path(sys.prefix).glob("lib/python3*/site-packages/nvidia/cu*/lib")))
-        if cuda:
-            if library_path := variables.get("LD_LIBRARY_PATH"):
-                cuda.insert(0, library_path)
-            variables["LD_LIBRARY_PATH"] = os.pathsep.join(cuda)
+        _add_cuda_library_path(variables)
     if prefix is None:
         return sys.executable, variables
     is_source_checkout = (PACKAGE_ROOT / "pyproject.toml").exists()
@@ -83,7 +80,7 @@ def python_for(kind: str) -> tuple[str, dict[str, str]]:
         # The directory around an installed pxd also holds the daemon's PyTorch, so it must stay
         # off the worker's path. The worker then imports its own environment's copy of pxd.
         variables["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
-        if _version("pxd", prefix) != pxd.__version__:
+        if _find_version("pxd", prefix) != pxd.__version__:
             raise ExecutorError(
                 "its environment has another version of pxd: run `pxd update`, then start the "
                 "node again"
@@ -93,3 +90,14 @@ def python_for(kind: str) -> tuple[str, dict[str, str]]:
     if (prefix / "cuda").is_dir():
         variables["CUDA_HOME"] = str(prefix / "cuda")
     return str(prefix / "bin/python"), variables
+
+
+def _add_cuda_library_path(variables: dict[str, str]) -> None:
+    """Let llama.cpp find the CUDA libraries that come with PyTorch; its own wheels have none."""
+    pattern = "lib/python3*/site-packages/nvidia/cu*/lib"
+    directories = sorted(map(str, Path(sys.prefix).glob(pattern)))
+    if not directories:
+        return
+    if library_path := variables.get("LD_LIBRARY_PATH"):
+        directories.insert(0, library_path)
+    variables["LD_LIBRARY_PATH"] = os.pathsep.join(directories)

@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.environments import (
-    distribution_of,
+    describe_versions,
+    get_pypi_name,
     is_in_this_environment,
     is_installed,
-    releases,
 )
 from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -41,26 +41,26 @@ def installed_versions() -> str:
     """List the installed executors' versions, with checksums that tell CPU and GPU builds apart."""
     versions = []
     for kind in installed_kinds():
-        package = metadata.distribution(distribution_of(kind))
+        package = metadata.distribution(get_pypi_name(kind))
         file_list = package.read_text("RECORD") or ""
         versions.append(f"{package.name} {package.version} {crc32(file_list.encode()):x}")
     return ", ".join(versions)
 
 
-def missing_for_images(kind: str) -> str:
+def find_missing_vision_package(kind: str) -> str:
     """Return the package that a kind of executor still needs for images; empty if none."""
     needed = EXECUTOR_KINDS[kind].vision_dependency if kind in EXECUTOR_KINDS else ""
     return "" if not needed or is_in_this_environment(needed) else needed
 
 
-def software(settings: Settings, devices: Sequence[Device]) -> str:
+def software_fingerprint(settings: Settings, devices: Sequence[Device]) -> str:
     """Identify what decides which models a node can run; see `NodeRecord.software`."""
     kinds = dict.fromkeys(kind for device in devices for kind in device.executors)
-    parts = (settings.executor, devices[0].kind, *map(releases, kinds))
+    parts = (settings.executor, devices[0].kind, *map(describe_versions, kinds))
     return f"{'+'.join(kinds)} {sha256(' '.join(parts).encode()).hexdigest()[:16]}"
 
 
-def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
+def add_preferred_executor(wanted: ExecutorChoice, device: Device) -> Device:
     """Add the executor that `auto` prefers on a measured device, if one is installed."""
     safetensors_kinds = device.executors_for_format(gguf=False)
     if wanted != "auto" or not safetensors_kinds:
@@ -69,8 +69,8 @@ def with_preferred(wanted: ExecutorChoice, device: Device) -> Device:
         if not kind.preferred_on:
             continue
         # The variable is SGLang's own, without which it does not run on a CPU.
-        anywhere = os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
-        if (anywhere or device.kind in kind.preferred_on) and is_installed(name):
+        is_cpu_allowed = os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
+        if (is_cpu_allowed or device.kind in kind.preferred_on) and is_installed(name):
             return replace(
                 device,
                 executors=(*device.executors_for_format(gguf=True), name, *safetensors_kinds),
@@ -96,14 +96,14 @@ async def choose_executor(
     elif sys.platform == "darwin" and "mlx" in kinds:
         kinds = ("mlx",)
     else:
-        # llama.cpp is measured separately, and `with_preferred` adds SGLang afterwards.
+        # llama.cpp is measured separately, and `add_preferred_executor` adds SGLang afterwards.
         kinds = tuple(
             kind for kind in kinds if kind != LLAMA_CPP and not EXECUTOR_KINDS[kind].preferred_on
         )
-    return await best_device(kinds, timeout, environment)
+    return await measure_best_executor(kinds, timeout, environment)
 
 
-async def best_device(
+async def measure_best_executor(
     kinds: Iterable[str], timeout: float, environment: Mapping[str, str] = {}
 ) -> Device:
     """Measure the device with each of `kinds`, and return the best. Raises `ExecutorError`."""
@@ -120,10 +120,10 @@ async def best_device(
         raise ExecutorError(
             "; ".join(failures) or f"none of {', '.join(EXECUTOR_KINDS)} is installed"
         )
-    return max(devices, key=_merit)
+    return max(devices, key=_preference_key)
 
 
-def _merit(device: Device) -> tuple[bool, bool, float]:
+def _preference_key(device: Device) -> tuple[bool, bool, float]:
     """Return the sort key of a measurement: a GPU first, then image support, then speed."""
-    takes_images = not any(map(missing_for_images, device.executors))
+    takes_images = not any(map(find_missing_vision_package, device.executors))
     return device.kind != "cpu", takes_images, device.tflops * device.bandwidth

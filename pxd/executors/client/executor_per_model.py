@@ -13,7 +13,9 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.planning.model import MAX_REFUSAL, ExecutorRefusal, with_larger_sizes
 
 
-def combine(by_executor: Mapping[str, ModelDescription | ExecutorError]) -> ModelDescription:
+def merge_descriptions(
+    by_executor: Mapping[str, ModelDescription | ExecutorError],
+) -> ModelDescription:
     """Describe a model so that either executor can run the stages of a plan.
 
     `by_executor` has each one's description or refusal, the preferred executor's first. Raises the

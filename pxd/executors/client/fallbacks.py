@@ -33,7 +33,7 @@ from pxd.cluster.records import (
 )
 from pxd.planning.model import MAX_REFUSAL
 
-WITHIN_S = 900.0
+REPEAT_WINDOW_S = 900.0
 """Failures so close together count as repeated."""
 
 _DISK_FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
@@ -52,7 +52,7 @@ class Selection(NamedTuple):
     left_out: tuple[FastPath, ...] = ()
 
     @property
-    def code(self) -> tuple[str, ...]:
+    def code_path_key(self) -> tuple[str, ...]:
         """The executor and the fast paths left out, which identify the code that runs."""
         return self.executor, *sorted(path.name for path in self.left_out)
 
@@ -70,9 +70,9 @@ class _History:
     """The fallbacks taken for one model."""
 
     variant: str
-    paths: dict[str, FastPath] = field(default_factory=dict)  # the fast paths to leave out
-    executor: FastPath | None = None  # the preferred executor's failure, while it is passed over
-    downgrade: str = ""  # the reason to publish
+    disabled_paths: dict[str, FastPath] = field(default_factory=dict)  # the fast paths to leave out
+    executor_failure: FastPath | None = None  # set while the preferred executor is avoided
+    downgrade_reason: str = ""  # the reason to publish
     failed_at: float = -math.inf
     exhausted_at: float = -math.inf
 
@@ -87,7 +87,7 @@ class Fallbacks:
             for name in ("mtp", "state-snapshots"):
                 self._disabled[name] = FastPath(name, "--speculate is off")
         self._histories: dict[str, _History] = {}
-        self._planned: set[str] = set()
+        self._planned_models: set[str] = set()
 
     @property
     def downgrades(self) -> tuple[Downgrade, ...]:
@@ -96,13 +96,13 @@ class Fallbacks:
         They outlast their stages, or the next plan would bring back the stage that failed.
         """
         downgrades = (
-            Downgrade(name, history.downgrade)
+            Downgrade(name, history.downgrade_reason)
             for name, history in self._histories.items()
-            if history.downgrade and name in self._planned
+            if history.downgrade_reason and name in self._planned_models
         )
         return tuple(sorted(downgrades)[:MAX_DOWNGRADES])
 
-    def _history(self, model: ModelPlan) -> _History:
+    def _get_history(self, model: ModelPlan) -> _History:
         """Return the model's history, or a new one, not yet stored, if its variant has none."""
         history = self._histories.get(model.name)
         if history is None or history.variant != model.variant_id:
@@ -111,30 +111,30 @@ class Fallbacks:
 
     def select(self, model: ModelPlan, device: Device) -> Selection:
         """Choose the executor and the fast paths to leave out, for a model's next load."""
-        history = self._history(model)
-        left_out = tuple((history.paths | self._disabled).values())
+        history = self._get_history(model)
+        left_out = tuple((history.disabled_paths | self._disabled).values())
         kinds = device.executors_for_format(model.spec.cost.gguf)
         if len(kinds) < 2:
             return Selection(kinds[0] if kinds else "", left_out=left_out)
-        preferred, other = kinds
+        preferred, fallback = kinds
         refusals = model.basis.inputs.model.refusals if model.basis else ()
         refused = {refusal.executor: refusal.reason for refusal in refusals}
         if preferred in refused:
             why = FastPath(
                 EXECUTOR_KINDS[preferred].title, refused[preferred][:MAX_FAST_PATH_REASON]
             )
-            return Selection(other, passed_over=(why,), left_out=left_out)
-        if other in refused or history.executor is None:
-            return Selection(preferred, has_fallback=other not in refused, left_out=left_out)
-        return Selection(other, passed_over=(history.executor,), left_out=left_out)
+            return Selection(fallback, passed_over=(why,), left_out=left_out)
+        if fallback in refused or history.executor_failure is None:
+            return Selection(preferred, has_fallback=fallback not in refused, left_out=left_out)
+        return Selection(fallback, passed_over=(history.executor_failure,), left_out=left_out)
 
-    def failed(
+    def record_failure(
         self, model: ModelPlan, selection: Selection, failure: ExecutorFailure, now: float
     ) -> Outcome:
         """Record the failure of a stage loaded with `selection`, and decide what to do next."""
         if any(message in failure.detail for message in _DISK_FULL):
             return "retry"
-        history = self._history(model)
+        history = self._get_history(model)
         self._histories[model.name] = history
         cause = failure.cause
         detail = failure.detail[:MAX_FAST_PATH_REASON]
@@ -142,52 +142,55 @@ class Fallbacks:
         if has_served:
             previous_failure = history.failed_at
             history.failed_at = now
-            if now - previous_failure > WITHIN_S:
+            if now - previous_failure > REPEAT_WINDOW_S:
                 return "retry"
         if cause == "steps" and self.is_exhausted(model, now):
             return "retry"  # Otherwise one client could keep the stage loading.
         # 1. Leave out the suspects that this load had not left out already.
-        if suspects := [name for name in failure.suspects if name not in selection.code]:
-            history.paths |= {name: FastPath(name, detail, cause) for name in suspects}
+        if suspects := [name for name in failure.suspects if name not in selection.code_path_key]:
+            history.disabled_paths |= {name: FastPath(name, detail, cause) for name in suspects}
             return "fall-back"
         # 2. Use the next executor.
         if selection.has_fallback:
             title = EXECUTOR_KINDS[selection.executor].title
-            history.executor = FastPath(title, detail, cause)
-            history.downgrade = f"{title}: {failure.detail}"[:MAX_REFUSAL]
+            history.executor_failure = FastPath(title, detail, cause)
+            history.downgrade_reason = f"{title}: {failure.detail}"[:MAX_REFUSAL]
             return "fall-back"
         # 3. Undo the fallbacks, except for paths that broke their own validation.
-        history.paths = {
-            name: path for name, path in history.paths.items() if path.cause == "trial"
+        history.disabled_paths = {
+            name: path for name, path in history.disabled_paths.items() if path.cause == "trial"
         }
-        history.executor = None
+        history.executor_failure = None
         history.exhausted_at = now
         return "exhausted"
 
     def is_exhausted(self, model: ModelPlan, now: float) -> bool:
         """Whether all fallbacks have failed lately."""
-        return now - self._history(model).exhausted_at <= WITHIN_S
+        return now - self._get_history(model).exhausted_at <= REPEAT_WINDOW_S
 
-    def loaded(self, model: ModelPlan, selection: Selection) -> None:
+    def record_loaded(self, model: ModelPlan, selection: Selection) -> None:
         """Note that a stage is ready. If the preferred executor runs it, end the downgrade."""
         if not selection.has_fallback:
             return
-        history = self._history(model)
-        if history.executor is None:
-            history.downgrade = ""
+        history = self._get_history(model)
+        if history.executor_failure is None:
+            history.downgrade_reason = ""
 
-    def planned(self, plan: Plan) -> None:
+    def apply_plan(self, plan: Plan) -> None:
         """Forget the models that are now planned with other weights or options."""
-        self._planned = {model.name for model in plan.models}
+        self._planned_models = {model.name for model in plan.models}
         for model in plan.models:
-            # `_history` returns a new object if the variant has changed.
-            if self._history(model) is not self._histories.get(model.name):
+            # `_get_history` returns a new object if the variant has changed.
+            if self._get_history(model) is not self._histories.get(model.name):
                 self._histories.pop(model.name, None)
 
     @property
-    def leaves_out(self) -> bool:
+    def has_active_fallbacks(self) -> bool:
         """Whether `reset` would bring anything back."""
-        return any(history.paths or history.executor for history in self._histories.values())
+        return any(
+            history.disabled_paths or history.executor_failure
+            for history in self._histories.values()
+        )
 
     def reset(self) -> None:
         """Try everything again at the next load, because a person asked for that."""

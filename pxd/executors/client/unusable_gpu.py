@@ -9,43 +9,43 @@ from pxd.executors.client.environments import is_in_this_environment
 from pxd.executors.protocol import GpuUnusable
 from pxd.install_advice import how_to_add, is_from_installer, is_from_wheel
 
-REQUIRED = "PXD_NEEDS_GPU"
+GPU_REQUIRED_VAR = "PXD_NEEDS_GPU"
 """The daemon sets this variable for workers that must not compute on the CPU."""
 UNUSED_GPU = "unused GPU"
 LOST_GPU = "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
-ACCEPT = "`pxd start --devices cpu` runs without the GPU"
-ADD_LLAMA_CPP = f"to get the right build for this machine, {how_to_add('llama.cpp')}"
+CPU_ONLY_HINT = "`pxd start --devices cpu` runs without the GPU"
+INSTALL_LLAMA_CPP_HINT = f"to get the right build for this machine, {how_to_add('llama.cpp')}"
 _MAX_REASON = 300  # characters
 
 
 def is_gpu_required() -> bool:
-    return bool(os.environ.get(REQUIRED))
+    return bool(os.environ.get(GPU_REQUIRED_VAR))
 
 
-def refuse_cpu(why: str) -> None:
+def fail_if_gpu_required(why: str) -> None:
     """Raise `GpuUnusable` if the daemon requires a GPU. Workers call this when they find none."""
     if is_gpu_required():
         raise GpuUnusable(why.strip().partition("\n")[0][:_MAX_REASON])
 
 
-def expected_maker() -> str:
+def detect_gpu_vendor() -> str:
     """Return the maker of the GPU that should compute here, even without a driver; else empty."""
-    maker = hardware.gpu_maker()
+    vendor = hardware.gpu_maker()
     # Many AMD processors have integrated graphics that ROCm does not support.
-    if maker == "AMD" and shutil.which("rocm_agent_enumerator") is None:
-        maker = ""
-    return maker or ("NVIDIA" if hardware.has_nvidia_card() else "")
+    if vendor == "AMD" and shutil.which("rocm_agent_enumerator") is None:
+        vendor = ""
+    return vendor or ("NVIDIA" if hardware.has_nvidia_card() else "")
 
 
-def explain_unused(maker: str, failure: str = "") -> tuple[str, str]:
-    """Return why the GPU of `maker` is idle, and the remedy. `failure` is the executors' error."""
+def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
+    """Return why the GPU of `vendor` is idle, and the remedy. `failure` is the executors' error."""
     install = "run `scripts/install`"
     if is_from_installer():
         install = "run `pxd update`"
     elif is_from_wheel():
         install = how_to_add("torch")
-    if maker == "NVIDIA" and not hardware.nvidia_driver():
+    if vendor == "NVIDIA" and not hardware.nvidia_driver():
         why = "`nvidia-smi` cannot reach it"
         return why, f"restart the machine or install its driver, then {install}"
     release = metadata.version("torch") if is_in_this_environment("torch") else ""
@@ -54,6 +54,6 @@ def explain_unused(maker: str, failure: str = "") -> tuple[str, str]:
         why = failure[: 2 * _MAX_REASON] or f"PyTorch {release} does not find it"
         return why, f"to get a PyTorch that matches the driver, {install}"
     why = f"PyTorch {release} is for CPUs only" if release else "PyTorch is not installed"
-    if maker == "AMD" and shutil.which("rocm_agent_enumerator") is None:
+    if vendor == "AMD" and shutil.which("rocm_agent_enumerator") is None:
         return why, f"install ROCm, if it supports this GPU, then {install}"
     return why, f"to get PyTorch for it, {install}"

@@ -1,8 +1,8 @@
 """Decides when a worker that is running a step or encoding an image counts as hung."""
 
-FACTOR = 20.0
-MIN_S = 30.0
-MAX_S = 300.0
+TIMEOUT_FACTOR = 20.0
+MIN_TIMEOUT_S = 30.0
+MAX_TIMEOUT_S = 300.0
 DECAY = 0.99
 """Every later step of a size multiplies the longest time known for that size by this."""
 
@@ -11,7 +11,7 @@ MAX_IMAGE_S = 1800.0
 IMAGE_TOKEN_S = 1.0
 
 
-def image_limit(tokens: int) -> float:
+def image_timeout_s(tokens: int) -> float:
     """The seconds that encoding an image may take. On two idle cores, SmolVLM takes 0.06 s for each
     of its `tokens`."""
     return min(MIN_IMAGE_S + IMAGE_TOKEN_S * tokens, MAX_IMAGE_S)
@@ -24,29 +24,34 @@ class StepWatchdog:
     contexts grow and machines may be busy with other things.
     """
 
-    def __init__(self, min_s: float = MIN_S, max_s: float = MAX_S, factor: float = FACTOR) -> None:
+    def __init__(
+        self,
+        min_s: float = MIN_TIMEOUT_S,
+        max_s: float = MAX_TIMEOUT_S,
+        factor: float = TIMEOUT_FACTOR,
+    ) -> None:
         self._min_s = min_s
         self.max_s = max_s
         self._factor = factor
         self._durations: dict[int, float] = {}  # the longest recent seconds, by bucket
 
-    def record(self, positions: int, seconds: float) -> None:
-        """Note that a step of `positions` tokens took `seconds`."""
-        if positions > 0:
-            bucket = positions.bit_length()
+    def record(self, num_tokens: int, seconds: float) -> None:
+        """Note that a step of `num_tokens` tokens took `seconds`."""
+        if num_tokens > 0:
+            bucket = num_tokens.bit_length()
             self._durations[bucket] = max(seconds, self._durations.get(bucket, 0.0) * DECAY)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         self._durations.clear()
 
-    def limit(self, positions: int) -> float:
+    def timeout_s(self, num_tokens: int) -> float:
         """Return the seconds that a step may take; `max_s` for the first, which may compile."""
-        expected = self._expected(max(1, positions).bit_length())
+        expected = self._estimate_duration(max(1, num_tokens).bit_length())
         if expected is None:
             return self.max_s
         return min(max(self._factor * expected, self._min_s), self.max_s)
 
-    def _expected(self, bucket: int) -> float | None:
+    def _estimate_duration(self, bucket: int) -> float | None:
         """Estimate a step's max seconds, assuming time grows at most linearly; None if unknown."""
         smaller = [known for known in self._durations if known <= bucket]
         if smaller:

@@ -9,8 +9,9 @@ reaped.
 
 The worker replies in the order of the commands, so each reply belongs to the oldest call in
 `_pending`. Only images and unsolicited reports come out of order. `_supervise` owns the tasks:
-`_read` hands out replies, `_write` sends what the socket did not take at once, and `_watch` kills a
-hung worker. When `_read` ends, `_reap` fails all calls that still wait.
+`_read_replies` hands out replies, `_write_unsent` sends what the socket did not take at once, and
+`_watch_for_hang` kills a hung worker. When `_read_replies` ends, `_reap` fails all calls that still
+wait.
 """
 
 import logging
@@ -29,8 +30,9 @@ import trio
 
 from pxd.cluster.records import Device
 from pxd.executors.backends import check_kind
-from pxd.executors.client.environments import python_for
-from pxd.executors.client.watchdog import StepWatchdog, image_limit
+from pxd.executors.client.environments import resolve_worker_python
+from pxd.executors.client.pending_calls import CommandCall, HealthCheckCall, ImageCall, StepCall
+from pxd.executors.client.watchdog import StepWatchdog
 from pxd.executors.protocol import (
     CacheSize,
     CacheTarget,
@@ -87,7 +89,6 @@ from pxd.wire import (
     CopyDone,
     Limits,
     ModelVariant,
-    Nack,
     OffloadedBlocks,
     Sampled,
     Step,
@@ -101,91 +102,17 @@ log = logging.getLogger("pxd.executors")
 
 REPLY_TIMEOUT_S = 600.0
 POLL_INTERVAL_S = 1.0
-OVERDUE = 0.8
+OVERDUE_SHARE = 0.8
 """A reply is overdue after this share of its time limit."""
 COMPILER_AFTER_S = 3.0
 """After this much silence, check whether the worker is waiting for a compiler."""
 MAX_COMPILE_S = 4 * 3600.0
 """The total time for which compiling counts as progress."""
-CHECK_TOKENS = 16
-"""A health check may take as long as a step of this many tokens."""
 
 ReplyT = TypeVar("ReplyT")
 
 
-class _Call:
-    """A command that waits for its reply. The reply still arrives if its caller has gone.
-
-    It may take as long as a step of `positions` tokens; None sets no such limit.
-    """
-
-    __slots__ = ("done", "positions", "progress", "reply")
-
-    def __init__(self, progress: Progress | None, positions: int | None = None) -> None:
-        self.done = trio.Event()
-        self.positions = positions
-        self.progress = progress
-        self.reply: WorkerReply | None = None
-
-    def resolve(self, reply: WorkerReply, _body: Buffer) -> None:
-        self.reply = reply
-        self.done.set()
-
-    def fail(self, _death: str) -> None:
-        self.done.set()
-
-
-class _CheckCall(_Call):
-    __slots__ = ("_callback",)
-
-    def __init__(self, callback: Callable[[Checked], None]) -> None:
-        super().__init__(None, CHECK_TOKENS)
-        self._callback = callback
-
-    def resolve(self, reply: WorkerReply, _body: Buffer) -> None:
-        self._callback(
-            reply if isinstance(reply, Checked) else Checked(fault="an unexpected reply")
-        )
-
-
-class _ImageCall(_Call):
-    """An image of `tokens` tokens that is being encoded."""
-
-    __slots__ = ("limit", "waited")
-
-    def __init__(self, tokens: int) -> None:
-        super().__init__(None)
-        self.limit = image_limit(tokens)
-        self.waited = 0.0
-
-
-class _StepCall:
-    """A step of `positions` tokens that waits for its result."""
-
-    __slots__ = ("_callback", "positions")
-
-    progress = None
-
-    def __init__(self, positions: int, callback: Callable[[StepResult], None]) -> None:
-        self.positions = positions
-        self._callback = callback
-
-    def resolve(self, reply: WorkerReply, body: Buffer) -> None:
-        match reply:
-            case Step():
-                self._callback((reply, body))
-            case Sampled() | Nack():
-                self._callback(reply)
-            case Failed():
-                self._callback(ExecutorError(reply.reason))
-            case _:
-                self._callback(ExecutorDied("the worker sent an unexpected reply"))
-
-    def fail(self, death: str) -> None:
-        self._callback(ExecutorDied(death))
-
-
-class _WithSockets(NamedTuple):
+class _FrameWithSockets(NamedTuple):
     frame: bytes
     sockets: Sequence[socket.socket]
 
@@ -230,18 +157,18 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._environment = environment
         self._directory = directory
         self._reply_timeout = reply_timeout
-        self._pending: deque[_Call | _StepCall] = deque()
-        self._image: _ImageCall | None = None
+        self._pending: deque[CommandCall | StepCall] = deque()
+        self._image_call: ImageCall | None = None
         self.encoding_until = -math.inf
         """When the vision encoder last ran; infinity while it does. It slows steps down."""
         self._watchdog = watchdog or StepWatchdog()
         # When the worker started on the oldest pending call, and how long it has been silent since.
-        self._started = 0.0
-        self._silence = 0.0
-        self._death: str | None = None  # why the process ended; None until it is reaped
+        self._call_started_at = 0.0
+        self._silent_s = 0.0
+        self._exit_reason: str | None = None  # why the process ended; None until it is reaped
         self._died = trio.Event()
-        self._closing = False
-        self._hang = ""  # why the worker counts as hung; empty if it does not
+        self._is_closing = False
+        self._hang_reason = ""  # why the worker counts as hung; empty if it does not
         self._was_stopped = False  # whether it was suspended when it was killed as hung
         self.suspects = Suspects()
         """The fast paths to blame if the latest load fails."""
@@ -251,11 +178,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
         )
-        # The queue of `_write`: the unsent rest of each frame.
-        self._send_rest, self._rest = trio.open_memory_channel[list[Buffer] | _WithSockets](
-            math.inf
-        )
-        self._backlog = 0  # frames that `_write` has yet to finish
+        # The queue of `_write_unsent`: the unsent rest of each frame.
+        self._send_unsent, self._receive_unsent = trio.open_memory_channel[
+            list[Buffer] | _FrameWithSockets
+        ](math.inf)
+        self._num_unsent_frames = 0  # frames that `_write_unsent` has yet to finish
         self._nursery_manager = trio.open_nursery()
 
     async def __aenter__(self) -> Self:
@@ -282,7 +209,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def aclose(self) -> None:
         """End the process and reap it; safe to call twice and under cancellation."""
-        self._closing = True
+        self._is_closing = True
         self._child.kill()
         with trio.CancelScope(shield=True):
             await self._died.wait()
@@ -290,7 +217,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     async def wait_died(self) -> str:
         """Wait until the process is gone, busy or idle, and return why."""
         await self._died.wait()
-        return self._death or ""
+        return self._exit_reason or ""
 
     async def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load a stage. Raises `ExecutorDied`, or `ExecutorError`, which allows another try."""
@@ -319,11 +246,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         return (await self._request(Rebuild(target), Loaded)).info
 
     async def memory(self) -> MemoryReport:
-        return (await self._request(ReadMemory(), Memory, positions=1)).report
+        return (await self._request(ReadMemory(), Memory, num_tokens=1)).report
 
     async def join_group(self, command: JoinGroup, sockets: Sequence[socket.socket]) -> None:
         """Join a TP group over copies of `sockets`. Raises `ExecutorError` and `ExecutorDied`."""
-        self._watchdog.forget()  # Another rank may be new, and compile in its first steps.
+        self._watchdog.reset()  # Another rank may be new, and compile in its first steps.
         await self._request(command, Done, sockets=sockets)
 
     async def leave_group(self) -> None:
@@ -334,29 +261,29 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]
     ) -> ImageEncoded:
         """Run `EncodeImageInputs` beside the steps. Raises `ExecutorError` and `ExecutorDied`."""
-        while self._image is not None:
-            await self._image.done.wait()  # Its caller has gone, but the encoder runs on.
-        call = _ImageCall(len(inputs.tokens))
+        while self._image_call is not None:
+            await self._image_call.done.wait()  # Its caller has gone, but the encoder runs on.
+        call = ImageCall(len(inputs.tokens))
         body = msgspec.msgpack.encode(inputs)
         if len(body) > Limits().body:
             raise ExecutorError(f"it has {len(body) >> 20} MiB of pixels; send a smaller image")
         self._enqueue(EncodeImageInputs(key=key, keep=keep, size=len(body)), body, None)
-        self._image = call
+        self._image_call = call
         self.encoding_until = math.inf
         del inputs, body  # Do not keep the pixels alive while waiting.
         await call.done.wait()
         if not isinstance(call.reply, ImageEncoded):
-            raise ExecutorDied(self._death)
+            raise ExecutorDied(self._exit_reason)
         if call.reply.failure:
             raise ExecutorError(call.reply.failure)
         return call.reply
 
     def _end_image(self, reply: ImageEncoded | None) -> None:
         """Wake the caller of `encode_image`, if any. `reply` is None if the process has died."""
-        if (call := self._image) is not None:
-            self._image = None
+        if (call := self._image_call) is not None:
+            self._image_call = None
             self.encoding_until = trio.current_time()
-            self._silence = 0.0
+            self._silent_s = 0.0
             call.reply = reply
             call.done.set()
 
@@ -366,12 +293,12 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         `callback` is called once with the result, before `wait_died` returns. Raises
         `ExecutorDied`.
         """
-        self._enqueue(step, body, _StepCall(sum(row.count for row in step.rows), callback))
+        self._enqueue(step, body, StepCall(sum(row.count for row in step.rows), callback))
 
     def check(self, callback: Callable[[Checked], None]) -> None:
         """Queue a health check; `callback` gets its result unless the process dies. Raises
         `ExecutorDied`."""
-        self._enqueue(Check(), b"", _CheckCall(callback))
+        self._enqueue(Check(), b"", HealthCheckCall(callback))
 
     def skip_to(self, layer: int) -> None:
         """Set the first layer that later steps run. Raises `ExecutorDied`."""
@@ -382,58 +309,61 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         command: Command,
         expected: type[ReplyT],
         progress: Progress | None = None,
-        positions: int | None = None,
+        num_tokens: int | None = None,
         sockets: Sequence[socket.socket] = (),
     ) -> ReplyT:
-        call = _Call(progress, positions)
+        call = CommandCall(progress, num_tokens)
         self._enqueue(command, b"", call, sockets)
         await call.done.wait()
         if isinstance(call.reply, Failed):
             raise _to_error(call.reply)
         if not isinstance(call.reply, expected):
-            raise ExecutorDied(self._death or "the worker sent an unexpected reply")
+            raise ExecutorDied(self._exit_reason or "the worker sent an unexpected reply")
         return call.reply
 
     def _enqueue(
         self,
         command: Command,
         body: Buffer,
-        call: _Call | _StepCall | None,
+        call: CommandCall | StepCall | None,
         sockets: Sequence[socket.socket] = (),
     ) -> None:
         """Send a command and copies of `sockets`. `call` gets the reply, if one is due in order."""
-        if self._death is not None or self._closing:
-            raise ExecutorDied(self._death or "it was stopped")
+        if self._exit_reason is not None or self._is_closing:
+            raise ExecutorDied(self._exit_reason or "it was stopped")
         if sockets:
-            self._backlog += 1
-            self._send_rest.send_nowait(_WithSockets(encode(command, len(body)) + body, sockets))
+            self._num_unsent_frames += 1
+            self._send_unsent.send_nowait(
+                _FrameWithSockets(encode(command, len(body)) + body, sockets)
+            )
         else:
             self._send([encode(command, len(body)), body])
         if call is not None:
             if not self._pending:
-                self._started = trio.current_time()
-                self._silence = 0.0
+                self._call_started_at = trio.current_time()
+                self._silent_s = 0.0
             self._pending.append(call)
 
     def _send(self, parts: Sequence[Buffer]) -> None:
-        """Send at once what the socket takes, usually a whole frame; `_write` sends the rest."""
-        if not self._backlog:
+        """Send at once what the socket takes, usually a whole frame; `_write_unsent` sends the
+        rest."""
+        if not self._num_unsent_frames:
             # If the worker has ended, the reader notices it.
             with suppress(OSError):
                 parts = rest_of(parts, self._child.socket.sendmsg(parts))
         if parts:
             # Unbounded: each body in it is already held by a caller who waits for the reply.
-            self._backlog += 1
-            self._send_rest.send_nowait([*parts])
+            self._num_unsent_frames += 1
+            self._send_unsent.send_nowait([*parts])
 
     async def _supervise(self) -> None:
         reason = ""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._write)
+                nursery.start_soon(self._write_unsent)
                 nursery.start_soon(self._child.read_output)
-                nursery.start_soon(self._watch)
-                reason = await self._read()
+                nursery.start_soon(self._watch_for_hang)
+                reason = await self._read_replies()
                 with trio.move_on_after(EXIT_GRACE_S):
                     await self._child.wait()
                 nursery.cancel_scope.cancel()
@@ -441,28 +371,16 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             with trio.CancelScope(shield=True):
                 await self._reap(reason)
 
-    async def _read(self) -> str:
+    async def _read_replies(self) -> str:
         """Pass on replies until they end. Returns a protocol error; empty if the socket closed."""
         try:
             while True:
                 reply, body = await read_frame(self._child.read_exactly, reply_decoder)
-                if isinstance(reply, (CopyDone, OffloadedBlocks)):
-                    # Unbounded: there is at most one for each requested copy, and for each session.
-                    self._send_offload.send_nowait(reply)
-                    continue
-                if isinstance(reply, ImageEncoded) and self._image is not None:
-                    self._end_image(reply)
-                    continue
-                if isinstance(reply, GroupEvent):
-                    self.on_group_event(reply)
-                    continue
-                if isinstance(reply, Suspects):
-                    self.suspects = reply
-                    self._silence = 0.0
+                if self._handle_out_of_band(reply):
                     continue
                 if not self._pending:
                     return "it sent an unexpected reply"
-                self._silence = 0.0
+                self._silent_s = 0.0
                 if isinstance(reply, LoadProgress):
                     if self._pending[0].progress is not None:
                         self._pending[0].progress(reply.done)
@@ -473,23 +391,39 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         except WireError as error:
             return f"it sent an unreadable frame: {error}"
 
-    def _resolve(self, call: _Call | _StepCall, reply: WorkerReply, body: Buffer) -> None:
-        started = self._started
-        self._started = trio.current_time()
-        if isinstance(call, _StepCall) and isinstance(reply, (Step, Sampled)):
-            self._watchdog.record(call.positions, self._started - started)
+    def _handle_out_of_band(self, reply: WorkerReply) -> bool:
+        """Handle a message that answers no call in `_pending`. Return False for any other."""
+        if isinstance(reply, (CopyDone, OffloadedBlocks)):
+            # Unbounded: there is at most one for each requested copy, and for each session.
+            self._send_offload.send_nowait(reply)
+        elif isinstance(reply, ImageEncoded) and self._image_call is not None:
+            self._end_image(reply)
+        elif isinstance(reply, GroupEvent):
+            self.on_group_event(reply)
+        elif isinstance(reply, Suspects):
+            self.suspects = reply
+            self._silent_s = 0.0
+        else:
+            return False
+        return True
+
+    def _resolve(self, call: CommandCall | StepCall, reply: WorkerReply, body: Buffer) -> None:
+        started = self._call_started_at
+        self._call_started_at = trio.current_time()
+        if isinstance(call, StepCall) and isinstance(reply, (Step, Sampled)):
+            self._watchdog.record(call.num_tokens, self._call_started_at - started)
         call.resolve(reply, body)
 
-    async def _write(self) -> None:
+    async def _write_unsent(self) -> None:
         with suppress(trio.BrokenResourceError):  # the reader notices it too
-            async for parts in self._rest:
-                if isinstance(parts, _WithSockets):
+            async for parts in self._receive_unsent:
+                if isinstance(parts, _FrameWithSockets):
                     await self._write_with_sockets(parts.frame, parts.sockets)
                 else:
                     # Leave no reference to a body, which may be as large as an image's pixels.
                     while parts:
                         await self._child.stream.send_all(parts.pop(0))
-                self._backlog -= 1
+                self._num_unsent_frames -= 1
 
     async def _write_with_sockets(self, frame: bytes, sockets: Sequence[socket.socket]) -> None:
         try:
@@ -498,7 +432,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             # Their owner has closed them meanwhile. The worker replies that they are missing.
             await self._child.stream.send_all(frame)
 
-    async def _watch(self) -> None:
+    async def _watch_for_hang(self) -> None:
         """Kill a worker that owes a reply and has been silent for too long.
 
         Silence is counted in polls, not by the clock, so that time when this process did not run
@@ -509,25 +443,25 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         compiler_after_s = min(COMPILER_AFTER_S, self._reply_timeout / 2)
         while True:
             await trio.sleep(poll_s)
-            if (image := self._image) is not None:
-                image.waited += poll_s
-                if image.waited >= image.limit:
-                    self._hang = f"its vision encoder took more than {image.limit:.0f} s"
+            if (image := self._image_call) is not None:
+                image.waited_s += poll_s
+                if image.waited_s >= image.timeout_s:
+                    self._hang_reason = f"its vision encoder took more than {image.timeout_s:.0f} s"
             # A worker that waits for a busy kernel compiler is not hung.
             is_silent = bool(self._pending) and (
-                self.compiling or self._silence >= compiler_after_s
+                self.compiling or self._silent_s >= compiler_after_s
             )
             self.compiling = is_silent and self._compilers.poll_progress()
             if self.compiling and compiled_s < MAX_COMPILE_S:
                 compiled_s += poll_s
-                self._silence = 0.0
+                self._silent_s = 0.0
             if self._pending:
-                self._silence += poll_s
-                limit = self._limit_of(self._pending[0])
-                if self._silence >= limit:
-                    self._hang = f"no reply for {limit:.3g} s"
-            if self._hang:
-                self.kill_as_hung(self._hang)
+                self._silent_s += poll_s
+                limit = self._get_timeout_s(self._pending[0])
+                if self._silent_s >= limit:
+                    self._hang_reason = f"no reply for {limit:.3g} s"
+            if self._hang_reason:
+                self.kill_as_hung(self._hang_reason)
                 return
 
     @property
@@ -544,11 +478,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     @property
     def ending(self) -> str:
         """Why the process has ended."""
-        return self._hang or self._child.describe_exit()
+        return self._hang_reason or self._child.describe_exit()
 
     @property
     def hung(self) -> bool:
-        return bool(self._hang)
+        return bool(self._hang_reason)
 
     @property
     def has_ended(self) -> bool:
@@ -562,19 +496,23 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     @property
     def is_overdue(self) -> bool:
         """Whether the worker will soon count as hung."""
-        return bool(self._pending) and self._silence > OVERDUE * self._limit_of(self._pending[0])
+        return bool(self._pending) and self._silent_s > OVERDUE_SHARE * self._get_timeout_s(
+            self._pending[0]
+        )
 
     def kill_as_hung(self, why: str) -> None:
-        self._hang = self._hang or why
+        self._hang_reason = self._hang_reason or why
         self._was_stopped |= self.is_stopped
         self._child.kill()
 
-    def _limit_of(self, call: _Call | _StepCall) -> float:
+    def _get_timeout_s(self, call: CommandCall | StepCall) -> float:
         """Return the seconds of silence after which `call` counts as hung."""
-        if call.positions is None:
+        if call.num_tokens is None:
             return self._reply_timeout
         # Earlier steps do not tell how long one takes beside the vision encoder.
-        limit = self._watchdog.max_s if self._image else self._watchdog.limit(call.positions)
+        limit = (
+            self._watchdog.max_s if self._image_call else self._watchdog.timeout_s(call.num_tokens)
+        )
         return min(self._reply_timeout, limit)
 
     async def _reap(self, reason: str) -> None:
@@ -583,21 +521,21 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         await self._child.reap()
         if self._directory is not None:
             await trio.to_thread.run_sync(scratch.remove, self._directory)
-        self._death = self._explain(reason)
-        if self._closing:
-            log.debug("%s %d: %s", self._label, self.pid, self._death)
+        self._exit_reason = self._explain_exit(reason)
+        if self._is_closing:
+            log.debug("%s %d: %s", self._label, self.pid, self._exit_reason)
         else:
-            log.error("%s %d died: %s", self._label, self.pid, self._death)
+            log.error("%s %d died: %s", self._label, self.pid, self._exit_reason)
         while self._pending:
-            self._pending.popleft().fail(self._death)
+            self._pending.popleft().fail(self._exit_reason)
         self._end_image(None)
         self._died.set()
 
-    def _explain(self, reason: str) -> str:
-        if self._closing:
+    def _explain_exit(self, reason: str) -> str:
+        if self._is_closing:
             return "it was stopped"
         if self.hung:
-            return f"{self._hang}, so it was killed"
+            return f"{self._hang_reason}, so it was killed"
         return self._child.describe_exit(reason)
 
 
@@ -621,7 +559,7 @@ def open_executor(
             installed, the first command fails instead.
     """
     check_kind(kind)
-    python, variables = python_for(kind)
+    python, variables = resolve_worker_python(kind)
     # -P keeps the daemon's working directory out of the module search path.
     command = [python, "-P", "-X", "faulthandler", "-m", "pxd.executors.worker", kind]
     if other:

@@ -40,7 +40,7 @@ class TableError(Exception):
 
 class BlockTables:
     """Tracks blocks 0 to `capacity` - 1. For each step, call `release`, `check`, `open`, and then
-    `written` for each row."""
+    `mark_written` for each row."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
@@ -48,7 +48,7 @@ class BlockTables:
         self._contents: dict[int, _Content] = {}  # by block
 
     @property
-    def used(self) -> int:
+    def num_used(self) -> int:
         """The number of blocks in a table."""
         return len(self.blocks_in_use())
 
@@ -56,10 +56,10 @@ class BlockTables:
         return {block for table in self._tables.values() for block in table}
 
     @property
-    def kept(self) -> int:
+    def num_cached(self) -> int:
         """The number of blocks that are in no table but still hold KV."""
         in_use = self.blocks_in_use()
-        with_kv = {block for block, (_, num_written) in self._contents.items() if num_written > 0}
+        with_kv = {block for block, content in self._contents.items() if content.num_written > 0}
         return len(with_kv - in_use)
 
     def clear(self) -> None:
@@ -92,8 +92,8 @@ class BlockTables:
 
     def is_full(self, block: int) -> bool:
         """Whether all of the block's positions are written. It need not be in a table."""
-        _, num_written = self._contents.get(block, (0, 0))
-        return num_written == BLOCK_TOKENS
+        content = self._contents.get(block)
+        return content is not None and content.num_written == BLOCK_TOKENS
 
     def check(
         self,
@@ -150,7 +150,7 @@ class BlockTables:
                 self._contents[block] = _Content(index, num_written)
         return copies
 
-    def written(self, request: int, start: int, end: int) -> None:
+    def mark_written(self, request: int, start: int, end: int) -> None:
         """Record that the request holds its positions [start, end), and none after them."""
         table = self._tables[request]
         for index in range(start // BLOCK_TOKENS, cdiv(end, BLOCK_TOKENS)):
@@ -162,11 +162,10 @@ class BlockTables:
         """Record that the request holds no positions from `length` on."""
         table = self._tables[request]
         for index in range(length // BLOCK_TOKENS, len(table)):
-            _, num_written = self._contents[table[index]]
-            self._contents[table[index]] = _Content(
-                index,
-                min(num_written, max(0, length - index * BLOCK_TOKENS)),
-            )
+            block = table[index]
+            max_written = max(0, length - index * BLOCK_TOKENS)
+            num_written = min(self._contents[block].num_written, max_written)
+            self._contents[block] = _Content(index, num_written)
 
     def forget(self, blocks: Iterable[int]) -> None:
         """Record that blocks hold no KV any more."""

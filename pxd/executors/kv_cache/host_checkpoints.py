@@ -12,7 +12,11 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from pxd.executors.kv_cache.state_checkpoints import StateCheckpoints, rejected
+from pxd.executors.kv_cache.state_checkpoints import (
+    CheckpointPart,
+    StateCheckpoints,
+    bad_step_error,
+)
 from pxd.executors.runner import CHECKPOINT_TAG_BYTES, KVCache
 from pxd.executors.worker.request_state import RequestState
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -41,7 +45,7 @@ class HostCheckpoints(StateCheckpoints):
 
     def _check_blocks(self, request: int, blocks: Sequence[int]) -> None:
         if len(set(blocks)) != len(blocks) or min(blocks) < self._spec.num_blocks:
-            raise rejected(request, "needs blocks outside the KV cache for its state")
+            raise bad_step_error(request, "needs blocks outside the KV cache for its state")
 
     def open(self, step: Step) -> None:
         for restore in step.restores:
@@ -61,8 +65,7 @@ class HostCheckpoints(StateCheckpoints):
     def read(self, block: int) -> Buffer | None:
         if (checkpoint := self._by_block.get(block)) is None:
             return None
-        _, index = self._place_of[block]
-        start = index * self._payload_bytes
+        start = self._part_by_block[block].block_index * self._payload_bytes
         payload = memoryview(checkpoint.state)[start : start + self._payload_bytes]
         return (checkpoint.tag + payload).ljust(self._spec.block_bytes, b"\0")
 
@@ -91,12 +94,12 @@ class HostCheckpoints(StateCheckpoints):
         self._forget(checkpoint.blocks)
         capabilities = self._spec.capabilities
         max_blocks = capabilities.host_checkpoints * self._num_blocks(capabilities.kv_tokens)
-        held_bytes = sum(len(other.state) for other in set(self._by_block.values()))
-        if held_bytes > max_blocks * self._payload_bytes:
+        used_bytes = sum(len(other.state) for other in set(self._by_block.values()))
+        if used_bytes > max_blocks * self._payload_bytes:
             raise MemoryError("the head keeps more checkpoints than this stage has offered")
         for index, block in enumerate(checkpoint.blocks):
             self._by_block[block] = checkpoint
-            self._place_of[block] = position, index
+            self._part_by_block[block] = CheckpointPart(position, index)
 
     def _forget(self, blocks: Sequence[int]) -> None:
         """Drop every checkpoint that has one of `blocks`, with all its other blocks."""

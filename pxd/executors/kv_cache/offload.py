@@ -7,7 +7,7 @@ The head is the pipeline's scheduler. Each `BlockCopy` from it pairs *blocks* of
 *slots*, which are files on disk. A *store* copies blocks to slots, and a *load* copies them back. A
 block holds either KV, or a part of a *checkpoint*: a saved copy of a request's recurrent state.
 
-This module moves bytes in and out of the cache, and `CopyThread` does the disk I/O. A slot that
+This module moves bytes in and out of the cache, and `OffloadThread` does the disk I/O. A slot that
 cannot be copied is no error: it is reported as failed, and the head has its tokens computed again.
 """
 
@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import pxd
 from pxd.executors.kv_cache.offload_files import SlotFiles
-from pxd.executors.kv_cache.offload_thread import CopyThread, Report, SlotLoad
+from pxd.executors.kv_cache.offload_thread import OffloadReporter, OffloadThread, SlotLoad
 from pxd.executors.kv_cache.state_checkpoints import StateCheckpoints
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import CannotOffload, KVCache
@@ -39,7 +39,7 @@ def open_offloader(
     cache: KVCache,
     checkpoints: StateCheckpoints,
     requests: Mapping[int, RequestState],
-    report: Report,
+    report: OffloadReporter,
 ) -> "KVOffloader | None":
     """Open the storage that `spec` allows; or log why there is none, and return None.
 
@@ -76,13 +76,13 @@ class KVOffloader:
         cache: KVCache,
         checkpoints: StateCheckpoints,
         files: SlotFiles,
-        report: Report,
+        report: OffloadReporter,
         requests: Mapping[int, RequestState],
     ) -> None:
         self._cache = cache
         self._checkpoints = checkpoints
         self.files = files
-        self._thread = CopyThread(files, report)
+        self._thread = OffloadThread(files, report)
         self._requests = requests
 
     def attach(self, cache: KVCache, checkpoints: StateCheckpoints) -> None:
@@ -162,16 +162,16 @@ class KVOffloader:
 
     def finish_loads(self) -> None:
         """Write loaded blocks to the cache, for the requests that are still open and need them."""
-        for load, data in self._thread.loaded():
+        for load, data in self._thread.pop_finished_loads():
             request = self._requests.get(load.request)
-            if request is None or request is not load.state:
+            if request is None or request is not load.request_state:
                 continue  # It has ended meanwhile, or was opened anew under the same id.
-            if request.seq_len != load.index * BLOCK_TOKENS:
+            if request.seq_len != load.num_preceding_blocks * BLOCK_TOKENS:
                 continue  # It is no longer at the position for which the data was loaded.
             if load.is_checkpoint:
                 self._checkpoints.write(request.seq_len, request.state_blocks, data)
             else:
-                self._cache.write(load.request, load.index, data)
+                self._cache.write(load.request, load.num_preceding_blocks, data)
                 request.seq_len += len(data) * BLOCK_TOKENS
 
     def report_contents(self, step: Step) -> None:

@@ -26,12 +26,12 @@ from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer
 
 DISK_RESERVE = 1 << 30
 """The files take at most half of the available disk space beyond this many bytes."""
-SHARES = 128
-"""A stage checks the total size only after it has written 1 / `SHARES` of the capacity."""
-WRITERS = 8
+QUOTA_SHARES = 128
+"""A stage checks the total size only after it has written 1 / `QUOTA_SHARES` of the capacity."""
+MAX_CONCURRENT_WRITERS = 8
 """This many shares stay free, so that as many stages can write at once without a check."""
 
-_FILE_NAME = re.compile(r"([0-9]{1,9})-([0-9a-f]{64})")  # slot and block hash
+_FILE_NAME = re.compile(r"(?P<slot>[0-9]{1,9})-(?P<hash>[0-9a-f]{64})")
 _DIGEST_BYTES = 32
 _PAGE = 4096
 
@@ -48,14 +48,15 @@ def delete_model(root: Path, model: str) -> int:
     """Delete what any stage of the model with this name has offloaded; returns its bytes."""
     freed = 0
     for directory in root.glob(f"{_short_hash(model)}-*"):
-        freed += sum(file.disk_bytes for file in _files_in(directory))
+        freed += sum(file.disk_bytes for file in _list_files(directory))
         scratch.remove(directory)
     return freed
 
 
 class SlotFiles:
     """Stores one stage's blocks in `slots` slots of `slot_bytes` bytes. Threads may work on
-    different slots at once. `damaged` counts the blocks that were not as they had been written."""
+    different slots at once. `num_damaged` counts the blocks that were not as they had been
+    written."""
 
     def __init__(self, root: Path, model: str, key: str, slot_bytes: int, limit: int) -> None:
         """Open the stage's directory in `root`. Raises `OSError`.
@@ -70,25 +71,30 @@ class SlotFiles:
         self.slot_bytes = slot_bytes
         self._file_bytes = _size_on_disk(slot_bytes + _DIGEST_BYTES)
         # Existing files count as available space, but are listed only if the disk is the limit.
-        capacity = self._capacity(0)
+        capacity = self._compute_quota(0)
         if capacity < limit:
-            capacity = self._capacity(sum(file.disk_bytes for file in self._all_files()))
-        usable = capacity - capacity * WRITERS // SHARES
+            capacity = self._compute_quota(sum(file.disk_bytes for file in self._list_all_files()))
+        usable = capacity - capacity * MAX_CONCURRENT_WRITERS // QUOTA_SHARES
         self.slots = min(usable // self._file_bytes, MAX_OFFLOADED_BLOCKS)
-        self.damaged = 0
+        self.num_damaged = 0
         self._hashes: dict[int, BlockHash] = {}
-        self._unchecked_bytes = 0  # what may be written before the next check, in bytes
+        self._bytes_until_quota_check = 0  # what may be written before the next check, in bytes
         self._is_deleted = False
-        # Guards `_unchecked_bytes` and `_is_deleted`, and keeps this stage's threads from removing
-        # the directory while one creates a file. Data is written outside the lock.
+        # Guards `_bytes_until_quota_check` and `_is_deleted`, and keeps this stage's threads from
+        # removing the directory while one creates a file. Data is written outside the lock.
         self._lock = threading.Lock()
 
     def contents(self) -> dict[int, BlockHash]:
         """Rebuild the index of slots from disk, and return it, least recently used first."""
-        names = (os.path.basename(file.path) for file in sorted(_files_in(self._directory)))
-        matches = filter(None, map(_FILE_NAME.fullmatch, names))
-        pairs = ((int(match[1]), bytes.fromhex(match[2])) for match in matches)
-        self._hashes = {slot: block_hash for slot, block_hash in pairs if slot < self.slots}
+        hashes = {}
+        for file in sorted(_list_files(self._directory)):
+            match = _FILE_NAME.fullmatch(os.path.basename(file.path))
+            if match is None:
+                continue  # for example, an unfinished write
+            slot = int(match["slot"])
+            if slot < self.slots:
+                hashes[slot] = bytes.fromhex(match["hash"])
+        self._hashes = hashes
         return dict(self._hashes)
 
     def touch(self, slot: int, block_hash: BlockHash) -> bool:
@@ -107,24 +113,24 @@ class SlotFiles:
         """Write a slot. Raises `OSError`, after which the slot is empty."""
         view = memoryview(data).cast("B")
         path = self._path(slot, block_hash)
-        self._clear(slot)
+        self._delete_slot(slot)
         if len(view) != self.slot_bytes:
             raise OSError(f"{len(view)} bytes for a slot of {self.slot_bytes}")
         # A process that is killed meanwhile leaves nothing that looks damaged.
-        unfinished = path.with_suffix(f".{os.getpid()}")
+        temporary_path = path.with_suffix(f".{os.getpid()}")
         with self._lock:
             if self._is_deleted:
                 raise OSError("this stage is faulty")
-            self._make_room()
+            self._reserve_space()
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+            descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             with open(descriptor, "wb") as file:
                 file.write(view)
-                file.write(self._digest(block_hash, view))
-            unfinished.replace(path)
+                file.write(self._compute_checksum(block_hash, view))
+            temporary_path.replace(path)
         finally:
-            unfinished.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
         self._hashes[slot] = block_hash
 
     def read(self, slot: int) -> bytearray:
@@ -135,9 +141,9 @@ class SlotFiles:
         with self._path(slot, block_hash).open("rb") as file:
             file.readinto(data)
             digest = file.read(_DIGEST_BYTES)
-        if digest != self._digest(block_hash, data):
-            self.damaged += 1
-            self._clear(slot)
+        if digest != self._compute_checksum(block_hash, data):
+            self.num_damaged += 1
+            self._delete_slot(slot)
             raise OSError(f"slot {slot} does not hold what was written")
         return data
 
@@ -150,31 +156,31 @@ class SlotFiles:
     def _path(self, slot: int, block_hash: BlockHash) -> Path:
         return self._directory / f"{slot}-{block_hash.hex()}"
 
-    def _digest(self, block_hash: BlockHash, data: Buffer) -> bytes:
+    def _compute_checksum(self, block_hash: BlockHash, data: Buffer) -> bytes:
         """Return a file's checksum. It covers the directory and hash, to detect misplaced files."""
         digest = hashlib.sha256(self._directory.name.encode() + block_hash)
         digest.update(data)
         return digest.digest()
 
-    def _clear(self, slot: int) -> None:
+    def _delete_slot(self, slot: int) -> None:
         if (block_hash := self._hashes.pop(slot, None)) is not None:
             self._path(slot, block_hash).unlink(missing_ok=True)
 
-    def _capacity(self, used: int) -> int:
+    def _compute_quota(self, used: int) -> int:
         """The bytes that all files may take, if they take `used` now."""
         available = used + shutil.disk_usage(self._root).free - DISK_RESERVE
         return max(0, min(self._limit, available // 2))
 
-    def _all_files(self) -> list[_File]:
-        return [file for directory in self._root.iterdir() for file in _files_in(directory)]
+    def _list_all_files(self) -> list[_File]:
+        return [file for directory in self._root.iterdir() for file in _list_files(directory)]
 
-    def _make_room(self) -> None:
+    def _reserve_space(self) -> None:
         """Reserve space for one file, deleting the oldest of any stage. Raises `OSError`."""
-        if self._unchecked_bytes < self._file_bytes:
-            files = sorted(self._all_files(), reverse=True)
+        if self._bytes_until_quota_check < self._file_bytes:
+            files = sorted(self._list_all_files(), reverse=True)
             used = sum(file.disk_bytes for file in files)
-            capacity = self._capacity(used)
-            headroom = max(capacity * WRITERS // SHARES, self._file_bytes)
+            capacity = self._compute_quota(used)
+            headroom = max(capacity * MAX_CONCURRENT_WRITERS // QUOTA_SHARES, self._file_bytes)
             while files and used > capacity - headroom:
                 oldest = files.pop()
                 used -= oldest.disk_bytes
@@ -183,11 +189,11 @@ class SlotFiles:
                     os.rmdir(os.path.dirname(oldest.path))
             if capacity < self._file_bytes:
                 raise OSError("the disk is almost full")
-            self._unchecked_bytes = max(capacity // SHARES, self._file_bytes)
-        self._unchecked_bytes -= self._file_bytes
+            self._bytes_until_quota_check = max(capacity // QUOTA_SHARES, self._file_bytes)
+        self._bytes_until_quota_check -= self._file_bytes
 
 
-def _files_in(directory: Path) -> Iterator[_File]:
+def _list_files(directory: Path) -> Iterator[_File]:
     """Yield the files in `directory`. Other stages may delete them meanwhile."""
     with suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:

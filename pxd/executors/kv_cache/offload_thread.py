@@ -23,7 +23,7 @@ from pxd.wire import Buffer, CopyDone, OffloadedBlocks
 
 log = logging.getLogger("pxd.executors")
 
-Report = Callable[[CopyDone | OffloadedBlocks], None]
+OffloadReporter = Callable[[CopyDone | OffloadedBlocks], None]
 
 THREADS = 4
 """One thread computes digests more slowly than an SSD delivers the blocks."""
@@ -33,8 +33,8 @@ class SlotLoad(msgspec.Struct, frozen=True):
     """The slots to load for one request: blocks of KV, or a checkpoint."""
 
     request: int
-    state: object  # identifies the request even if its number is used again
-    index: int  # how many blocks of the request's table precede the loaded KV or checkpoint
+    request_state: object  # identifies the request even if its number is used again
+    num_preceding_blocks: int  # the request's blocks before the loaded KV or checkpoint
     slots: tuple[int, ...]
     is_checkpoint: bool = False
     is_intact: Callable[[Sequence[Buffer]], bool] = lambda _: True  # checks a checkpoint's blocks
@@ -43,10 +43,10 @@ class SlotLoad(msgspec.Struct, frozen=True):
 LoadedSlots = tuple[SlotLoad, Sequence[Buffer]]
 
 
-class CopyThread:
+class OffloadThread:
     """Carries out copies in order in its own thread, and reports each when it is done."""
 
-    def __init__(self, files: SlotFiles, report: Report) -> None:
+    def __init__(self, files: SlotFiles, report: OffloadReporter) -> None:
         self._files = files
         self._pool = ThreadPoolExecutor(THREADS, "kv-offload")
         self._has_warned = False
@@ -64,10 +64,10 @@ class CopyThread:
         self._jobs.put(lambda: self._store(done, blocks))
 
     def load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
-        """Read slots, then report `done`; by then `loaded` returns them."""
+        """Read slots, then report `done`; by then `pop_finished_loads` returns them."""
         self._jobs.put(lambda: self._load(done, loads))
 
-    def loaded(self) -> list[LoadedSlots]:
+    def pop_finished_loads(self) -> list[LoadedSlots]:
         """Return what was read since the last call: all of a request's slots, or none."""
         results = []
         while True:

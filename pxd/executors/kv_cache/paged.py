@@ -103,7 +103,7 @@ class PagedKVCache(ABC):
         self._tables.truncate(request, length)
 
     def commit(self, request: int, start: int, end: int) -> None:
-        self._tables.written(request, start, end)
+        self._tables.mark_written(request, start, end)
 
     def free(self, requests: Collection[int]) -> None:
         self._tables.release(requests)
@@ -117,7 +117,7 @@ class PagedKVCache(ABC):
         self._tables.clear()
 
     def usage(self) -> tuple[int, int]:
-        return self._tables.used, self._tables.kept
+        return self._tables.num_used, self._tables.num_cached
 
     @contextmanager
     def scratch(self) -> Iterator[int]:

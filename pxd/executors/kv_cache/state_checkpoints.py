@@ -6,18 +6,24 @@ others leaves the last of these blocks empty; one without any only keeps track o
 
 The head is the pipeline's scheduler. A checkpoint's *position* is the number of tokens that its
 state has seen. A request with a cached prefix must restore the checkpoint at the prefix's end
-before it runs. `Replay` serves a shorter need: undoing rejected draft tokens.
+before it runs.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import cast
+from typing import NamedTuple, cast
 
 from pxd.executors.kv_cache.block_tables import move_keys
 from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import CacheSpec, KVCache, StatefulKVCache
 from pxd.executors.worker.request_state import RequestState
-from pxd.wire import Buffer, Row, Step, Tensor
+from pxd.wire import Buffer, Step
+
+
+class CheckpointPart(NamedTuple):
+    """Says which part of which checkpoint a block holds."""
+
+    position: int  # the checkpoint's, in tokens
+    block_index: int  # within the checkpoint
 
 
 class StateCheckpoints:
@@ -26,22 +32,21 @@ class StateCheckpoints:
     def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
         self._requests = requests
         self._cache = cast(StatefulKVCache, cache)  # Without state, only its `spec` is used.
-        # By block: the position of its checkpoint, and the block's index within that checkpoint.
-        self._place_of: dict[int, tuple[int, int]] = {}
+        self._part_by_block: dict[int, CheckpointPart] = {}
 
     @property
     def _spec(self) -> CacheSpec:
         return self._cache.spec
 
     def clear(self) -> None:
-        self._place_of.clear()
+        self._part_by_block.clear()
 
     def move(self, moves: Mapping[int, int]) -> None:
-        move_keys(self._place_of, moves)
+        move_keys(self._part_by_block, moves)
 
     def forget_from(self, first: int) -> None:
         """Forget the blocks from `first` on."""
-        self._forget([block for block in self._place_of if block >= first])
+        self._forget([block for block in self._part_by_block if block >= first])
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Check that every row continues from the right state. Raises `StepRejected`.
@@ -65,22 +70,26 @@ class StateCheckpoints:
 
     def _check_restores(self, step: Step) -> None:
         """Check that each request restores a complete checkpoint at its length before it runs."""
-        new_requests = {new.request: RequestState.of(new) for new in step.new_requests}
+        new_requests = {
+            new.request: RequestState.from_new_request(new) for new in step.new_requests
+        }
         requests = {**self._requests, **new_requests}
         lacking_state = {number for number, request in requests.items() if request.lacks_state}
         for restore in step.restores:
             self._check_blocks(restore.request, restore.blocks)
-            expected_places = [(restore.position, index) for index in range(len(restore.blocks))]
+            expected_parts = [
+                CheckpointPart(restore.position, index) for index in range(len(restore.blocks))
+            ]
             if (
                 restore.request not in lacking_state
                 or requests[restore.request].seq_len != restore.position
-                or [self._place_of.get(block) for block in restore.blocks] != expected_places
+                or [self._part_by_block.get(block) for block in restore.blocks] != expected_parts
             ):
-                raise rejected(restore.request, f"cannot restore position {restore.position}")
+                raise bad_step_error(restore.request, f"cannot restore position {restore.position}")
             lacking_state.remove(restore.request)
         for row in step.rows:
             if row.request in lacking_state:
-                raise rejected(row.request, "has a cached prefix, but no checkpoint for it")
+                raise bad_step_error(row.request, "has a cached prefix, but no checkpoint for it")
 
     def _check_saves(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Check that each request saves at most once, at the position where its rows end."""
@@ -88,15 +97,15 @@ class StateCheckpoints:
         for save in step.saves:
             self._check_blocks(save.request, save.blocks)
             if save.request not in running or seq_lens[save.request] != save.position:
-                raise rejected(save.request, f"does not end at position {save.position}")
+                raise bad_step_error(save.request, f"does not end at position {save.position}")
             running.remove(save.request)
 
     def _check_blocks(self, request: int, blocks: Sequence[int]) -> None:
         spec = self._spec
         if len(set(blocks)) != len(blocks) or len(blocks) < spec.state_blocks:
-            raise rejected(request, f"needs {spec.state_blocks} blocks for its state")
+            raise bad_step_error(request, f"needs {spec.state_blocks} blocks for its state")
         if max(blocks) >= spec.num_blocks:
-            raise rejected(request, f"has no block {max(blocks)} for its state")
+            raise bad_step_error(request, f"has no block {max(blocks)} for its state")
 
     def open(self, step: Step) -> None:
         """Restore the step's checkpoints, and forget those whose blocks it reuses. Call it after
@@ -107,7 +116,7 @@ class StateCheckpoints:
         if not self._spec.state_bytes:
             return
         for restore in step.restores:
-            if any(block not in self._place_of for block in restore.blocks):
+            if any(block not in self._part_by_block for block in restore.blocks):
                 raise ValueError("the step overwrites a checkpoint that it restores")
             data = bytearray()
             for block in restore.blocks[: self._spec.state_blocks]:
@@ -118,9 +127,9 @@ class StateCheckpoints:
     def save(self, step: Step) -> None:
         """Save the step's checkpoints, after its rows have run."""
         for save in step.saves:
-            self.write(save.position, save.blocks, self._blocks_of(save.request))
+            self.write(save.position, save.blocks, self._split_state_into_blocks(save.request))
 
-    def _blocks_of(self, request: int) -> Iterator[Buffer]:
+    def _split_state_into_blocks(self, request: int) -> Iterator[Buffer]:
         """Yield a request's state as padded blocks, one at a time: a state may take a GiB."""
         state = memoryview(self._cache.read_state(request))
         size = self._spec.block_bytes
@@ -131,14 +140,16 @@ class StateCheckpoints:
         """Make `blocks` a checkpoint at `position`. `data` has at least the blocks in use here."""
         for block, part in zip(blocks[: self._spec.state_blocks], data, strict=False):
             self._cache.write_blocks([block], [part])
-        self._place_of.update((block, (position, index)) for index, block in enumerate(blocks))
+        for index, block in enumerate(blocks):
+            self._part_by_block[block] = CheckpointPart(position, index)
 
     def read(self, block: int) -> Buffer | None:
         """The bytes of a checkpoint's block, empty if it is unused here; None for other blocks."""
-        if block not in self._place_of:
+        if block not in self._part_by_block:
             return None
-        _, index = self._place_of[block]
-        return self._cache.read_blocks([block])[0] if index < self._spec.state_blocks else b""
+        if self._part_by_block[block].block_index >= self._spec.state_blocks:
+            return b""  # Only stages with a larger state fill this block.
+        return self._cache.read_blocks([block])[0]
 
     def is_intact(self, data: Sequence[Buffer]) -> bool:  # noqa: ARG002
         """Whether blocks that `read` returned belong together. Any thread may ask."""
@@ -146,57 +157,8 @@ class StateCheckpoints:
 
     def _forget(self, blocks: Sequence[int]) -> None:
         for block in blocks:
-            self._place_of.pop(block, None)
+            self._part_by_block.pop(block, None)
 
 
-def rejected(request: int, reason: str) -> StepRejected:
+def bad_step_error(request: int, reason: str) -> StepRejected:
     return StepRejected("bad-step", f"request {request} {reason}", (request,))
-
-
-@dataclass(frozen=True)
-class Replay:
-    """A request's state before a step with draft tokens, and its inputs in that step.
-
-    To roll back, the stage restores that state and runs the accepted tokens again, as llama.cpp
-    does. That needs no round trip, and neither the head nor other stages know of it.
-    """
-
-    position: int
-    snapshot: object  # None if the cache is at `position` already
-    tensor: Tensor
-    body: bytes
-
-    @classmethod
-    def of(cls, step: Step, body: Buffer, request: int, snapshot: object) -> "Replay":
-        """Keep the inputs of the rows of `request`."""
-        spans = []
-        start = 0
-        for row in step.rows:
-            if row.request == request:
-                spans.append((start, start + row.count))
-            start += row.count
-        position = next(row.position for row in step.rows if row.request == request)
-        return cls(position, snapshot, *_tokens_of(step.tensor, body, spans))
-
-    def last(self, count: int) -> "Replay":
-        """Return a replay of only the last `count` tokens, without a snapshot."""
-        end = self.tensor.shape[0]
-        inputs = _tokens_of(self.tensor, self.body, [(end - count, end)])
-        return Replay(self.position + end - count, None, *inputs)
-
-    def up_to(self, request: int, length: int) -> tuple[Row, Tensor, bytes]:
-        """The row and inputs that lead from the snapshot to `length` tokens."""
-        count = length - self.position
-        row = Row(request, self.position, count, 0)
-        return row, *_tokens_of(self.tensor, self.body, [(0, count)])
-
-
-def _tokens_of(
-    tensor: Tensor, body: Buffer, spans: Sequence[tuple[int, int]]
-) -> tuple[Tensor, bytes]:
-    """Cut the tokens [start, end) of each span out of wire-encoded inputs ``(tokens, …)``."""
-    data = memoryview(body).cast("B")
-    token_bytes = len(data) // tensor.shape[0]
-    parts = [data[start * token_bytes : end * token_bytes] for start, end in spans]
-    count = sum(end - start for start, end in spans)
-    return Tensor(tensor.dtype, (count, *tensor.shape[1:])), b"".join(parts)

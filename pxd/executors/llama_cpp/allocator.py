@@ -21,20 +21,30 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.executors.checks.probe import PROBE_TOKENS
-from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext, NoContext
+from pxd.executors.llama_cpp.context import (
+    ContextCreationFailed,
+    ContextOptions,
+    ContextSize,
+    LlamaContext,
+)
 from pxd.executors.llama_cpp.kv_cache import LlamaKVCache, SharedPrefixCache, WholeSequenceCache
-from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory
+from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_dedicated_vram
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.shared_cells import MAX_BRANCHES, MAX_REQUESTS
 from pxd.executors.llama_cpp.sizes import (
     CPU_BATCH,
     MIN_BATCH,
     LayerSizes,
-    context_bytes,
     max_batch,
     pad_cells,
+    simulate_context_bytes,
 )
-from pxd.executors.loading.stage_memory import ADVICE, DEFAULT_KV_TOKENS, RESERVE, host_memory
+from pxd.executors.loading.stage_memory import (
+    DEFAULT_KV_TOKENS,
+    LOW_MEMORY_ADVICE,
+    MEMORY_RESERVE_BYTES,
+    available_host_memory,
+)
 from pxd.executors.protocol import CacheTarget, NoMemory
 from pxd.executors.runner import CacheSpec
 from pxd.planning.context import bisect_max_tokens
@@ -98,11 +108,13 @@ class ContextAllocator:
         self._compute_bytes = compute_bytes
         self._min_batch = max(min_batch, MIN_BATCH)
         self._can_snapshot = snapshots
-        self._state_bytes = sum(sizes.state)
+        self._state_bytes = sum(sizes.state_bytes)
         self._has_checkpoints = self._state_bytes > 0 or not sizes.is_paged
         # What plans count for a context beside its `kv_bytes`.
-        self._overhead_bytes = compute_bytes + spare_bytes + sum(sizes.planned_overhead)
-        self._context_bytes = lru_cache(lambda size: context_bytes(simulated, size, options))
+        self._overhead_bytes = compute_bytes + spare_bytes + sum(sizes.planned_overhead_bytes)
+        self._context_bytes = lru_cache(
+            lambda size: simulate_context_bytes(simulated, size, options)
+        )
 
     def allocate(self, target: CacheTarget) -> LlamaKVCache:
         """Allocate the cache for `target`, or a smaller one if too little memory is free.
@@ -110,33 +122,37 @@ class ContextAllocator:
         Raises:
             NoMemory: Not even `target.min_context` fits.
         """
-        target = self._with_defaults(target)
+        target = self._fill_in_defaults(target)
         # A GPU's kernels allocate temporary buffers that no simulation shows.
         # Leave a third of the compute budget for those.
-        free_bytes = free_memory() - RESERVE - self._compute_bytes // 3
+        free_bytes = free_memory() - MEMORY_RESERVE_BYTES - self._compute_bytes // 3
         while True:
-            layout = self._choose(target, free_bytes)
+            layout = self._choose_layout(target, free_bytes)
             try:
-                context = LlamaContext(self._model, self._context_size(layout), self._options)
-            except NoContext as error:
+                context = LlamaContext(self._model, self._to_context_size(layout), self._options)
+            except ContextCreationFailed as error:
                 log.warning("llama.cpp cannot allocate %s: %s", layout, error)
-                # Try again with 10% less. `_choose` ends the loop when nothing fits anymore.
+                # Try again with 10% less. `_choose_layout` ends the loop when nothing fits anymore.
                 free_bytes = self._device_bytes(layout) * 9 // 10
                 continue
             log.info("llama.cpp has allocated %s", layout)
             cache_class = SharedPrefixCache if self._sizes.is_paged else WholeSequenceCache
             kv_bytes = min(self._kv_budget_used(layout, target), target.kv_bytes)
-            return cache_class(context, self._spec(layout)._replace(allocated_bytes=kv_bytes))
+            return cache_class(
+                context, self._build_cache_spec(layout)._replace(allocated_bytes=kv_bytes)
+            )
 
-    def _with_defaults(self, target: CacheTarget) -> CacheTarget:
+    def _fill_in_defaults(self, target: CacheTarget) -> CacheTarget:
         """Fill in the fields that are 0, as they are for a stage that is in no plan."""
-        token_bytes = sum(self._sizes.planned_token)
-        sizes = CacheSizes(token_bytes, sum(self._sizes.planned_state), self._model.hidden_size)
+        token_bytes = sum(self._sizes.planned_kv_bytes_per_token)
+        sizes = CacheSizes(
+            token_bytes, sum(self._sizes.planned_state_bytes), self._model.hidden_size
+        )
         kv_bytes = target.kv_bytes or sizes.bytes_for(DEFAULT_KV_TOKENS)
         context = target.context or sizes.num_blocks(kv_bytes) * BLOCK_TOKENS
         return replace(target, kv_bytes=kv_bytes, context=round_up_to_blocks(context))
 
-    def _choose(self, target: CacheTarget, free_bytes: int) -> CacheLayout:
+    def _choose_layout(self, target: CacheTarget, free_bytes: int) -> CacheLayout:
         """Return the best layout within the plan and `free_bytes`. Raises `NoMemory`."""
 
         def fits(layout: CacheLayout) -> bool:
@@ -160,7 +176,7 @@ class ContextAllocator:
         # Memory is short: settle the context length first, then spend what is left.
         tokens = bisect_max_tokens(BLOCK_TOKENS, target.context, fits_free_memory)
         if not tokens:
-            raise NoMemory(f"the weights leave no memory for KV caches; {ADVICE}")
+            raise NoMemory(f"the weights leave no memory for KV caches; {LOW_MEMORY_ADVICE}")
         if tokens < target.min_context:
             raise NoMemory(
                 f"--context asks for {target.min_context:,} tokens, but the free memory holds "
@@ -173,7 +189,7 @@ class ContextAllocator:
     ) -> CacheLayout:
         """Apply each improvement that is useful, and that `fits`."""
         exhausted = set()  # fields that failed once; their larger values are not tried
-        for field, value in self._improvements(layout.tokens):
+        for field, value in self._list_improvements(layout.tokens):
             larger = layout._replace(**{field: value})
             if field in exhausted or value <= getattr(layout, field):
                 continue
@@ -183,84 +199,99 @@ class ContextAllocator:
                 exhausted.add(field)
         return layout
 
-    def _improvements(self, context_tokens: int) -> Iterator[tuple[str, int]]:
+    def _list_improvements(self, context_tokens: int) -> Iterator[tuple[str, int]]:
         """Yield fields of `CacheLayout` with larger values, the most valuable first."""
         # Room beyond one full-length request, for other requests and cached prefixes.
         extra_tokens = context_tokens
-        if not has_own_memory():
+        if not has_dedicated_vram():
             extra_tokens = min(
-                context_tokens // 2, MAX_EXTRA_KV_RAM // max(1, sum(self._sizes.token))
+                context_tokens // 2, MAX_EXTRA_KV_RAM // max(1, sum(self._sizes.kv_bytes_per_token))
             )
         if not self._state_bytes:
             yield "requests", MIN_BATCH - 1  # They cost next to nothing.
-        yield from (("batch", batch) for batch in (64, 128, 256, CPU_BATCH))
-        yield from (("checkpoints", 2), ("requests", 2), ("checkpoints", 4))
-        yield from (("snapshots", MAX_MTP_TOKENS), ("batch", 1024), ("requests", 4))
-        yield from (("batch", 2048), ("checkpoints", 8))
+        for batch in (64, 128, 256, CPU_BATCH):
+            yield "batch", batch
+        yield "checkpoints", 2
+        yield "requests", 2
+        yield "checkpoints", 4
+        yield "snapshots", MAX_MTP_TOKENS
+        yield "batch", 1024
+        yield "requests", 4
+        yield "batch", 2048
+        yield "checkpoints", 8
         for quarters in range(1, 5):
             yield "tokens", round_up_to_blocks(context_tokens + extra_tokens * quarters // 4)
         for count in (8, 16, 32):
-            yield from (("requests", count), ("snapshots", count - 1), ("checkpoints", 2 * count))
+            yield "requests", count
+            yield "snapshots", count - 1
+            yield "checkpoints", 2 * count
         yield "requests", MAX_REQUESTS
 
     def _is_useful(self, layout: CacheLayout, field: str) -> bool:
         """Whether the model can use the value of `field`, and that is worth its memory."""
         # Each request and the spare sequence hold their current state and its snapshots.
         state_bytes = (layout.requests + 1) * (layout.snapshots + 1) * self._state_bytes
-        is_modest = state_bytes <= MAX_STATE_BYTES
+        is_within_state_limit = state_bytes <= MAX_STATE_BYTES
         match field:
             case "batch":
                 return layout.batch <= max_batch()
             case "checkpoints":
-                return self._has_checkpoints and self._host_holds(layout)
+                return self._has_checkpoints and self._checkpoints_fit_on_host(layout)
             case _ if not self._sizes.is_paged:
                 return False  # One request runs at a time, and leaves nothing in the context.
             case "requests":
                 # The requests' sliding windows must not need more cells than the KV pool has.
-                is_modest = is_modest and self._window_cells(layout) <= layout.tokens
-                return layout.requests < layout.batch and (layout.requests <= 4 or is_modest)
+                is_within_state_limit = (
+                    is_within_state_limit and self._window_cells(layout) <= layout.tokens
+                )
+                return layout.requests < layout.batch and (
+                    layout.requests <= 4 or is_within_state_limit
+                )
             case "snapshots":
                 # llama.cpp aborts if they outnumber a batch.
                 is_possible = self._can_snapshot and layout.batch > MIN_BATCH
-                return is_possible and (layout.snapshots <= MAX_MTP_TOKENS or is_modest)
+                return is_possible and (layout.snapshots <= MAX_MTP_TOKENS or is_within_state_limit)
         return True
 
-    def _host_holds(self, layout: CacheLayout) -> bool:
+    def _checkpoints_fit_on_host(self, layout: CacheLayout) -> bool:
         """Whether the host's memory has room for the layout's checkpoints."""
         nbytes = self._checkpoint_bytes(layout)
-        if has_own_memory() and nbytes > host_memory() // 2:
+        if has_dedicated_vram() and nbytes > available_host_memory() // 2:
             return False
         return layout.checkpoints <= 2 or nbytes <= MAX_CHECKPOINT_BYTES
 
     def _checkpoint_bytes(self, layout: CacheLayout) -> int:
-        kv_bytes = 0 if self._sizes.is_paged else layout.tokens * sum(self._sizes.token)
+        kv_bytes = (
+            0 if self._sizes.is_paged else layout.tokens * sum(self._sizes.kv_bytes_per_token)
+        )
         return layout.checkpoints * (self._state_bytes + kv_bytes)
 
     def _device_bytes(self, layout: CacheLayout) -> int:
         """Return the bytes that a layout takes of the memory that holds the layers."""
-        nbytes = self._context_bytes(self._context_size(layout))
-        return nbytes if has_own_memory() else nbytes + self._checkpoint_bytes(layout)
+        nbytes = self._context_bytes(self._to_context_size(layout))
+        return nbytes if has_dedicated_vram() else nbytes + self._checkpoint_bytes(layout)
 
     def _kv_budget_used(self, layout: CacheLayout, target: CacheTarget) -> int:
         """Return how much of `target.kv_bytes` a layout takes."""
         nbytes = self._device_bytes(layout) - self._overhead_bytes
-        if has_own_memory():
+        if has_dedicated_vram():
             # Beside a discrete GPU, checkpoints count only beyond their own budget on the host.
             nbytes += max(0, self._checkpoint_bytes(layout) - target.host_bytes)
         # Working memory that a small batch leaves is not for KV.
-        return max(nbytes, layout.tokens * sum(self._sizes.token))
+        return max(nbytes, layout.tokens * sum(self._sizes.kv_bytes_per_token))
 
     def _window_cells(self, layout: CacheLayout) -> int:
         """Return the cells that the sliding windows of all requests take."""
         return layout.requests * min(self._model.window, layout.tokens)
 
-    def _context_size(self, layout: CacheLayout) -> ContextSize:
+    def _to_context_size(self, layout: CacheLayout) -> ContextSize:
         """Convert a layout to llama.cpp's sizes, with room for a health check's tokens."""
         # Logits are in the step's buffer, in llama.cpp's output, and in our copy of that.
-        # At 4 bytes a value, each of the three gets an eighth of the compute budget (32 = 4 * 8).
-        outputs = max(self._compute_bytes // (32 * self._model.vocab_size), MAX_DRAFT_TOKENS + 1)
+        # Each of the three gets an eighth of the compute budget.
+        logits_row_bytes = 4 * self._model.vocab_size  # float32
+        outputs = max(self._compute_bytes // 8 // logits_row_bytes, MAX_DRAFT_TOKENS + 1)
         cells = layout.tokens
-        if layout.requests > 1 and any(self._sizes.window_token):
+        if layout.requests > 1 and any(self._sizes.window_bytes_per_token):
             # Requests share a prefix's KV but not its window, and llama.cpp gives all windows
             # together no more cells than the context has.
             cells = max(cells, self._window_cells(layout) + layout.batch)
@@ -272,7 +303,7 @@ class ContextAllocator:
             outputs=min(outputs, layout.batch),
         )
 
-    def _spec(self, layout: CacheLayout) -> CacheSpec:
+    def _build_cache_spec(self, layout: CacheLayout) -> CacheSpec:
         """Describe the cache to the scheduler, with the sizes of a saved block and state."""
         is_paged = self._sizes.is_paged
         capabilities = Capabilities(
@@ -287,7 +318,9 @@ class ContextAllocator:
             max_requests=layout.requests,
         )
         metadata = LAYER_METADATA_BYTES * (self._model.layers + 1)
-        kv_bytes = CacheSizes(sum(self._sizes.token), 0, self._model.hidden_size).block_bytes
+        kv_bytes = CacheSizes(
+            sum(self._sizes.kv_bytes_per_token), 0, self._model.hidden_size
+        ).block_bytes
         state_bytes = self._state_bytes + CELL_METADATA_BYTES * self._model.window + metadata
         return CacheSpec(
             capabilities,

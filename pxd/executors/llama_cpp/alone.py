@@ -12,12 +12,12 @@ from pathlib import Path
 
 import numpy as np
 
-from pxd.executors.llama_cpp.library import count_cores, llama, logged
+from pxd.executors.llama_cpp.library import capture_log, count_cores, llama
 
 
 def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]:
     """Load a model, and return `score(prompt, tokens)`; see `_score`. Raises `RuntimeError`."""
-    with logged() as messages:
+    with capture_log() as messages:
         model = llama.llama_model_load_from_file(bytes(path), llama.llama_model_default_params())
     if not model:
         raise RuntimeError(messages.reason)

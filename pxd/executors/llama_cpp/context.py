@@ -19,8 +19,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.llama_cpp.graph import Graph, GraphHook
-from pxd.executors.llama_cpp.library import find_gpus, llama, logged
-from pxd.executors.llama_cpp.memory import find_paged_kv
+from pxd.executors.llama_cpp.library import capture_log, find_gpus, llama
+from pxd.executors.llama_cpp.memory import NULL_MEMORY, find_paged_kv
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.stage_ports import HiddenStateIO, StagePorts
 from pxd.models.rope_scaling import Yarn
@@ -35,6 +35,7 @@ _STATE_HEADER_BYTES = 8
 """The bytes before the content of a saved sequence."""
 _STATE_ONLY = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
 """Save or load only sliding windows and recurrent state, without the KV of full attention."""
+_UNBOUNDED = -1  # as either end of a range of positions in llama.h
 _ALLOCATION_FAILED = -2  # a status of `llama_decode`
 # A context's sizes are read from what llama.cpp logs while it creates the context.
 _CACHE_SIZE = re.compile(r"[:,] size = +([\d.]+) MiB")
@@ -76,7 +77,7 @@ class Batch(NamedTuple):
     is_image: bool = False  # the inputs come from a vision encoder, so they bypass the input port
 
 
-class NoContext(MemoryError):
+class ContextCreationFailed(MemoryError):
     """llama.cpp has refused a context: usually for its size, or else for its options."""
 
 
@@ -90,7 +91,8 @@ class LlamaContext:
         options: ContextOptions,
         on_graph: Callable[[Graph], None] | None = None,
     ) -> None:
-        """Allocate the context. Without ports, `on_graph` gets its graphs. Raises `NoContext`."""
+        """Allocate the context. Without ports, `on_graph` gets its graphs. Raises
+        `ContextCreationFailed`."""
         self.model = model
         self._options = options
         self.ports = options.ports
@@ -99,27 +101,21 @@ class LlamaContext:
         self._hidden_io = HiddenStateIO(self.ports, size.batch + size.sequences)
         if self.ports.input or self.ports.output:
             on_graph = self._hidden_io.connect
-        # The last values given to llama.cpp's setters; 0 and None until the first call.
-        self._threads = 0
+        # The last values given to llama.cpp's setters; None until the first call.
+        self._threads: int | None = None
         self._is_causal: bool | None = None
-        params = _context_params(size, options)
+        params = _build_context_params(size, options)
         if on_graph is not None:
             # The hook poses as a sampler, because llama.cpp shows each new graph to its samplers.
             self._hook = GraphHook(on_graph)
             params.samplers = self._hook.samplers
             params.n_samplers = 1
             params.n_outputs_max_per_seq = 1
-        with logged() as messages:
+        with capture_log() as messages:
             self.pointer = llama.llama_init_from_model(model.pointer, params)
         if not self.pointer:
-            raise NoContext(messages.reason)
-        logged_sizes = "\n".join(line for line in messages.lines if "MiB" in line)
-        buffers = dict(_COMPUTE_BUFFER.findall(logged_sizes))
-        self.compute_bytes = int(max(map(float, buffers.values()), default=0) * 2**20)
-        """The largest of the devices' buffers for a step."""
-        caches = _CACHE_SIZE.findall(logged_sizes)
-        self.cache_bytes = int(sum(map(float, caches)) * 2**20)
-        """The size of all KV and state, which llama.cpp logs to a hundredth of a MiB."""
+            raise ContextCreationFailed(messages.reason)
+        self.compute_bytes, self.cache_bytes = _parse_buffer_sizes(messages.lines)
         self.memory = llama.llama_get_memory(self.pointer)
         # llama.cpp may grant less than was asked for; `self.size` has the real sizes.
         batch = llama.llama_n_ubatch(self.pointer)  # no more than its cells
@@ -137,13 +133,15 @@ class LlamaContext:
 
     @cached_property
     def paged_kv(self) -> int | None:
-        """The part of `memory` that `share_kv` and `remove_kv` edit; see `find_paged_kv`.
-
-        This is a pointer, 0 for a model without attention, or None if KV cannot be edited apart.
-        """
+        """The part of `memory` that `share_kv` and `remove_kv` edit; see `find_paged_kv`."""
         # Some files name a window that their architecture ignores.
         state_bytes = llama.llama_state_seq_get_size_ext(self.pointer, 0, _STATE_ONLY)
         return find_paged_kv(self.memory, has_state=state_bytes > _STATE_HEADER_BYTES)
+
+    @property
+    def has_attention(self) -> bool:
+        """False for a purely recurrent model, such as Mamba."""
+        return self.paged_kv != NULL_MEMORY
 
     @property
     def saved_layout(self) -> str:
@@ -181,7 +179,7 @@ class LlamaContext:
             return self._hidden_io.read(len(batch.inputs))
         self._run_with_input(batch)
         num_outputs = batch.outputs.tolist().count(True)
-        logits = self._output(llama.llama_get_logits, num_outputs, self.model.vocab_size)
+        logits = self._read_output(llama.llama_get_logits, num_outputs, self.model.vocab_size)
         return logits.copy() if copy else logits
 
     def decode_normed(self, batch: Batch) -> tuple[Floats, Floats]:
@@ -193,14 +191,16 @@ class LlamaContext:
         try:
             logits = self.decode(batch._replace(outputs=np.ones_like(batch.outputs)))
             width = llama.llama_model_n_embd_out(self.model.pointer)
-            normed = self._output(llama.llama_get_embeddings, len(batch.inputs), width).copy()
+            normed = self._read_output(llama.llama_get_embeddings, len(batch.inputs), width).copy()
         finally:
             llama.llama_set_embeddings(self.pointer, False)
         return logits[batch.outputs], normed
 
     def mtp_hidden(self, tokens: int) -> Floats:
         """Return the MTP head's input ``(tokens, hidden)`` after a batch. Needs `feeds_mtp`."""
-        return self._output(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size).copy()
+        return self._read_output(
+            llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size
+        ).copy()
 
     def pool(self, batch: Batch, width: int) -> list[Floats]:
         """Run an encoder; return a vector ``(width,)`` for each sequence, numbered from 0."""
@@ -212,7 +212,7 @@ class LlamaContext:
             pooled.append(np.ctypeslib.as_array(values, (width,)).copy())
         return pooled
 
-    def _output(self, get: "ctypes._NamedFuncPointer", rows: int, width: int) -> Floats:
+    def _read_output(self, get: "ctypes._NamedFuncPointer", rows: int, width: int) -> Floats:
         """Wait for the batch, and return a view of one of llama.cpp's output buffers."""
         if not rows:
             llama.llama_synchronize(self.pointer)  # so that a step's time is its own
@@ -251,15 +251,15 @@ class LlamaContext:
             self._is_causal = batch.causal
         inputs = np.ascontiguousarray(inputs)
         c_batch = self._buffers.fill(inputs, positions, batch.sequences, batch.outputs)
-        with logged() as messages:
+        with capture_log() as messages:
             status = llama.llama_decode(self.pointer, c_batch)
         if status:
             error = MemoryError if status == _ALLOCATION_FAILED else RuntimeError
             raise error(f"llama_decode returned {status}: {messages.reason}")
 
-    def remove(self, sequence: int, start: int = -1) -> None:
+    def remove(self, sequence: int, start: int = _UNBOUNDED) -> None:
         """Remove a sequence's positions from `start` on, or all of it."""
-        if not llama.llama_memory_seq_rm(self.memory, sequence, start, -1):
+        if not llama.llama_memory_seq_rm(self.memory, sequence, start, _UNBOUNDED):
             raise RuntimeError(f"llama.cpp cannot roll back to position {start}")
 
     def remove_kv(self, sequence: int, positions: range) -> None:
@@ -294,7 +294,19 @@ class LlamaContext:
             raise RuntimeError("llama.cpp cannot restore a sequence")
 
 
-def _context_params(size: ContextSize, options: ContextOptions) -> Any:
+def _parse_buffer_sizes(log_lines: list[str]) -> tuple[int, int]:
+    """Return the bytes of a new context's largest compute buffer, and of all its KV and state.
+
+    llama.cpp logs them to a hundredth of a MiB, as in "CPU compute buffer size = 12.50 MiB".
+    """
+    text = "\n".join(line for line in log_lines if "MiB" in line)
+    mib_by_device = {device: float(mib) for device, mib in _COMPUTE_BUFFER.findall(text)}
+    compute_mib = max(mib_by_device.values(), default=0)
+    cache_mib = sum(float(mib) for mib in _CACHE_SIZE.findall(text))
+    return int(compute_mib * 2**20), int(cache_mib * 2**20)
+
+
+def _build_context_params(size: ContextSize, options: ContextOptions) -> Any:
     """Return the `llama_context_params` for this size and these options."""
     params = llama.llama_context_default_params()
     params.n_ctx = size.cells

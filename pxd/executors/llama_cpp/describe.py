@@ -16,13 +16,13 @@ from pxd.executors.llama_cpp.mtp_head import mtp_bytes
 from pxd.executors.llama_cpp.sizes import measure_layers
 from pxd.executors.llama_cpp.split_proof import SplitProver, Splits
 from pxd.executors.llama_cpp.stage_header import placeholder_bytes, stage_header
-from pxd.executors.llama_cpp.vision import why_no_images
+from pxd.executors.llama_cpp.vision import find_vision_problem
 from pxd.executors.loading.model_files import (
     DEFAULT_CONTEXT,
     as_executor_error,
-    describe_with,
+    build_description,
+    find_usable_vision,
     open_files,
-    vision_to_run,
 )
 from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.models.gguf.directory import read_model
@@ -41,17 +41,17 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     sizes = measure_layers(model, ContextOptions(variant.kv_bits, files.yarn))
     # `splits.cuts` are the layers at which a later stage may begin; empty if there are none.
     splits = run_once("splits", Splits, SplitProver(header).find_splits)
-    description = describe_with(
+    description = build_description(
         files,
         # The values per token that go from stage to stage; `width` is 0 without cuts.
         hidden_size=splits.width or model.hidden_size,
         context=files.context or llama.llama_model_n_ctx_train(model.pointer) or DEFAULT_CONTEXT,
-        kv_bytes_per_token=sizes.planned_token,
-        state_bytes=sizes.planned_state,
+        kv_bytes_per_token=sizes.planned_kv_bytes_per_token,
+        state_bytes=sizes.planned_state_bytes,
         splits=splits.cuts,
         why_whole=splits.why_whole,
     )
-    layer_bytes = tuple(map(operator.add, files.layer_bytes, sizes.planned_overhead))
+    layer_bytes = tuple(map(operator.add, files.layer_bytes, sizes.planned_overhead_bytes))
     lm_head_bytes = files.lm_head_bytes
     embedding_bytes = files.embedding_bytes
     # llama.cpp demands embeddings and an lm_head of every stage. Where a stage with the whole
@@ -69,7 +69,9 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         embedding_bytes=embedding_bytes,
         lm_head_bytes=lm_head_bytes,
         mtp_bytes=mtp_bytes(header, sizes),
-        why_no_images=why_no_images(path)[:MAX_REASON] if vision_to_run(path, variant) else "",
+        why_no_images=find_vision_problem(path)[:MAX_REASON]
+        if find_usable_vision(path, variant)
+        else "",
         sharding=Sharding(
             refusal="GGUF cannot be sharded; pull the model in MLX's format for Macs, or as the "
             "original safetensors for others"

@@ -25,17 +25,17 @@ from pxd.executors.llama_cpp.graph import (
 )
 from pxd.executors.llama_cpp.library import GgmlTensor, ggml
 from pxd.executors.llama_cpp.model import simulate
-from pxd.executors.llama_cpp.stage_ports import hidden_nodes
+from pxd.executors.llama_cpp.stage_ports import iter_hidden_state_nodes
+from pxd.executors.llama_cpp.tensor_names import parse_layer_index, strip_layer_index
 from pxd.weights.gguf import GgufHeader
 
 NUM_TOKENS = 13
 """The size of the batch: a prime, so that no other dimension is taken for it."""
 NO_LAYER = -1
+"""The layer of tensors such as the embeddings, which count as coming before layer 0."""
 _CELLS = 16_384
 """More than any window or top-k, so that the graph shows those."""
 _UNWRITTEN = 0xA5  # Input buffers start with this byte, to show which ones llama.cpp fills.
-# Finds the 7 in "blk.7.attn_q.weight", "cache_k_l7" and "conv_states_all-7".
-_LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$|(?<=^conv_states_all-)\d+")
 # The running numbers in names, which differ between a stage and the whole model.
 _VARYING_NAME = re.compile(rb"^leaf_\d+|-\d+$")
 _SHAPE = slice(GgmlTensor.ne.offset, GgmlTensor.nb.offset)
@@ -99,7 +99,7 @@ class DryRun:
                 return address
         raise LookupError(f"its graph has no tensor {name.decode()}")
 
-    def digests(self, overrides: Mapping[int, int]) -> dict[int, int]:
+    def compute_digests(self, overrides: Mapping[int, int]) -> dict[int, int]:
         """Return a Merkle digest of each tensor: those with equal digests have equal values.
 
         Args:
@@ -126,15 +126,15 @@ class DryRun:
         tensor = tensor_at(address)
         if weight := self._header.tensors.get(tensor.name.decode()):
             return hash(weight)  # It has the place in the file, which a placeholder lacks.
-        name = _VARYING_NAME.sub(b"", _LAYER_NUMBER.sub(b"", tensor.name))
+        name = _VARYING_NAME.sub(b"", strip_layer_index(tensor.name))
         return hash((name, self._layer_of(address), tensor.type, *tensor.ne))
 
     def _layer_of(self, leaf: int) -> int:
         """Return a leaf's layer in the whole model, or `NO_LAYER`."""
-        number = _LAYER_NUMBER.search(tensor_at(leaf).name)
-        return self._first_layer + int(number[0]) if number else NO_LAYER
+        layer = parse_layer_index(tensor_at(leaf).name)
+        return NO_LAYER if layer is None else self._first_layer + layer
 
-    def cache_accesses(self) -> Iterator[tuple[int, int]]:
+    def iter_cache_accesses(self) -> Iterator[tuple[int, int]]:
         """Yield the nodes that view or write KV or state, each with the layer that owns that."""
         layers = {}
         for address in self._leaves:
@@ -146,7 +146,7 @@ class DryRun:
             if (cache := tensor_at(address).view_src) in layers:
                 yield address, layers[cache]
 
-    def layer_inputs(self) -> dict[int, int]:
+    def find_layer_inputs(self) -> dict[int, int]:
         """Return the hidden states that enter each layer, where nothing else does.
 
         Such a tensor is a dominator: all paths from the embeddings to the logits lead through it.
@@ -156,18 +156,18 @@ class DryRun:
         for address in self._nodes:
             layers = (last_layer[source] for source in _sources(address))
             last_layer[address] = max(layers, default=NO_LAYER)
-        hidden = dict.fromkeys(hidden_nodes(self.graph))  # an ordered set
+        hidden = dict.fromkeys(iter_hidden_state_nodes(self.graph))  # an ordered set
         inputs: dict[int, int] = {}
-        # Walk back from the logits. `needed` has the tensors that the nodes passed so far still
+        # Walk back from the logits. `live` has the tensors that the nodes passed so far still
         # depend on. Whenever that is a single tensor, everything flows through it.
-        needed = {self.graph.logits}
+        live = {self.graph.logits}
         for address in reversed(hidden):
-            if address not in needed:
+            if address not in live:
                 continue
-            needed.remove(address)
-            if not needed:
+            live.remove(address)
+            if not live:
                 inputs.setdefault(last_layer[address] + 1, skip_identities(address))
-            needed.update(source for source in _sources(address) if source in hidden)
+            live.update(source for source in _sources(address) if source in hidden)
         return inputs
 
     def find_path(self, is_target: Callable[[int], bool]) -> tuple[int, ...] | None:

@@ -14,8 +14,8 @@ from pxd.executors.llama_cpp.library import count_cores, free_memory, llama
 from pxd.executors.llama_cpp.model import LlamaModel, simulate
 from pxd.executors.llama_cpp.sizes import pad_cells
 from pxd.executors.loading.model_files import as_executor_error
-from pxd.executors.loading.stage_memory import ADVICE, check_fits
-from pxd.executors.loading.threads import ThreadCount, adapted
+from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, check_weights_fit
+from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.protocol import LoadSpec, ModelRefused
 from pxd.executors.worker.encoder_engine import EncoderModel, Integers
 from pxd.models.describe import ModelFiles
@@ -36,7 +36,7 @@ class LlamaEncoder:
         flash = use_fast_path("flash-attention")
         self._options = ContextOptions(pooling=_POOLINGS[pooling], flash_attention=flash)
         self._reranks = pooling == "rerank"
-        self._threads = ThreadCount(count_cores()).half()  # only to begin with; see `adapted`
+        self._threads = ThreadCount(count_cores()).starting_at_half()
         self._context = self._new_context(CALL_TOKENS)
 
     def _new_context(self, tokens: int) -> LlamaContext:
@@ -53,7 +53,7 @@ class LlamaEncoder:
             self._context = self._new_context(pad_cells(length))
         width = 1 if self._reranks else self._model.hidden_size
         texts_per_call = max(1, CALL_TOKENS // length)
-        with adapted(self._threads, self._context.set_threads):
+        with adaptive_threads(self._threads, self._context.set_threads):
             for first in range(0, len(tokens), texts_per_call):
                 # Leave out the padding, where `mask` is 0. Each text becomes one sequence.
                 rows, positions = np.nonzero(mask[first : first + texts_per_call])
@@ -70,30 +70,37 @@ class LlamaEncoder:
 @as_executor_error()
 def check_encoder(path: Path) -> None:
     """Raise `ExecutorError` unless llama.cpp computes the same as the original encoder."""
+    if reason := _find_unsupported_feature(path):
+        raise ModelRefused(f"this GGUF file cannot be served: {reason}; use the original model")
+
+
+def _find_unsupported_feature(path: Path) -> str | None:
     header = read_model(path)
     model = simulate(header)
-    token_types = header.tensors.get("token_types.weight")
-    pointer = model.pointer
-    reason = ""
-    if llama.llama_model_is_diffusion(pointer):
-        reason = "it is a diffusion model"
-    elif read_embedding(path).encoder != "rerank":  # The later branches are for rerankers.
-        if llama.llama_model_n_embd_out(pointer) != model.hidden_size:
-            reason = "its embeddings are not as wide as its hidden states"
-    elif (labels := llama.llama_model_n_cls_out(pointer)) != 1:
-        reason = f"it is a classifier with {labels} labels, and a reranker has one"
-    elif model.architecture == "bert" and token_types and token_types.shape[1:] > (1,):
-        # The table ``(hidden, types)`` has several types, which tell query from document.
-        reason = "llama.cpp leaves out the pooler and the token types of a BERT reranker"
-    if reason:
-        raise ModelRefused(f"this GGUF file cannot be served: {reason}; use the original model")
+    if llama.llama_model_is_diffusion(model.pointer):
+        return "it is a diffusion model"
+
+    is_reranker = read_embedding(path).encoder == "rerank"
+    if not is_reranker:
+        if llama.llama_model_n_embd_out(model.pointer) != model.hidden_size:
+            return "its embeddings are not as wide as its hidden states"
+        return None
+
+    num_labels = llama.llama_model_n_cls_out(model.pointer)
+    if num_labels != 1:
+        return f"it is a classifier with {num_labels} labels, and a reranker has one"
+    token_types = header.tensors.get("token_types.weight")  # (hidden, types)
+    has_several_token_types = token_types is not None and token_types.shape[1:] > (1,)
+    if model.architecture == "bert" and has_several_token_types:
+        return "llama.cpp leaves out the pooler and the token types of a BERT reranker"
+    return None
 
 
 def load_encoder(spec: LoadSpec, _model_files: ModelFiles, size: int) -> EncoderModel:
     """Load an encoder that takes `size` bytes. Implements `LoadEncoder`."""
     path = Path(spec.path)
     check_encoder(path)
-    check_fits(size, free_memory(), ADVICE)
+    check_weights_fit(size, free_memory(), LOW_MEMORY_ADVICE)
     embedding = read_embedding(path)
     pooling = "rerank" if embedding.encoder == "rerank" else embedding.pooling
     return LlamaEncoder(LlamaModel(sorted(path.glob(WEIGHTS))), pooling)

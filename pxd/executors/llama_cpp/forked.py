@@ -1,7 +1,7 @@
 """Runs a job in a forked process, since llama.cpp aborts on headers that it does not expect.
 
 The child writes one reply to a pipe, and its exit status says what that is: the result as msgpack
-(0), or an error message (`_FAILED`). A crash also counts as a failure of the job. Any other end,
+or an error message. A crash also counts as a failure of the job. Any other end,
 such as a timeout or a kill, says nothing about the job, and raises `ExecutorError`.
 """
 
@@ -13,20 +13,23 @@ import signal
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import NoReturn, TypeVar
+from typing import NamedTuple, NoReturn, TypeVar
 
 import msgspec
 
-from pxd.executors.llama_cpp.library import AbortCallback, abort_reason, find_gpus, ggml
-from pxd.executors.protocol import ExecutorError
+from pxd.executors.llama_cpp.library import AbortCallback, find_gpus, format_abort_message, ggml
+from pxd.executors.protocol import ExecutorError, ModelRefused
 
 ResultT = TypeVar("ResultT")
 
 TIMEOUT_S = 120
 MAX_PROCESSES = 4
 _MAX_REASON = 200
-_FAILED = 1
-_CRASHES = (
+# The child's exit statuses.
+_EXIT_OK = 0
+_EXIT_JOB_FAILED = 1
+_EXIT_LIBRARY_FAILED = 2
+_CRASH_SIGNALS = (
     signal.SIGABRT,
     signal.SIGBUS,
     signal.SIGFPE,
@@ -38,6 +41,20 @@ _CRASHES = (
 
 class JobFailed(Exception):
     """The job has raised an exception, or llama.cpp has crashed."""
+
+
+class LibraryFailed(JobFailed):
+    """llama.cpp itself has refused the model, aborted or crashed."""
+
+
+class _Child(NamedTuple):
+    pid: int
+    reply_fd: int  # the read end of its pipe
+
+
+class _ChildExit(NamedTuple):
+    status: int  # negative for a signal
+    reply: bytes
 
 
 def run_forked(job: Callable[[], ResultT], result_type: type[ResultT]) -> ResultT:
@@ -58,20 +75,19 @@ def run_all_forked(
 ) -> list[ResultT | JobFailed]:
     """Run jobs as `run_forked` does, several at a time. Return each one's result or failure."""
     max_running = min(MAX_PROCESSES, os.cpu_count() or 1)
-    running: deque[tuple[int, int]] = deque()  # (pid, pipe), oldest first
-    endings = []  # (exit status, reply), in the order of `jobs`
+    running: deque[_Child] = deque()  # oldest first
+    exits: list[_ChildExit] = []  # in the order of `jobs`
     try:
         for job in jobs:
             if len(running) == max_running:
-                endings.append(_wait(*running.popleft()))
-            running.append(_start(job))
+                exits.append(_wait_for_child(running.popleft()))
+            running.append(_fork_child(job))
     finally:
-        endings += [_wait(pid, reader) for pid, reader in running]
-    return [_result(status, reply, result_type) for status, reply in endings]
+        exits += [_wait_for_child(child) for child in running]
+    return [_decode_reply(ended.status, ended.reply, result_type) for ended in exits]
 
 
-def _start(job: Callable[[], object]) -> tuple[int, int]:
-    """Return the id of the job's process, and the descriptor from which to read its reply."""
+def _fork_child(job: Callable[[], object]) -> _Child:
     gpu_backends = {ggml.ggml_backend_dev_backend_reg(gpu) for gpu in find_gpus()}
     reader, writer = os.pipe()
     with warnings.catch_warnings():
@@ -82,25 +98,28 @@ def _start(job: Callable[[], object]) -> tuple[int, int]:
         try:
             _run_child(job, writer, gpu_backends)
         finally:
-            os._exit(_FAILED)  # The child must never return into the parent's code.
+            os._exit(_EXIT_JOB_FAILED)  # The child must never return into the parent's code.
     os.close(writer)
-    return pid, reader
+    return _Child(pid, reader)
 
 
-def _wait(pid: int, reader: int) -> tuple[int, bytes]:
-    """Return a process's exit status, which is negative for a signal, and its reply."""
-    with open(reader, "rb") as pipe:
+def _wait_for_child(child: _Child) -> _ChildExit:
+    with open(child.reply_fd, "rb") as pipe:
         reply = pipe.read()
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), reply
+    _, wait_status = os.waitpid(child.pid, 0)
+    return _ChildExit(os.waitstatus_to_exitcode(wait_status), reply)
 
 
-def _result(status: int, reply: bytes, result_type: type[ResultT]) -> ResultT | JobFailed:
-    if status == 0:
+def _decode_reply(status: int, reply: bytes, result_type: type[ResultT]) -> ResultT | JobFailed:
+    if status == _EXIT_OK:
         return msgspec.msgpack.decode(reply, type=result_type)
-    if status == _FAILED:
-        return JobFailed(reply.decode(errors="replace")[:_MAX_REASON])
-    if -status in _CRASHES:
-        return JobFailed(f"llama.cpp crashes with {signal.Signals(-status).name}")
+    reason = reply.decode(errors="replace")[:_MAX_REASON]
+    if status == _EXIT_JOB_FAILED:
+        return JobFailed(reason)
+    if status == _EXIT_LIBRARY_FAILED:
+        return LibraryFailed(reason)
+    if -status in _CRASH_SIGNALS:
+        return LibraryFailed(f"llama.cpp crashes with {signal.Signals(-status).name}")
     raise ExecutorError(f"the process that checks the model's cuts ended with status {status}")
 
 
@@ -118,11 +137,15 @@ def _run_child(job: Callable[[], object], writer: int, gpu_backends: set[int]) -
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(TIMEOUT_S)  # The default action of SIGALRM ends the process.
-    on_abort = AbortCallback(lambda message: finish(_FAILED, abort_reason(message).encode()))
+    on_abort = AbortCallback(
+        lambda message: finish(_EXIT_LIBRARY_FAILED, format_abort_message(message).encode())
+    )
     ggml.ggml_set_abort_callback(on_abort)
     for backend in gpu_backends:  # No GPU driver works after a fork.
         ggml.ggml_backend_unload(backend)
     try:
-        finish(0, msgspec.msgpack.encode(job()))
+        finish(_EXIT_OK, msgspec.msgpack.encode(job()))
+    except ModelRefused as error:
+        finish(_EXIT_LIBRARY_FAILED, str(error).encode())
     except Exception as error:  # noqa: BLE001 (the parent raises it)
-        finish(_FAILED, (str(error) or repr(error)).encode())
+        finish(_EXIT_JOB_FAILED, (str(error) or repr(error)).encode())

@@ -16,7 +16,7 @@ import psutil
 from llama_cpp import llama_cpp
 
 from pxd import hardware
-from pxd.executors.loading.stage_memory import host_memory
+from pxd.executors.loading.stage_memory import available_host_memory
 from pxd.executors.protocol import NoMemory
 
 log = logging.getLogger("pxd.executors")
@@ -102,7 +102,7 @@ graph_reserve = declare(
 )
 
 
-def viewed_tensors(context: int) -> set[int]:
+def find_viewed_tensors(context: int) -> set[int]:
     """Return the tensors that a step has views of, which include all KV and recurrent state.
 
     This allocates a small buffer on the device, even in a simulation. Raises `NoMemory`.
@@ -130,7 +130,7 @@ def device_memory(device: int) -> tuple[int, int]:
     return free.value, total.value
 
 
-def has_own_memory() -> bool:
+def has_dedicated_vram() -> bool:
     """Whether the layers are on a GPU that does not share the host's memory."""
     is_mac = sys.platform == "darwin"  # Metal has a discrete GPU's type, but unified memory.
     return not is_mac and _DISCRETE_GPU in map(ggml.ggml_backend_dev_type, find_gpus())
@@ -141,12 +141,12 @@ def free_memory() -> int:
     sizes = [device_memory(gpu) for gpu in find_gpus()]
     gpu_free = sum(free for free, _ in sizes)
     gpu_total = sum(total for _, total in sizes)
-    if has_own_memory():
+    if has_dedicated_vram():
         return gpu_free
     if not gpu_total:
-        return host_memory()
+        return available_host_memory()
     # An integrated GPU uses host memory, plus what the firmware has set aside for it.
-    return min(gpu_free, host_memory() + hardware.estimate_carve_out(gpu_total))
+    return min(gpu_free, available_host_memory() + hardware.estimate_carve_out(gpu_total))
 
 
 def count_cores() -> int:
@@ -155,7 +155,7 @@ def count_cores() -> int:
     return min(cores, len(os.sched_getaffinity(0))) if hasattr(os, "sched_getaffinity") else cores
 
 
-class Messages:
+class CapturedLog:
     """What llama.cpp has logged. Its functions return only that they failed, and not why."""
 
     def __init__(self) -> None:
@@ -171,24 +171,25 @@ class Messages:
         return text or name
 
 
-_listeners: list[Messages] = []  # one per open `logged` block; the innermost gets the messages
+# One for each open `capture_log` block. The innermost gets the messages.
+_capture_stack: list[CapturedLog] = []
 
 
 @contextmanager
-def logged() -> Iterator[Messages]:
+def capture_log() -> Iterator[CapturedLog]:
     """Collect llama.cpp's messages within the block. Outside of it, only errors are logged."""
-    _listeners.append(Messages())
+    _capture_stack.append(CapturedLog())
     try:
-        yield _listeners[-1]
+        yield _capture_stack[-1]
     finally:
-        _listeners.pop()
+        _capture_stack.pop()
 
 
 @llama.llama_log_callback  # type: ignore[untyped-decorator]
 def on_log(level: int, data: bytes, _: object) -> None:
     text = data.decode(errors="replace").strip()
-    if _listeners:
-        messages = _listeners[-1]
+    if _capture_stack:
+        messages = _capture_stack[-1]
         if level == _LOG_LEVEL_ERROR:
             messages.errors.append(text)
         else:
@@ -200,7 +201,7 @@ def on_log(level: int, data: bytes, _: object) -> None:
 AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
 
 
-def abort_reason(message: bytes) -> str:
+def format_abort_message(message: bytes) -> str:
     """Return the message of an abort, without the directory in which llama.cpp was built."""
     return "llama.cpp aborted: " + message.decode(errors="replace").rpartition("/src/")[2]
 
@@ -208,10 +209,10 @@ def abort_reason(message: bytes) -> str:
 @AbortCallback  # type: ignore[untyped-decorator]
 def _on_abort(message: bytes) -> None:
     """Log why llama.cpp is about to end the process. ggml's own handler would start a debugger."""
-    if _listeners and _listeners[-1].errors:
+    if _capture_stack and _capture_stack[-1].errors:
         # CUDA logs the cause, and then aborts with a mere "CUDA error".
-        log.error("llama.cpp: %s", _listeners[-1].errors[0])
-    log.error("%s", abort_reason(message))
+        log.error("llama.cpp: %s", _capture_stack[-1].errors[0])
+    log.error("%s", format_abort_message(message))
 
 
 declare("ggml_set_abort_callback", _POINTER, AbortCallback)(_on_abort)

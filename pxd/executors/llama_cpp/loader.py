@@ -17,21 +17,21 @@ import numpy as np
 from pxd.cluster.records import VISION_ENCODER
 from pxd.executors.checks.cached_results import run_once
 from pxd.executors.checks.fast_paths import (
-    is_allowed,
+    is_fast_path_allowed,
     record_fast_path,
     try_fast_path,
     use_fast_path,
 )
-from pxd.executors.client.unusable_gpu import refuse_cpu
+from pxd.executors.client.unusable_gpu import fail_if_gpu_required
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import ContextOptions
-from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_own_memory, llama
+from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_dedicated_vram, llama
 from pxd.executors.llama_cpp.model import (
     Embedding,
     LlamaModel,
+    estimate_weight_bytes,
+    force_long_rope,
     simulate,
-    weight_bytes,
-    with_long_rope,
 )
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead, mtp_bytes
 from pxd.executors.llama_cpp.runner import LlamaRunner
@@ -46,20 +46,26 @@ from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.llama_cpp.vision import VisionEncoder
 from pxd.executors.loading.model_files import (
     as_executor_error,
-    read_files,
-    vision_to_run,
+    find_usable_vision,
+    open_stage_files,
     wrap_library_errors,
 )
-from pxd.executors.loading.stage_memory import ADVICE, check_fits
-from pxd.executors.protocol import DEFAULT_SCRATCH, ExecutorError, LoadSpec, ModelRefused, Progress
+from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, check_weights_fit
+from pxd.executors.protocol import (
+    DEFAULT_SCRATCH_BYTES,
+    ExecutorError,
+    LoadSpec,
+    ModelRefused,
+    Progress,
+)
 from pxd.models.gguf.directory import WEIGHTS, read_model
 from pxd.models.gguf.projector import Projector
 from pxd.weights.gguf import GgufHeader
 
 
-def _with_fast_paths(options: ContextOptions) -> ContextOptions:
+def _enable_fast_paths(options: ContextOptions) -> ContextOptions:
     """Return `options` with the fast paths that `--disable` allows. Raises `ExecutorError`."""
-    if options.kv_bits == 8 and not is_allowed("flash-attention"):
+    if options.kv_bits == 8 and not is_fast_path_allowed("flash-attention"):
         raise ExecutorError("--kv-bits 8 needs flash-attention, which --disable turns off")
     if b"CUDA" in llama.llama_print_system_info() and not use_fast_path("cuda-graphs"):
         os.environ["GGML_CUDA_DISABLE_GRAPHS"] = "1"
@@ -74,9 +80,9 @@ def _with_fast_paths(options: ContextOptions) -> ContextOptions:
 def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     """Load the layers of `spec`, and allocate their KV cache. Raises `ExecutorError`."""
     if not find_gpus():
-        refuse_cpu("this build of llama.cpp found no GPU")
+        fail_if_gpu_required("this build of llama.cpp found no GPU")
     path = Path(spec.path)
-    files = read_files(spec)
+    files = open_stage_files(spec)
     header = read_model(path)
     layers = range(spec.start, spec.end)
     is_last = spec.end == files.layers
@@ -88,22 +94,16 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     stage = header
     ports = StagePorts()
     if not is_whole:
-        prove = partial(
-            SplitProver(header).prove_stage, spec.start, spec.end, grids=has_image_grids
-        )
-        ports = run_once(f"ports with grids={has_image_grids}", StagePorts, prove)
-        stage = stage_header(
-            header, spec.start, spec.end, reads_tokens=ports.reads_tokens, grids=has_image_grids
-        )
-    stage = with_long_rope(stage)
+        stage, ports = _cut_out_stage(header, layers, has_image_grids=has_image_grids)
+    stage = force_long_rope(stage)
 
     # Simulate first, to refuse what does not fit before any weight is read.
     options = ContextOptions(spec.variant.kv_bits, files.yarn, ports)
-    options = _with_fast_paths(options)
+    options = _enable_fast_paths(options)
     simulated = simulate(stage, spec.host_layers)
     layer_sizes = measure_layers(simulated, options)
-    device_bytes = weight_bytes(stage, spec.host_layers, on_gpu=has_own_memory())
-    check_fits(device_bytes, free_memory(), ADVICE)
+    device_bytes = estimate_weight_bytes(stage, spec.host_layers, on_gpu=has_dedicated_vram())
+    check_weights_fit(device_bytes, free_memory(), LOW_MEMORY_ADVICE)
     has_mtp = False
     mtp_head_bytes = mtp_bytes(header, layer_sizes) if is_last else 0
     if mtp_head_bytes:
@@ -113,11 +113,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
                 header, spec.start, spec.end, grids=has_image_grids, mtp=True
             )
 
-        def check_mtp_head() -> None:
-            check_fits(device_bytes + mtp_head_bytes + spec.working_bytes, free_memory(), ADVICE)
-            LlamaMtpHead(simulate(stage_with_mtp, mtp=True), options)
-
-        has_mtp = try_fast_path("mtp", check_mtp_head)
+        required_bytes = device_bytes + mtp_head_bytes + spec.working_bytes
+        check = partial(_simulate_mtp_head, stage_with_mtp, options, required_bytes)
+        has_mtp = try_fast_path("mtp", check)
         if has_mtp:
             stage = stage_with_mtp
 
@@ -126,20 +124,16 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     model = LlamaModel(source, host_layers=spec.host_layers, progress=progress, mtp=has_mtp)
     mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
 
-    # llama.cpp gets three quarters of the working memory. The rest is for frames and sampling.
-    compute_bytes = (spec.working_bytes or DEFAULT_SCRATCH) * 3 // 4
-    if mtp_head is not None:
-        compute_bytes -= mtp_head.compute_bytes
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.
     # The exception is a tied table that also serves as this stage's lm_head.
-    has_table_on_host = has_own_memory() and spec.start == 0 and not (files.tied and is_last)
+    has_table_on_host = has_dedicated_vram() and spec.start == 0 and not (files.tied and is_last)
     can_snapshot = layer_sizes.is_paged and layer_sizes.can_snapshot
     allocator = ContextAllocator(
         model,
         simulated,
         options._replace(feeds_mtp=mtp_head is not None),
         layer_sizes,
-        compute_bytes=max(0, compute_bytes),
+        compute_bytes=_budget_compute_buffers(spec, mtp_head),
         spare_bytes=files.embedding_bytes if has_table_on_host else 0,
         # Image tokens that attend to each other must run in one call.
         min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
@@ -160,10 +154,39 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     )
 
 
+def _cut_out_stage(
+    header: GgufHeader, layers: range, *, has_image_grids: bool
+) -> tuple[GgufHeader, StagePorts]:
+    """Prove that `layers` can run alone, and return their header and ports."""
+    prove = partial(
+        SplitProver(header).prove_stage, layers.start, layers.stop, grids=has_image_grids
+    )
+    ports = run_once(f"ports with grids={has_image_grids}", StagePorts, prove)
+    stage = stage_header(
+        header, layers.start, layers.stop, reads_tokens=ports.reads_tokens, grids=has_image_grids
+    )
+    return stage, ports
+
+
+def _simulate_mtp_head(stage: GgufHeader, options: ContextOptions, required_bytes: int) -> None:
+    """Raise unless the stage fits in memory with its MTP head, and llama.cpp accepts that head."""
+    check_weights_fit(required_bytes, free_memory(), LOW_MEMORY_ADVICE)
+    LlamaMtpHead(simulate(stage, mtp=True), options)
+
+
+def _budget_compute_buffers(spec: LoadSpec, mtp_head: LlamaMtpHead | None) -> int:
+    """Return the bytes that the main context's compute buffers may take."""
+    # llama.cpp gets three quarters of the working memory. The rest is for frames and sampling.
+    compute_bytes = (spec.working_bytes or DEFAULT_SCRATCH_BYTES) * 3 // 4
+    if mtp_head is not None:
+        compute_bytes -= mtp_head.compute_bytes
+    return max(0, compute_bytes)
+
+
 def _load_vision(spec: LoadSpec) -> tuple[Projector | None, VisionEncoder | None]:
     """Return the projector if the stage takes images, and the encoder if it is also the first."""
     path = Path(spec.path)
-    if not vision_to_run(path, spec.variant):
+    if not find_usable_vision(path, spec.variant):
         return None, None
     projector = Projector(path)
     if spec.start != 0:

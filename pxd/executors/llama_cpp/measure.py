@@ -11,9 +11,9 @@ import psutil
 
 from pxd import hardware
 from pxd.cluster.records import LLAMA_CPP, Device
-from pxd.executors.client.unusable_gpu import refuse_cpu
+from pxd.executors.client.unusable_gpu import fail_if_gpu_required
 from pxd.executors.llama_cpp.library import declare, find_gpus, ggml
-from pxd.executors.loading.device_speed import context_bytes, measure_speed
+from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
 from pxd.executors.protocol import ExecutorError
 
 _KINDS = {"CUDA": "cuda", "ROCm": "rocm", "Vulkan": "vulkan", "MTL": "metal"}
@@ -62,31 +62,31 @@ declare("ggml_backend_buffer_free", None, _POINTER)
 declare("ggml_backend_graph_compute", _INT, _POINTER, _POINTER)
 
 
-def _properties(device: int) -> _Properties:
+def _read_properties(device: int) -> _Properties:
     properties = _Properties()
     ggml.ggml_backend_dev_get_props(device, properties)
     return properties
 
 
-def _real_gpus() -> list[int]:
+def _find_hardware_gpus() -> list[int]:
     """Return the hardware GPUs. Raises `GpuUnusable` if the daemon expects one and none exists."""
     # Mesa emulates a Vulkan device on the CPU.
-    gpus = [gpu for gpu in find_gpus() if b"llvmpipe" not in _properties(gpu).description]
+    gpus = [gpu for gpu in find_gpus() if b"llvmpipe" not in _read_properties(gpu).description]
     if not gpus:
-        refuse_cpu("llama.cpp found no GPU")
+        fail_if_gpu_required("llama.cpp found no GPU")
     return gpus
 
 
 def free_gpu_memory() -> int:
     """Return the free bytes of the GPU that this process sees."""
-    return sum(_properties(gpu).free for gpu in _real_gpus())
+    return sum(_read_properties(gpu).free for gpu in _find_hardware_gpus())
 
 
 def measure() -> Device:
     """Measure the first GPU that this process sees, or else the CPU, for one to two seconds."""
-    gpus = _real_gpus()
+    gpus = _find_hardware_gpus()
     device = gpus[0] if gpus else ggml.ggml_backend_dev_by_type(_CPU)
-    initial = _properties(device)
+    initial = _read_properties(device)
     host_bytes = int(psutil.virtual_memory().total)
     kind = _KINDS.get(initial.name.decode().rstrip("0123456789")) if gpus else "cpu"
     if kind is None:
@@ -100,11 +100,11 @@ def measure() -> Device:
         ggml.ggml_backend_cpu_set_n_threads(backend, psutil.cpu_count(logical=False) or 1)
     with ExitStack() as buffers:
 
-        def product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
+        def make_matmul(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
             buffers.close()  # Free the tensors of the previous product.
-            return _product(backend, buffers, rows, inputs, outputs, dtype)
+            return _build_matmul(backend, buffers, rows, inputs, outputs, dtype)
 
-        tflops, bandwidth = measure_speed(product, initial.total, on_cpu=not gpus)
+        tflops, bandwidth = measure_speed(make_matmul, initial.total, on_cpu=not gpus)
     return Device(
         kind=kind,
         name=(initial.description.decode() if gpus else hardware.device_name())[:128],
@@ -115,13 +115,15 @@ def measure() -> Device:
         bandwidth=bandwidth,
         executors=(LLAMA_CPP,),
         # The GPU memory that the runtime keeps, now that the tensors are freed.
-        overhead=context_bytes(initial.free - _properties(device).free) if has_own_memory else 0,
+        overhead=estimate_gpu_context_bytes(initial.free - _read_properties(device).free)
+        if has_own_memory
+        else 0,
         integrated=integrated,
         uuid=(initial.pci_id or b"").decode()[:64],
     )
 
 
-def _product(
+def _build_matmul(
     backend: int, buffers: ExitStack, rows: int, inputs: int, outputs: int, dtype: str
 ) -> Callable[[], None]:
     """Return a function that multiplies ``(rows, inputs)`` by a weight ``(inputs, outputs)``.

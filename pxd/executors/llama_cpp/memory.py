@@ -11,6 +11,9 @@ import ctypes
 
 from pxd.executors.llama_cpp.library import declare, llama
 
+NULL_MEMORY = 0
+"""A null `llama_memory_t`. The functions of llama.h accept it, and do nothing."""
+
 _ATTENTION_GETTERS = {
     "llama_memory_hybrid": "get_mem_attn",
     "llama_memory_hybrid_iswa": "get_mem_attn",
@@ -25,22 +28,27 @@ _VTABLE_HEADER = 2 * ctypes.sizeof(ctypes.c_void_p)
 def find_paged_kv(memory: int, *, has_state: bool) -> int | None:
     """Return the `llama_memory_t` of the KV that can be cut at any position.
 
-    That is 0 for a model without attention: llama.h ignores edits of a null memory. It is None if
-    sequences can only be copied whole, which is assumed of every unknown class.
+    That is `NULL_MEMORY` for a model without attention. It is None if sequences can only be copied
+    whole, which is assumed of every unknown class.
 
     Args:
         has_state: Whether `memory` has windows or recurrent state.
     """
     for name, getter in _ATTENTION_GETTERS.items():
         if _is_instance(memory, name):
-            # The mangled name of `name::getter() const`. Its only argument is `this`.
-            symbol = f"_ZNK{len(name)}{name}{len(getter)}{getter}Ev"
-            attention = declare(symbol, ctypes.c_void_p, ctypes.c_void_p)(memory)
+            attention = _call_getter(memory, name, getter)
             return find_paged_kv(attention, has_state=False)
     if _is_instance(memory, "llama_memory_recurrent"):
-        return 0
+        return NULL_MEMORY
     is_plain = _is_instance(memory, "llama_kv_cache") or _is_instance(memory, "llama_kv_cache_dsa")
     return memory if is_plain and not has_state else None
+
+
+def _call_getter(this: int, class_name: str, method: str) -> int:
+    """Call the C++ method `class_name::method() const`, which returns a pointer."""
+    mangled_name = f"_ZNK{len(class_name)}{class_name}{len(method)}{method}Ev"
+    pointer: int = declare(mangled_name, ctypes.c_void_p, ctypes.c_void_p)(this)
+    return pointer
 
 
 def _is_instance(pointer: int, class_name: str) -> bool:

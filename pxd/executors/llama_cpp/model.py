@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, logged
+from pxd.executors.llama_cpp.library import capture_log, find_gpus, ggml, llama
 from pxd.executors.llama_cpp.stage_file import open_stream
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, Progress
@@ -64,7 +64,7 @@ class LlamaModel:
         self._overrides = (ctypes.c_void_p * 4)(*override)
         if host_layers:
             params.tensor_buft_overrides = ctypes.addressof(self._overrides)
-        with logged() as messages:
+        with capture_log() as messages:
             self.pointer = _load(source, params)
         if not self.pointer:
             error = ModelRefused if simulate else ExecutorError
@@ -109,20 +109,20 @@ def _experts_pattern(num_layers: int) -> str:
     return f"^{_layers_pattern(num_layers)}ffn_(up|down|gate|gate_up)_(ch)?exps"
 
 
-def weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
+def estimate_weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
     """Return a lower bound of the bytes of weights on the device, without an MTP head.
 
     A GPU leaves the embeddings, and the routed experts of `host_layers` layers, to the host.
     """
-    # On a CPU nothing is left out: "$^" matches no tensor's name.
-    on_host = re.compile(f"{_experts_pattern(host_layers)}|token_embd" if on_gpu else "$^")
-    # The decoder layers, and all tensors outside of layers. An MTP head is a later `blk`.
-    loaded = re.compile(f"{_layers_pattern(count_layers(header))}|(?!blk)")
-    return sum(
-        tensor.nbytes
-        for name, tensor in header.tensors.items()
-        if loaded.match(name) and not on_host.search(name)
-    )
+    decoder_layer = re.compile(_layers_pattern(count_layers(header)))
+    host_experts = re.compile(_experts_pattern(host_layers))
+    total = 0
+    for name, tensor in header.tensors.items():
+        is_mtp_head = name.startswith("blk") and not decoder_layer.match(name)
+        stays_on_host = on_gpu and ("token_embd" in name or host_experts.match(name) is not None)
+        if not is_mtp_head and not stays_on_host:
+            total += tensor.nbytes
+    return total
 
 
 def simulate(header: GgufHeader, host_layers: int = 0, *, mtp: bool = False) -> LlamaModel:
@@ -130,10 +130,10 @@ def simulate(header: GgufHeader, host_layers: int = 0, *, mtp: bool = False) -> 
 
     Contexts of that model allocate nothing, but report what they would take.
     """
-    return LlamaModel(without_tokenizer(header), host_layers=host_layers, simulate=True, mtp=mtp)
+    return LlamaModel(strip_tokenizer(header), host_layers=host_layers, simulate=True, mtp=mtp)
 
 
-def without_tokenizer(header: GgufHeader) -> GgufHeader:
+def strip_tokenizer(header: GgufHeader) -> GgufHeader:
     """Return `header` as that of a single file, with the vocabulary replaced by its size."""
     metadata = header.metadata
     # The `split.*` keys describe a model that comes in several files.
@@ -145,7 +145,7 @@ def without_tokenizer(header: GgufHeader) -> GgufHeader:
     return header._replace(metadata=Metadata(encoded))
 
 
-def with_long_rope(header: GgufHeader) -> GgufHeader:
+def force_long_rope(header: GgufHeader) -> GgufHeader:
     """Make LongRoPE always use its long factors, as llama.cpp does with the model's full context.
 
     llama.cpp chooses by the context's size, which differs between stages and changes with the
@@ -158,7 +158,7 @@ def with_long_rope(header: GgufHeader) -> GgufHeader:
     }
     if not replacements:
         return header
-    return without_tokenizer(header._replace(tensors={**header.tensors, **replacements}))
+    return strip_tokenizer(header._replace(tensors={**header.tensors, **replacements}))
 
 
 def _is_vocabulary(key: str, metadata: Metadata) -> bool:

@@ -11,12 +11,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, Floats, LlamaContext
-from pxd.executors.llama_cpp.library import llama, logged
+from pxd.executors.llama_cpp.library import capture_log, llama
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.sizes import LayerSizes
 from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.stage_ports import StagePorts
-from pxd.executors.worker.mtp import MAX_PASS
+from pxd.executors.worker.mtp import MAX_MTP_BATCH
 from pxd.weights.gguf import GgufHeader
 from pxd.wire import MTP_CONTEXT
 
@@ -48,7 +48,7 @@ def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
         tensor.nbytes for name, tensor in header.tensors.items() if name.startswith(block)
     )
     # Count its KV per token as that of the largest decoder layer.
-    return weight_bytes + MTP_CONTEXT * max(sizes.token)
+    return weight_bytes + MTP_CONTEXT * max(sizes.kv_bytes_per_token)
 
 
 class LlamaMtpHead(LlamaContext):
@@ -57,12 +57,12 @@ class LlamaMtpHead(LlamaContext):
     def __init__(
         self, model: LlamaModel, options: ContextOptions, embedding: Embedding | None = None
     ) -> None:
-        """Allocate the head's context. Raises `NoContext`.
+        """Allocate the head's context. Raises `ContextCreationFailed`.
 
         Args:
             embedding: Needed if the model was loaded without its embeddings.
         """
-        size = ContextSize(MTP_CONTEXT, 1, batch=MAX_PASS, outputs=1)
+        size = ContextSize(MTP_CONTEXT, 1, batch=MAX_MTP_BATCH, outputs=1)
         super().__init__(model, size, options._replace(is_mtp=True, ports=StagePorts()))
         # Only Qwen3-Next's graph keeps just the outputs' hidden states. The others have one for
         # every token, and would return the first token's if they were masked.
@@ -93,13 +93,13 @@ class LlamaMtpHead(LlamaContext):
                 llama.llama_batch_ext_set_pos(batch, index, axes)
                 llama.llama_batch_ext_set_embd_state(batch, index, _c_row(hidden[index]))
             llama.llama_batch_ext_set_output_logits(batch, len(tokens) - 1, True)
-            with logged() as messages:
+            with capture_log() as messages:
                 status = llama.llama_process(self.pointer, llama.LLAMA_PROCESS_TYPE_DECODE, batch)
         finally:
             llama.llama_batch_ext_free(batch)
         if status:
             raise RuntimeError(f"llama_process returned {status}: {messages.reason}")
-        logits = self._output(llama.llama_get_logits, 1, self.model.vocab_size).copy()
+        logits = self._read_output(llama.llama_get_logits, 1, self.model.vocab_size).copy()
         return logits, self.mtp_hidden(1 if self._is_masked else len(tokens))[-1:]
 
 

@@ -7,22 +7,23 @@ belongs to an embedding request, which needs the final hidden state of each of i
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.llama_cpp.allocator import ContextAllocator
-from pxd.executors.llama_cpp.context import Batch, Floats, LlamaContext
+from pxd.executors.llama_cpp.context import Batch, ContextSize, Floats, LlamaContext
 from pxd.executors.llama_cpp.kv_cache import SharedPrefixCache
 from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead
 from pxd.executors.llama_cpp.sizes import max_batch
 from pxd.executors.loading.model_files import check_skip
-from pxd.executors.loading.threads import ThreadCount, adapted
+from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.protocol import CacheTarget
 from pxd.executors.runner import EncodeImage, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.sampling.numpy_ops import NumpyOps
@@ -33,6 +34,37 @@ from pxd.weights.dtypes import to_float32
 from pxd.wire import Buffer, DType, Row, Tensor
 
 _DTYPES = {"i32": "<i4", "f32": "<f4", "f16": "<f2", "bf16": "<u2"}  # NumPy has no bfloat16.
+
+
+class _DecodeCall(NamedTuple):
+    """The part of a step that one `llama_decode` computes."""
+
+    tokens: slice  # of the step's tokens
+    pooled_row: int | None = None  # the row's index, if the tokens are of an embedding request
+
+
+@dataclass(slots=True)
+class _RowGroup:
+    """Consecutive rows that can run together."""
+
+    is_shareable: bool
+    pooled_row: int | None
+    num_tokens: int = 0
+    num_outputs: int = 0
+    requests: set[int] = field(default_factory=set)
+
+    def can_add(self, row: Row, num_outputs: int, limits: ContextSize) -> bool:
+        return (
+            self.is_shareable
+            and row.request not in self.requests
+            and self.num_tokens + row.count <= limits.batch
+            and self.num_outputs + num_outputs <= limits.outputs
+        )
+
+    def add(self, row: Row, num_outputs: int) -> None:
+        self.num_tokens += row.count
+        self.num_outputs += num_outputs
+        self.requests.add(row.request)
 
 
 class LlamaRunner:
@@ -66,9 +98,8 @@ class LlamaRunner:
         self._embedding = embedding
         self._mtp_head = mtp_head
         model = self._context.model
-        self._threads = ThreadCount(count_cores()).half()
-        # image positions have rows and columns
-        self._has_grids = projector is not None and projector.mrope
+        self._threads = ThreadCount(count_cores()).starting_at_half()
+        self._has_mrope = projector is not None and projector.mrope
         first = layers.start == 0
         ports = self._context.ports
         self._input_width = ports.input.width if ports.input else model.hidden_size
@@ -111,7 +142,7 @@ class LlamaRunner:
         normed_by_row: dict[int, list[Floats]] = {}
         mtp_hidden: list[Floats] = []
         calls = list(self._split_into_calls(batch))
-        with adapted(self._threads, self._set_threads):
+        with adaptive_threads(self._threads, self._set_threads):
             for token_slice, pooled_row in calls:
                 call_inputs = inputs[token_slice]
                 if self._embedding is not None:
@@ -122,11 +153,11 @@ class LlamaRunner:
                     sequences[token_slice],
                     outputs[token_slice],
                 )
-                if self._has_grids:
+                if self._has_mrope:
                     # For text, M-RoPE's time, row and column all equal the position.
                     call = call._replace(rope=np.tile(call.positions, (3, 1)))
                 if batch.images is not None:
-                    call = _with_images(call, token_slice, batch.images)
+                    call = _apply_images(call, token_slice, batch.images)
                 if pooled_row is None:
                     # The next call would overwrite llama.cpp's buffer of logits.
                     results.append(context.decode(call, copy=len(calls) > 1))
@@ -150,58 +181,41 @@ class LlamaRunner:
         num_calls = len(list(self._split_into_calls(batch)))
         return self.kv_cache.keep_draft_states(count, is_one_call=num_calls == 1)
 
-    def _split_into_calls(self, batch: ForwardBatch) -> Iterator[tuple[slice, int | None]]:
-        """Divide a step among calls. Yield each call's tokens, and the row that it pools, if any.
+    def _split_into_calls(self, batch: ForwardBatch) -> Iterator[_DecodeCall]:
+        """Yield a call for each group of rows, or several for a row that is too long for one."""
+        limits = self._context.size
+        start = 0
+        for group in self._group_rows(batch):
+            max_tokens = limits.outputs if group.num_outputs > limits.outputs else limits.batch
+            end = start + group.num_tokens
+            while start < end:
+                count = avoid_short_tail(min(max_tokens, end - start), end - start)
+                yield _DecodeCall(slice(start, start + count), group.pooled_row)
+                start += count
 
-        Rows share a call if they fit. With recurrent state only decodes do, because llama.cpp
-        would reorder longer rows. Images and pooled rows have calls of their own.
-        """
-        size = self._context.size
+    def _group_rows(self, batch: ForwardBatch) -> list[_RowGroup]:
+        """Pack consecutive rows into groups, greedily. Images and pooled rows stay alone."""
+        limits = self._context.size
         is_last = self.config.last
-        # The call that is being filled has the tokens [start, end).
-        start = end = num_outputs = 0
-        requests: set[int] = set()
-        takes_more_rows = False
+        groups: list[_RowGroup] = []
         for index, row, is_image in _split_at_images(batch):
             is_pooled = is_last and row.request in batch.pooled
-            row_outputs = 0
+            num_outputs = 0
             if is_last:
-                row_outputs = row.count if is_pooled else row.num_samples
-            runs_alone = is_pooled or is_image
-            can_share = not runs_alone and self._can_share_call(row)
-            fits = (
-                end - start + row.count <= size.batch and num_outputs + row_outputs <= size.outputs
-            )
-            joins_call = takes_more_rows and can_share and fits and row.request not in requests
-            if not joins_call:
-                if end > start:
-                    yield slice(start, end), None
-                start = end
-                num_outputs = 0
-                requests = set()
-            end += row.count
-            num_outputs += row_outputs
-            takes_more_rows = can_share
-            requests.add(row.request)
-
-            # A pooled or oversized row is alone in its call here. Yield it now, in pieces.
-            max_tokens = size.outputs if row_outputs > size.outputs else size.batch
-            if is_pooled or row.count > max_tokens:
-                while start < end:
-                    # Avoid a tiny last piece, which is slow on a CPU.
-                    count = avoid_short_tail(min(max_tokens, end - start), end - start)
-                    yield slice(start, start + count), index if is_pooled else None
-                    start += count
-                takes_more_rows = False
-        if end > start:
-            yield slice(start, end), None
+                num_outputs = row.count if is_pooled else row.num_samples
+            is_shareable = not is_pooled and not is_image and self._can_share_call(row)
+            if not (is_shareable and groups and groups[-1].can_add(row, num_outputs, limits)):
+                groups.append(_RowGroup(is_shareable, pooled_row=index if is_pooled else None))
+            groups[-1].add(row, num_outputs)
+        return groups
 
     def _can_share_call(self, row: Row) -> bool:
         """Whether llama.cpp would run the row in one graph with others, and in their order."""
         if not self._context.model.is_recurrent:
             return True
-        has_attention = self._context.paged_kv != 0  # Else it batches only consecutive sequences.
-        return has_attention and row.count == 1
+        # With recurrent state, llama.cpp reorders rows that are longer than one token. Without any
+        # attention, it batches only consecutive sequence ids.
+        return self._context.has_attention and row.count == 1
 
     def to_wire(self, hidden_states: Floats) -> tuple[Tensor, Buffer]:
         return Tensor("f32", hidden_states.shape), hidden_states.data.cast("B")
@@ -232,7 +246,7 @@ def _split_at_images(batch: ForwardBatch) -> Iterator[tuple[int, Row, bool]]:
             yield index, Row(row.request, position, count, num_samples), is_image
 
 
-def _with_images(call: Batch, part: slice, images: BatchImages) -> Batch:
+def _apply_images(call: Batch, part: slice, images: BatchImages) -> Batch:
     """Apply `images` to the call of the tokens `part`, which are all text or all image."""
     # The call has the image tokens [low, high), counted among those of the whole step.
     low, high = np.searchsorted(images.indices, (part.start, part.stop))

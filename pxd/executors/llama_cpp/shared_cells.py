@@ -34,26 +34,27 @@ class SharedCells:
         self._slots: dict[int, _Slot] = {}  # by block id
         self._holders_at: defaultdict[int, set[int]] = defaultdict(set)  # in use, by position
 
-    def add(self, sequence: int, blocks: Sequence[int], first: int) -> None:
-        """Keep consecutive blocks of a sequence, the first at index `first` of its block table.
+    def add(self, sequence: int, blocks: Sequence[int], first_index: int) -> None:
+        """Keep consecutive blocks of a sequence, the first at index `first_index` of its block
+        table.
 
         Raises:
             RuntimeError: The scheduler has exceeded `MAX_BRANCHES`.
         """
         added = {
-            block: _Slot(self._free_holder(position), position)
-            for position, block in enumerate(blocks, first)
+            block: _Slot(self._find_free_holder(position), position)
+            for position, block in enumerate(blocks, first_index)
             if block not in self._slots
         }
         self._slots.update(added)
         for slot in added.values():
             self._holders_at[slot.position].add(slot.holder)
-        for holder, positions in _runs(added.values()):
+        for holder, positions in _merge_adjacent(added.values()):
             self._context.share_kv(sequence, holder, positions)
 
     def share(self, blocks: Iterable[int], sequence: int) -> None:
         """Add blocks that are kept to a sequence."""
-        for holder, positions in _runs(self._slots[block] for block in blocks):
+        for holder, positions in _merge_adjacent(self._slots[block] for block in blocks):
             self._context.share_kv(holder, sequence, positions)
 
     def remove(self, blocks: Iterable[int]) -> None:
@@ -61,20 +62,20 @@ class SharedCells:
         removed = [self._slots.pop(block) for block in blocks if block in self._slots]
         for slot in removed:
             self._holders_at[slot.position].remove(slot.holder)
-        for holder, positions in _runs(removed):
+        for holder, positions in _merge_adjacent(removed):
             self._context.remove_kv(holder, positions)
 
     def clear(self) -> None:
         self.remove(list(self._slots))
 
-    def _free_holder(self, position: int) -> int:
+    def _find_free_holder(self, position: int) -> int:
         for holder in HOLDERS:
             if holder not in self._holders_at[position]:
                 return holder
         raise RuntimeError(f"more than {len(HOLDERS)} blocks are cached at one position")
 
 
-def _runs(slots: Iterable[_Slot]) -> Iterator[tuple[int, range]]:
+def _merge_adjacent(slots: Iterable[_Slot]) -> Iterator[tuple[int, range]]:
     """Merge adjacent slots into ranges of token positions, as each edit may scan all cells."""
     remaining = set(slots)
     for holder, start in sorted(remaining):

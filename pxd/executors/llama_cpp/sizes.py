@@ -6,20 +6,20 @@ not is *state*, paid per request: a sliding window, or recurrent state. A *check
 that state, from which a cached prefix resumes.
 """
 
-import re
 from collections import Counter
 from typing import NamedTuple
 
 from pxd.executors.llama_cpp.context import (
     CELL_PADDING,
+    ContextCreationFailed,
     ContextOptions,
     ContextSize,
     LlamaContext,
-    NoContext,
 )
-from pxd.executors.llama_cpp.library import find_gpus, ggml, llama, viewed_tensors
+from pxd.executors.llama_cpp.library import find_gpus, find_viewed_tensors, ggml, llama
 from pxd.executors.llama_cpp.model import LlamaModel
-from pxd.executors.loading.model_files import refuse_kv_bits
+from pxd.executors.llama_cpp.tensor_names import is_cache_name, parse_layer_index
+from pxd.executors.loading.model_files import kv_bits_error
 from pxd.executors.protocol import ModelRefused
 from pxd.units import cdiv
 
@@ -27,38 +27,40 @@ from pxd.units import cdiv
 CPU_BATCH = 512
 GPU_BATCH = 2048
 MIN_BATCH = 32
-_CACHE_TENSOR = re.compile(rb"(?:(?:cache|dsv4)_\w+_l|conv_states_all-)(\d+)")
-"""Matches the name of a layer's KV or state. Kimi Linear's graph renames one."""
 
 
 class LayerSizes(NamedTuple):
     """The bytes of cache that a model needs. Each tuple has one entry per layer."""
 
-    token: tuple[int, ...]  # for each position
-    state: tuple[int, ...]  # for each sequence: recurrent state, or a window
-    window_token: tuple[int, ...]  # for each position of a window
+    kv_bytes_per_token: tuple[int, ...]
+    state_bytes: tuple[int, ...]  # per sequence: recurrent state, or a full sliding window
+    window_bytes_per_token: tuple[int, ...]  # only in sliding-window layers
     is_paged: bool  # whether a sequence's KV can be cut into blocks
     can_snapshot: bool  # whether llama.cpp can roll back recurrent state
 
     @property
-    def planned_token(self) -> tuple[int, ...]:
+    def planned_kv_bytes_per_token(self) -> tuple[int, ...]:
         """The bytes that plans count per position. Unpaged KV is also in a checkpoint."""
-        return self.token if self.is_paged else tuple(2 * size for size in self.token)
-
-    @property
-    def planned_state(self) -> tuple[int, ...]:
-        """What plans count for a request: its state, and one checkpoint of that."""
-        return tuple(2 * size for size in self.state)
-
-    @property
-    def planned_overhead(self) -> tuple[int, ...]:
-        """What a context of any length takes: padding, the spare sequence, and a step's windows."""
-        return tuple(
-            CELL_PADDING * token + state + (CPU_BATCH + CELL_PADDING) * window_token
-            for token, state, window_token in zip(
-                self.token, self.state, self.window_token, strict=True
-            )
+        return (
+            self.kv_bytes_per_token
+            if self.is_paged
+            else tuple(2 * size for size in self.kv_bytes_per_token)
         )
+
+    @property
+    def planned_state_bytes(self) -> tuple[int, ...]:
+        """What plans count for a request: its state, and one checkpoint of that."""
+        return tuple(2 * size for size in self.state_bytes)
+
+    @property
+    def planned_overhead_bytes(self) -> tuple[int, ...]:
+        """What a context of any length takes: padding, the spare sequence, and a step's windows."""
+        overheads = []
+        for layer, spare_sequence_bytes in enumerate(self.state_bytes):
+            padding_bytes = CELL_PADDING * self.kv_bytes_per_token[layer]
+            window_bytes = (CPU_BATCH + CELL_PADDING) * self.window_bytes_per_token[layer]
+            overheads.append(padding_bytes + spare_sequence_bytes + window_bytes)
+        return tuple(overheads)
 
 
 class _CacheTensor(NamedTuple):
@@ -82,20 +84,20 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
     cells = 4 * window_cells + 32_768  # so that compressed KV needs no padding
     context = _simulate_context(model, ContextSize(cells, 1, batch=MIN_BATCH), options)
     longer = _simulate_context(model, ContextSize(2 * cells, 1, batch=MIN_BATCH), options)
-    small = _cache_tensors(context)
-    large = _cache_tensors(longer)
-    token = Counter[int]()
-    state = Counter[int]()
-    window_token = Counter[int]()
+    small = _list_cache_tensors(context)
+    large = _list_cache_tensors(longer)
+    kv_bytes_per_token = Counter[int]()
+    state_bytes = Counter[int]()
+    window_bytes_per_token = Counter[int]()
     for tensor, doubled in zip(small, large, strict=True):
         if doubled.nbytes > tensor.nbytes:
-            token[tensor.layer] += cdiv(doubled.nbytes - tensor.nbytes, cells)
+            kv_bytes_per_token[tensor.layer] += cdiv(doubled.nbytes - tensor.nbytes, cells)
         elif model.window and tensor.num_rows == window_cells:
             row_bytes = tensor.nbytes // tensor.num_rows
-            window_token[tensor.layer] += row_bytes
-            state[tensor.layer] += row_bytes * model.window
+            window_bytes_per_token[tensor.layer] += row_bytes
+            state_bytes[tensor.layer] += row_bytes * model.window
         else:
-            state[tensor.layer] += tensor.nbytes
+            state_bytes[tensor.layer] += tensor.nbytes
     can_snapshot = False
     if model.is_recurrent:
         # Ask for one snapshot. llama.cpp grants none if the architecture cannot roll back.
@@ -103,15 +105,15 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
         can_snapshot = _simulate_context(model, with_snapshot, options).size.snapshots > 0
     layers = range(model.layers)
     return LayerSizes(
-        token=tuple(token[layer] for layer in layers),
-        state=tuple(state[layer] for layer in layers),
-        window_token=tuple(window_token[layer] for layer in layers),
+        kv_bytes_per_token=tuple(kv_bytes_per_token[layer] for layer in layers),
+        state_bytes=tuple(state_bytes[layer] for layer in layers),
+        window_bytes_per_token=tuple(window_bytes_per_token[layer] for layer in layers),
         is_paged=context.paged_kv is not None,
         can_snapshot=can_snapshot,
     )
 
 
-def context_bytes(model: LlamaModel, size: ContextSize, options: ContextOptions) -> int:
+def simulate_context_bytes(model: LlamaModel, size: ContextSize, options: ContextOptions) -> int:
     """Return the bytes of a context's cache and compute buffer. `model` is simulated."""
     context = _simulate_context(model, size, options)
     return context.compute_bytes + context.cache_bytes
@@ -122,22 +124,22 @@ def _simulate_context(
 ) -> LlamaContext:
     try:
         context = LlamaContext(model, size, options)
-    except NoContext as error:
+    except ContextCreationFailed as error:
         if options.kv_bits == 8:
-            raise refuse_kv_bits(str(error)) from error
+            raise kv_bits_error(str(error)) from error
         raise ModelRefused(f"llama.cpp cannot run it: {error}") from error
     if not context.memory:
         raise ModelRefused("it is not a text generation model")
     return context
 
 
-def _cache_tensors(context: LlamaContext) -> list[_CacheTensor]:
+def _list_cache_tensors(context: LlamaContext) -> list[_CacheTensor]:
     """Return the tensors of a context's cache, ordered by layer and name."""
     tensors = []
-    for address in viewed_tensors(context.pointer):
+    for address in find_viewed_tensors(context.pointer):
         name = ggml.ggml_get_name(address)
-        if match := _CACHE_TENSOR.fullmatch(name):
-            layer = int(match[1])
+        layer = parse_layer_index(name)
+        if layer is not None and is_cache_name(name):
             tensors.append(
                 _CacheTensor(layer, name, ggml.ggml_nrows(address), ggml.ggml_nbytes(address))
             )

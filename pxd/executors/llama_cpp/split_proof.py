@@ -15,7 +15,7 @@ Terms:
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cached_property, partial
 from operator import indexOf
 from statistics import mode
@@ -25,17 +25,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.llama_cpp.dry_run import NO_LAYER, NUM_TOKENS, DryRun
-from pxd.executors.llama_cpp.forked import JobFailed, run_all_forked, run_forked
+from pxd.executors.llama_cpp.forked import JobFailed, LibraryFailed, run_all_forked, run_forked
 from pxd.executors.llama_cpp.graph import TOKEN_IDS, tensor_at
 from pxd.executors.llama_cpp.library import ggml, graph_reserve, llama
-from pxd.executors.llama_cpp.model import with_long_rope, without_tokenizer
+from pxd.executors.llama_cpp.model import force_long_rope, strip_tokenizer
 from pxd.executors.llama_cpp.stage_header import count_layers, stage_header
 from pxd.executors.llama_cpp.stage_ports import (
     InputPort,
     OutputPort,
     StagePorts,
     follow_sources,
-    hidden_nodes,
+    iter_hidden_state_nodes,
 )
 from pxd.executors.protocol import StageRejected
 from pxd.weights.gguf import GgufHeader
@@ -63,12 +63,12 @@ class _Boundary(NamedTuple):
     width: int
 
 
-class _Reference(NamedTuple):
+class _WholeModelTrace(NamedTuple):
     """The digests of the whole file's graph."""
 
     boundaries: dict[int, _Boundary]  # by layer; 0 has the embeddings, and the end has the logits
     cache_accesses: list[set[int]]  # of each layer
-    entry_rank: int  # of the first layer's input, in `hidden_nodes`
+    entry_node_index: int  # of the first layer's input, in `iter_hidden_state_nodes`
     inputs: set[int]  # digests of the content of masks, positions and so on
     window: int  # the sliding window in tokens, or 0
 
@@ -77,14 +77,14 @@ class SplitProver:
     """Proves stages of one model. Raises `ModelError` if its number of layers is invalid."""
 
     def __init__(self, header: GgufHeader) -> None:
-        self._header = with_long_rope(without_tokenizer(header))
+        self._header = force_long_rope(strip_tokenizer(header))
         self._num_layers = count_layers(header)
 
     @cached_property
-    def _reference(self) -> _Reference:
+    def _reference(self) -> _WholeModelTrace:
         if reason := NEVER_SPLIT.get(self._header.architecture):
             raise JobFailed(reason)
-        return run_forked(partial(_trace_whole, self._header), _Reference)
+        return run_forked(partial(_trace_whole_model, self._header), _WholeModelTrace)
 
     def find_splits(self) -> Splits:
         """Return the cuts whose two halves pass the proof, as does the stage from the cut before.
@@ -103,11 +103,8 @@ class SplitProver:
         )
         first_stages, first_errors = self._prove_all([range(stage.start) for stage in last_stages])
         if not first_stages:
-            reason = mode((first_errors or last_errors).values())  # the most common one
-            if reason.startswith("llama.cpp"):  # Its own words would suggest a damaged file.
-                log.info("no stage of the model loads: %s", reason)
-                reason = "llama.cpp cannot run only some of its layers"
-            return Splits(why_whole=reason)
+            errors = first_errors or last_errors
+            return Splits(why_whole=_summarize_failures(errors.values()))
         first_cut, *later_cuts = sorted(layers.stop for layers in first_stages)
         cuts = [first_cut]
         for cut in later_cuts:
@@ -138,7 +135,7 @@ class SplitProver:
             raise StageRejected(f"the model cannot be split at these layers: {errors[layers]}")
         ports = proven[layers]
         # A port at the embedding lookup can give way to llama.cpp's own input for embeddings.
-        enters_at_lookup = ports.input is not None and ports.input.rank == 0
+        enters_at_lookup = ports.input is not None and ports.input.node_index == 0
         if grids:
             # llama.cpp undoes a Hadamard rotation only for its own lookup.
             if not enters_at_lookup or "prism.hadamard.version" in self._header.metadata:
@@ -151,7 +148,7 @@ class SplitProver:
 
     def _prove_all(
         self, stages: Sequence[range]
-    ) -> tuple[dict[range, StagePorts], dict[range, str]]:
+    ) -> tuple[dict[range, StagePorts], dict[range, JobFailed]]:
         """Return the ports of the stages that are proven, and why the others are not."""
         reference = self._reference
 
@@ -160,13 +157,13 @@ class SplitProver:
             return _check_stage(reference, stage, layers, reads_tokens)
 
         proven: dict[range, StagePorts] = {}
-        errors: dict[range, str] = {}
+        errors: dict[range, JobFailed] = {}
         # Try without the vocabulary first, which takes less memory.
         for reads_tokens in (False, True):
             jobs = [partial(check, layers, reads_tokens) for layers in stages]
             for layers, result in zip(stages, run_all_forked(jobs, StagePorts), strict=True):
                 if isinstance(result, JobFailed):
-                    errors.setdefault(layers, str(result))
+                    errors.setdefault(layers, result)
                 else:
                     proven[layers] = result
                     errors.pop(layers, None)
@@ -182,35 +179,46 @@ class SplitProver:
             return False
 
 
-def _trace_whole(header: GgufHeader) -> _Reference:
+def _summarize_failures(failures: Collection[JobFailed]) -> str:
+    """Return the most common reason why stages failed the proof, worded for the user."""
+    reason = mode(str(failure) for failure in failures)
+    library_reasons = {str(failure) for failure in failures if isinstance(failure, LibraryFailed)}
+    if reason in library_reasons:
+        # llama.cpp's own message would suggest that the file is damaged.
+        log.info("no stage of the model loads: %s", reason)
+        return "llama.cpp cannot run only some of its layers"
+    return reason
+
+
+def _trace_whole_model(header: GgufHeader) -> _WholeModelTrace:
     """Digest the whole model's graph. Runs in a forked process; raises `JobFailed`."""
     run = DryRun(header)
     num_layers = count_layers(header)
-    lookup = next(hidden_nodes(run.graph), None)
+    lookup = next(iter_hidden_state_nodes(run.graph), None)
     if lookup is None:
         raise JobFailed("its input is more than a lookup of embeddings")
-    digests = run.digests({})
-    layer_inputs = run.layer_inputs()
-    entry_rank = indexOf(hidden_nodes(run.graph), layer_inputs.get(0, lookup))
+    digests = run.compute_digests({})
+    layer_inputs = run.find_layer_inputs()
+    entry_node_index = indexOf(iter_hidden_state_nodes(run.graph), layer_inputs.get(0, lookup))
     if run.model.input_size > run.model.hidden_size:
-        entry_rank = 0  # Later stages lack DeepStack's padding.
+        entry_node_index = 0  # Later stages lack DeepStack's padding.
     tensors = {**layer_inputs, 0: lookup, num_layers: run.graph.logits}
     boundaries = {
         layer: _Boundary(digests[address], width)
         for layer, address in tensors.items()
-        if layer <= num_layers and (width := _width(address))
+        if layer <= num_layers and (width := _values_per_token(address))
     }
     cache_accesses: list[set[int]] = [set() for _ in range(num_layers)]
-    for address, layer in run.cache_accesses():
+    for address, layer in run.iter_cache_accesses():
         if not NO_LAYER < layer < num_layers:
             raise JobFailed("it has a cache that belongs to no single layer")
         cache_accesses[layer].add(digests[address])
-    inputs = run.fill_inputs(_sample_tokens(run))
-    return _Reference(boundaries, cache_accesses, entry_rank, inputs, run.model.window)
+    inputs = run.fill_inputs(_make_test_tokens(run))
+    return _WholeModelTrace(boundaries, cache_accesses, entry_node_index, inputs, run.model.window)
 
 
 def _check_stage(
-    whole: _Reference, stage: GgufHeader, layers: range, reads_tokens: bool
+    whole: _WholeModelTrace, stage: GgufHeader, layers: range, reads_tokens: bool
 ) -> StagePorts:
     """Return the ports of a stage. Raises `JobFailed` if it differs from its part of `whole`."""
     if not {layers.start, layers.stop} <= whole.boundaries.keys():
@@ -223,24 +231,24 @@ def _check_stage(
     overrides = {}
     input_port = None
     if not reads_tokens:
-        input_port = InputPort(whole.entry_rank if layers.start else 0, incoming.width)
+        input_port = InputPort(whole.entry_node_index if layers.start else 0, incoming.width)
         entry = input_port.find(run.graph)
-        if _width(entry) != incoming.width or tensor_at(entry).view_src:
+        if _values_per_token(entry) != incoming.width or tensor_at(entry).view_src:
             raise JobFailed("its first layer takes another input than later ones")
         overrides = {entry: incoming.digest, run.find_tensor(TOKEN_IDS): _PLACEHOLDER_DIGEST}
 
     # Then some tensor must equal the whole model's at the stage's end. On the last stage, that must
     # be the logits themselves, whose path is empty.
-    digests = run.digests(overrides)
+    digests = run.compute_digests(overrides)
     path = run.find_path(lambda address: digests[address] == outgoing.digest)
     is_last = layers.stop == len(whole.cache_accesses)
     if path is None or (is_last and path) or run.model.window != whole.window:
         raise JobFailed("a stage would compute its layers differently from the whole model")
-    cache_accesses = {digests[address] for address, _ in run.cache_accesses()}
+    cache_accesses = {digests[address] for address, _ in run.iter_cache_accesses()}
     if cache_accesses != set().union(*whole.cache_accesses[layers.start : layers.stop]):
         raise JobFailed("its layers share their KV cache")
 
-    inputs = run.fill_inputs(_sample_tokens(run) if reads_tokens else _PLACEHOLDER_TOKENS)
+    inputs = run.fill_inputs(_make_test_tokens(run) if reads_tokens else _PLACEHOLDER_TOKENS)
     if not inputs <= whole.inputs:
         raise JobFailed("a stage would get other inputs than the whole model, or lack the tokens")
     if not is_last:
@@ -250,7 +258,7 @@ def _check_stage(
         # Rebuild the graph with one sequence and one output; the port must still have all tokens.
         run.context.keep_all_rows()
         graph_reserve(run.context.pointer, NUM_TOKENS, 1, 1)
-        if _width(follow_sources(run.graph, path)) != outgoing.width:
+        if _values_per_token(follow_sources(run.graph, path)) != outgoing.width:
             raise JobFailed("llama.cpp would not return the hidden states of all tokens")
     output_port = None if is_last else OutputPort(path, outgoing.width)
     return StagePorts(input_port, output_port, reads_tokens)
@@ -259,7 +267,7 @@ def _check_stage(
 def _treats_embeddings_as_tokens(stage: GgufHeader) -> bool:
     """Whether a batch of embeddings gets the graph of tokens. Some models take it for an image."""
     with_tokens = DryRun(stage)
-    entry_name = tensor_at(next(hidden_nodes(with_tokens.graph))).name
+    entry_name = tensor_at(next(iter_hidden_state_nodes(with_tokens.graph))).name
     token_inputs = with_tokens.fill_inputs(_PLACEHOLDER_TOKENS)
     with_embeddings = DryRun(stage)
     embeddings = np.zeros((NUM_TOKENS, with_embeddings.model.hidden_size), np.float32)
@@ -267,16 +275,18 @@ def _treats_embeddings_as_tokens(stage: GgufHeader) -> bool:
         return False
 
     def logits_digest(run: DryRun) -> int:
-        return run.digests({run.find_tensor(entry_name): _PLACEHOLDER_DIGEST})[run.graph.logits]
+        return run.compute_digests({run.find_tensor(entry_name): _PLACEHOLDER_DIGEST})[
+            run.graph.logits
+        ]
 
     return logits_digest(with_tokens) == logits_digest(with_embeddings)
 
 
-def _sample_tokens(run: DryRun) -> NDArray[np.int32]:
+def _make_test_tokens(run: DryRun) -> NDArray[np.int32]:
     return np.linspace(0, run.model.vocab_size - 1, NUM_TOKENS).astype(np.int32)
 
 
-def _width(address: int) -> int:
+def _values_per_token(address: int) -> int:
     """Return a tensor's values for each token; 0 unless it is float32, one token after another."""
     tensor = tensor_at(address)
     shape = [size for size in tensor.ne if size != 1]

@@ -26,7 +26,7 @@ _POINTER = ctypes.c_void_p
 _OFFSET = ctypes.c_int64
 
 
-class _Content:
+class _VirtualFile:
     """The bytes of the file. A read ends early at the end of a tensor."""
 
     def __init__(self, header: GgufHeader, files: ExitStack) -> None:
@@ -75,7 +75,7 @@ class _Content:
 def open_stream(header: GgufHeader) -> Iterator[int]:
     """Yield a `FILE *` that reads the GGUF file with this header. Raises `OSError`."""
     with ExitStack() as stack:
-        content = _Content(header, stack)
+        content = _VirtualFile(header, stack)
         open_with_callbacks = _funopen if sys.platform == "darwin" else _fopencookie
         stream, callbacks = open_with_callbacks(content)
         if not stream:
@@ -89,7 +89,7 @@ def open_stream(header: GgufHeader) -> Iterator[int]:
             del callbacks  # C has used them until now
 
 
-def _fopencookie(content: _Content) -> tuple[int, object]:
+def _fopencookie(content: _VirtualFile) -> tuple[int, object]:
     """Open a stream on Linux. Return it and its callbacks, which must outlive it."""
     read_type = ctypes.CFUNCTYPE(ctypes.c_ssize_t, _POINTER, _POINTER, ctypes.c_size_t)
     seek_type = ctypes.CFUNCTYPE(ctypes.c_int, _POINTER, ctypes.POINTER(_OFFSET), ctypes.c_int)
@@ -112,7 +112,7 @@ def _fopencookie(content: _Content) -> tuple[int, object]:
     return _libc.fopencookie(None, b"rb", functions), functions
 
 
-def _funopen(content: _Content) -> tuple[int, object]:
+def _funopen(content: _VirtualFile) -> tuple[int, object]:
     """Open a stream on macOS. Return it and its callbacks, which must outlive it."""
     read_type = ctypes.CFUNCTYPE(ctypes.c_int, _POINTER, _POINTER, ctypes.c_int)
     seek_type = ctypes.CFUNCTYPE(_OFFSET, _POINTER, _OFFSET, ctypes.c_int)

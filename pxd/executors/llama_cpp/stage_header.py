@@ -29,16 +29,17 @@ LM_HEAD = "output.weight"
 MAX_LAYERS = 512
 
 _LAYER = re.compile(r"blk\.(\d{1,9})\.(.*)")
-_TENSOR_NAMES = "general.tensor_extra.name"  # of those with a precision of their own
-_WINDOWS = "attention.sliding_window_pattern"
-_INDEXERS = "attention.indexer.types"
-_NGRAM_LAYERS = "ple.layers"
-_LEADING_COUNTS = ("leading_dense_block_count", "hash_layer_count", "n_deepstack_layers")
+_TENSOR_NAMES_KEY = "general.tensor_extra.name"  # of those with a precision of their own
+_WINDOW_PATTERN_KEY = "attention.sliding_window_pattern"
+_INDEXER_TYPES_KEY = "attention.indexer.types"
+_NGRAM_LAYERS_KEY = "ple.layers"
+_LEADING_LAYER_COUNT_KEYS = ("leading_dense_block_count", "hash_layer_count", "n_deepstack_layers")
 """Settings that say how many of the first layers are of some kind."""
-_OTHER_ARRAYS = ("ple.", "rope.dimension_sections")
+_NON_LAYER_ARRAY_KEYS = ("ple.", "rope.dimension_sections")
 """Settings that are not per layer, even if they are as long as a shallow model."""
 _F32 = 0
-_SMALLEST_TYPES = (41, 42, 2, 1)  # Q1_0, Q2_0, Q4_0, F16
+_F16 = 1
+_SMALLEST_TYPES = (41, 42, 2)  # Q1_0, Q2_0, Q4_0
 
 
 def count_layers(header: GgufHeader) -> int:
@@ -73,7 +74,9 @@ def stage_header(
     blocks = range(start, end + 1 if mtp else end)
     vocab_size = _vocab_size(header) if is_last or reads_tokens else 1
 
-    settings = _sliced_settings(header, blocks) | _implied_settings(header, range(start, end))
+    settings = _slice_layer_settings(header, blocks) | _derive_implied_settings(
+        header, range(start, end)
+    )
     settings["block_count"] = encode_value(UINT32, len(blocks))
     settings["nextn_predict_layers"] = encode_value(UINT32, 1 if mtp else 0)
     settings["vocab_size"] = encode_value(UINT32, vocab_size)
@@ -87,10 +90,20 @@ def stage_header(
     }
     encoded["tokenizer.ggml.model"] = encode_value(STRING, "none")
     encoded |= {f"{header.architecture}.{name}": value for name, value in settings.items()}
-    if header.metadata.array_length(_TENSOR_NAMES):
-        names = [_name_in_stage(str(name), blocks) for name in header.metadata[_TENSOR_NAMES]]
-        encoded[_TENSOR_NAMES] = encode_value(STRING, names)
+    if header.metadata.array_length(_TENSOR_NAMES_KEY):
+        names = [_renumber_tensor(str(name), blocks) for name in header.metadata[_TENSOR_NAMES_KEY]]
+        encoded[_TENSOR_NAMES_KEY] = encode_value(STRING, names)
 
+    tensors = _select_tensors(
+        header, blocks, vocab_size, is_last=is_last, reads_tokens=reads_tokens
+    )
+    return _drop_unused_tensors(GgufHeader(Metadata(encoded), tensors))
+
+
+def _select_tensors(
+    header: GgufHeader, blocks: range, vocab_size: int, *, is_last: bool, reads_tokens: bool
+) -> dict[str, GgufTensor]:
+    """Return a stage's tensors by their new names, with placeholders for those it never reads."""
     tensors = {}
     is_lm_head_tied = is_last and LM_HEAD not in header.tensors
     for name, tensor in header.tensors.items():
@@ -102,9 +115,11 @@ def stage_header(
             is_needed = reads_tokens or (is_lm_head_tied and name == EMBEDDING)
         else:
             is_needed = is_last or not tensor_names.LM_HEAD.search(name)
-        if new_name := _name_in_stage(name, blocks):
-            tensors[new_name] = tensor if is_needed else _placeholder(header, tensor, vocab_size)
-    return _without_unused_tensors(GgufHeader(Metadata(encoded), tensors))
+        if new_name := _renumber_tensor(name, blocks):
+            tensors[new_name] = (
+                tensor if is_needed else _make_placeholder(header, tensor, vocab_size)
+            )
+    return tensors
 
 
 def placeholder_bytes(stage: GgufHeader) -> int:
@@ -112,7 +127,7 @@ def placeholder_bytes(stage: GgufHeader) -> int:
     return sum(tensor.nbytes for tensor in stage.tensors.values() if tensor.path is None)
 
 
-def _name_in_stage(name: str, blocks: range) -> str:
+def _renumber_tensor(name: str, blocks: range) -> str:
     """Return a tensor's name in the stage of `blocks`; empty if it is in another stage."""
     layer = _LAYER.fullmatch(name)
     if layer is None:
@@ -121,32 +136,34 @@ def _name_in_stage(name: str, blocks: range) -> str:
     return f"blk.{int(index) - blocks.start}.{suffix}" if int(index) in blocks else ""
 
 
-def _placeholder(header: GgufHeader, tensor: GgufTensor, vocab_size: int) -> GgufTensor:
+def _make_placeholder(header: GgufHeader, tensor: GgufTensor, vocab_size: int) -> GgufTensor:
     """Return the smallest tensor of zeros that llama.cpp accepts in place of `tensor`."""
     shape = tensor.shape
     if shape[-1] == _vocab_size(header):
         shape = (*shape[:-1], vocab_size)
     if len(shape) == 1 or shape[-1] == 1:
         return GgufTensor(shape, _F32)
-    # A row must be a whole number of the type's quantization blocks.
-    return GgufTensor(
-        shape, next(kind for kind in _SMALLEST_TYPES if shape[0] % TYPES[kind][1] == 0)
-    )
+    for ggml_type in _SMALLEST_TYPES:
+        # A row must be a whole number of the type's quantization blocks.
+        block_size = TYPES[ggml_type][1]
+        if shape[0] % block_size == 0:
+            return GgufTensor(shape, ggml_type)
+    return GgufTensor(shape, _F16)
 
 
-def _without_unused_tensors(stage: GgufHeader) -> GgufHeader:
+def _drop_unused_tensors(stage: GgufHeader) -> GgufHeader:
     """Drop shared tensors that none of the stage's layers uses, which llama.cpp would refuse."""
     tensors = dict(stage.tensors)
-    windows = stage.setting(_WINDOWS)
+    windows = stage.setting(_WINDOW_PATTERN_KEY)
     if stage.architecture == "gemma4" and isinstance(windows, list) and all(windows):
         tensors.pop("rope_freqs.weight", None)
-    if stage.setting(_NGRAM_LAYERS) == []:
+    if stage.setting(_NGRAM_LAYERS_KEY) == []:
         tensors.pop("per_layer_token_embd.weight", None)
         tensors.pop("per_layer_token_embd.scale", None)
     return stage._replace(tensors=tensors)
 
 
-def _sliced_settings(header: GgufHeader, blocks: range) -> dict[str, bytes]:
+def _slice_layer_settings(header: GgufHeader, blocks: range) -> dict[str, bytes]:
     """Return the settings that are about certain layers, narrowed to `blocks` and encoded."""
     metadata = header.metadata
     prefix = f"{header.architecture}."
@@ -157,30 +174,30 @@ def _sliced_settings(header: GgufHeader, blocks: range) -> dict[str, bytes]:
             continue
         name = key.removeprefix(prefix)
         length = metadata.array_length(key) or 0
-        if name in _LEADING_COUNTS:
+        if name in _LEADING_LAYER_COUNT_KEYS:
             count = min(_read_count(header, name), blocks.stop) - blocks.start
             settings[name] = encode_value(UINT32, max(0, count))
-        elif name == _NGRAM_LAYERS and length:
+        elif name == _NGRAM_LAYERS_KEY and length:
             layers = [blocks.index(layer) for layer in metadata[key] if layer in blocks]
             settings[name] = encode_value(UINT32, layers)
-        elif num_layers <= length <= MAX_LAYERS and not name.startswith(_OTHER_ARRAYS):
+        elif num_layers <= length <= MAX_LAYERS and not name.startswith(_NON_LAYER_ARRAY_KEYS):
             # An array of this length is taken to have one entry per layer.
             values = metadata[key][blocks.start : blocks.stop]
             settings[name] = encode_value(metadata.item_type(key), values)
     return settings
 
 
-def _implied_settings(header: GgufHeader, layers: range) -> dict[str, bytes]:
+def _derive_implied_settings(header: GgufHeader, layers: range) -> dict[str, bytes]:
     """Return settings that the file leaves to llama.cpp, as `src/models/` derives them, encoded."""
     settings = {}
     match header.architecture:
-        case "gemma3" if header.setting(_WINDOWS) is None:
+        case "gemma3" if header.setting(_WINDOW_PATTERN_KEY) is None:
             # Five sliding-window layers, then one with full attention.
-            settings[_WINDOWS] = encode_value(BOOL, [layer % 6 < 5 for layer in layers])
-        case "glm-dsa" if header.setting(_INDEXERS) is None:
+            settings[_WINDOW_PATTERN_KEY] = encode_value(BOOL, [layer % 6 < 5 for layer in layers])
+        case "glm-dsa" if header.setting(_INDEXER_TYPES_KEY) is None:
             if _read_count(header, "context_length") >= 1 << 20:  # GLM-5.2
                 has_indexer = [layer < 2 or layer % 4 == 2 for layer in layers]
-                settings[_INDEXERS] = encode_value(BOOL, has_indexer)
+                settings[_INDEXER_TYPES_KEY] = encode_value(BOOL, has_indexer)
         case "deepseek2" | "mistral4":
             if "blk.0.attn_q_a.weight" not in header.tensors:
                 settings["attention.q_lora_rank"] = encode_value(UINT32, 0)

@@ -30,11 +30,11 @@ from pxd.executors.llama_cpp.library import ggml
 class InputPort(NamedTuple):
     """The tensor to overwrite. Names would not do, as many tensors have none, or share one."""
 
-    rank: int  # its index in `hidden_nodes`
+    node_index: int  # its index in `iter_hidden_state_nodes`
     width: int  # float32 values for each token
 
     def find(self, graph: Graph) -> int:
-        return next(islice(hidden_nodes(graph), self.rank, None))
+        return next(islice(iter_hidden_state_nodes(graph), self.node_index, None))
 
 
 class OutputPort(NamedTuple):
@@ -54,12 +54,14 @@ class StagePorts(NamedTuple):
     """Whether this is a first stage whose layers need the token ids, and so the vocabulary."""
 
 
-def hidden_nodes(graph: Graph) -> Iterator[int]:
+def iter_hidden_state_nodes(graph: Graph) -> Iterator[int]:
     """Yield the lookup of the embeddings, then all nodes that depend on it, in their order."""
     seen: set[int] = set()
     for address in graph.nodes():
         tensor = tensor_at(address)
-        if not seen.isdisjoint(tensor.src[:]) or (not seen and is_embedding_lookup(tensor)):
+        is_first_lookup = not seen and is_embedding_lookup(tensor)
+        depends_on_lookup = not seen.isdisjoint(tensor.src[:])
+        if is_first_lookup or depends_on_lookup:
             seen.add(address)
             yield address
 

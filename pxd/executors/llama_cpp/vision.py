@@ -12,8 +12,8 @@ import numpy as np
 from llama_cpp import mtmd_cpp
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.checks.fast_paths import is_allowed
-from pxd.executors.llama_cpp.library import count_cores, find_gpus, llama, logged, on_log
+from pxd.executors.checks.fast_paths import is_fast_path_allowed
+from pxd.executors.llama_cpp.library import capture_log, count_cores, find_gpus, llama, on_log
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
@@ -35,7 +35,7 @@ class _Usage(ctypes.Structure):
     _fields_ = (("opaque", ctypes.c_uint64 * 32),)  # more than C++ needs for it
 
 
-def why_no_images(directory: Path) -> str:
+def find_vision_problem(directory: Path) -> str:
     """Simulate loading the encoder, and say why that fails; empty if it does not."""
     if Projector(directory).mrope:
         header = read_model(directory)
@@ -46,18 +46,18 @@ def why_no_images(directory: Path) -> str:
     # This C++ function loads the file without its weights. Only the errors that it logs matter.
     prototype = ctypes.CFUNCTYPE(_Usage, ctypes.c_char_p, mtmd.mtmd_context_params)
     simulate = prototype(("_Z21mtmd_get_memory_usagePKc19mtmd_context_params", mtmd._libmtmd))
-    with logged() as messages:
-        simulate(bytes(directory / MMPROJ), _params(directory))
+    with capture_log() as messages:
+        simulate(bytes(directory / MMPROJ), _build_mtmd_params(directory))
     return _CANNOT_LOAD + messages.reason if messages.errors else ""
 
 
-def _params(directory: Path) -> Any:
+def _build_mtmd_params(directory: Path) -> Any:
     params = mtmd.mtmd_context_params_default()
     projector = Projector(directory)
     params.use_gpu = bool(find_gpus())
     params.n_threads = count_cores()
     params.print_timings = False
-    if not is_allowed("flash-attention"):
+    if not is_fast_path_allowed("flash-attention"):
         params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
     if not projector.tiled:  # Images come scaled, and must stay as they are.
         params.image_min_tokens = 1
@@ -87,12 +87,12 @@ class VisionEncoder:
         # mtmd wants the vocabulary, which a stage lacks, and checks the width of the embeddings.
         self._text_model = LlamaModel(header, simulate=True)
         self._embedding = Embedding(header)
-        self._side = Projector(directory).side  # of the square that one token covers, in pixels
+        self._patch_size = Projector(directory).side  # pixels per token, along one side
         self._row_break = _read_row_break(directory)
-        with logged() as messages:
+        with capture_log() as messages:
             path = bytes(directory / MMPROJ)
             self._pointer = mtmd.mtmd_init_from_file(
-                path, self._text_model.pointer, _params(directory)
+                path, self._text_model.pointer, _build_mtmd_params(directory)
             )
         if not self._pointer:
             raise ModelRefused(_CANNOT_LOAD + messages.reason)
@@ -110,7 +110,7 @@ class VisionEncoder:
         # An image's tokens begin with a placeholder. Any other token is a separator.
         is_image = tokens == tokens[0]
         if self._row_break is not None:
-            columns = pixels.shape[1] // self._side
+            columns = pixels.shape[1] // self._patch_size
             encoded[columns :: columns + 1] = self._row_break  # one after each row
         if len(encoded) != is_image.sum():
             raise ExecutorError(

@@ -2,7 +2,7 @@
 
 from huggingface_hub.errors import StrictDataclassError
 
-UNREADABLE = (
+CONFIG_PARSE_ERRORS = (
     ValueError, KeyError, TypeError, AttributeError, ArithmeticError, OSError, RecursionError,
     StrictDataclassError,
 )  # fmt: skip

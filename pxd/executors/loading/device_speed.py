@@ -18,12 +18,12 @@ FLOAT32_BYTES = 4
 MIN_CONTEXT_BYTES = 256 << 20
 MAX_CONTEXT_BYTES = 1536 << 20
 
-Product = Callable[[int, int, int, str], Callable[[], None]]
+MatmulFactory = Callable[[int, int, int, str], Callable[[], None]]
 """For (rows, inputs, outputs, dtype): returns a function that runs such a linear layer."""
 
 
 def measure_speed(
-    product: Product, memory: int, *, on_cpu: bool, once: bool = False
+    make_matmul: MatmulFactory, memory: int, *, on_cpu: bool, once: bool = False
 ) -> tuple[float, float]:
     """Measure a device's TFLOP/s and GB/s in one to two seconds. `memory` is its size in bytes.
 
@@ -38,20 +38,20 @@ def measure_speed(
     # These are generators, so that a size is allocated only if there is time to run it.
     matmuls = (
         # A multiplication and an addition for each of side^3 terms.
-        (2.0 * side**3, product(side, side, side, "bfloat16"))
-        for side in _doubled(FIRST_SIDE, last_side)
+        (2.0 * side**3, make_matmul(side, side, side, "bfloat16"))
+        for side in _doubling_sizes(FIRST_SIDE, last_side)
     )
-    flops = _best_rate(matmuls, on_cpu=on_cpu)
+    flops = _measure_best_rate(matmuls, on_cpu=on_cpu)
     # The weights take at most an eighth of the device's memory.
     reads = (
-        (float(size), product(1, COLUMNS, size // (FLOAT32_BYTES * COLUMNS), "float32"))
-        for size in _doubled(FIRST_BYTES, min(last_bytes, memory // 8))
+        (float(size), make_matmul(1, COLUMNS, size // (FLOAT32_BYTES * COLUMNS), "float32"))
+        for size in _doubling_sizes(FIRST_BYTES, min(last_bytes, memory // 8))
     )
-    bytes_per_s = _best_rate(reads, on_cpu=on_cpu)
+    bytes_per_s = _measure_best_rate(reads, on_cpu=on_cpu)
     return round(flops / 1e12, 4), round(bytes_per_s / 1e9, 2)
 
 
-def context_bytes(missing: int) -> int:
+def estimate_gpu_context_bytes(missing: int) -> int:
     """Estimate the size of a GPU's context from the bytes that went `missing` when it was made.
 
     The result is clamped, as other programs may have taken or freed memory meanwhile.
@@ -59,37 +59,37 @@ def context_bytes(missing: int) -> int:
     return min(max(missing, MIN_CONTEXT_BYTES), MAX_CONTEXT_BYTES)
 
 
-def _doubled(size: int, last: int) -> Iterator[int]:
+def _doubling_sizes(size: int, last: int) -> Iterator[int]:
     while size <= last:
         yield size
         size *= 2
 
 
-def _best_rate(runs: Iterator[tuple[float, Callable[[], None]]], *, on_cpu: bool) -> float:
+def _measure_best_rate(runs: Iterator[tuple[float, Callable[[], None]]], *, on_cpu: bool) -> float:
     """The highest work per second among (work, run) pairs tried until the time is up."""
-    timer = _seconds_on_cpu if on_cpu else seconds
+    timer = _time_call_on_cpu if on_cpu else time_call
     best = 0.0
     end = time.perf_counter() + BUDGET_S
     for work, run in runs:
         if not on_cpu:
             # A GPU may compile a kernel for each size. This warm-up takes none of the budget.
-            end += seconds(run)
+            end += time_call(run)
         best = max(best, work / min(timer(run), timer(run)))
         if time.perf_counter() > end:
             break
     return best
 
 
-def _seconds_on_cpu(run: Callable[[], object]) -> float:
+def _time_call_on_cpu(run: Callable[[], object]) -> float:
     """Time `run`, capped at its processor time: any more went to other programs."""
-    begin = time.process_time()
-    wall_s = seconds(run)
-    cpu_s = time.process_time() - begin
+    start = time.process_time()
+    wall_s = time_call(run)
+    cpu_s = time.process_time() - start
     # Some systems count processor time only in ticks, so it may be 0.
     return min(wall_s, cpu_s or wall_s)
 
 
-def seconds(run: Callable[[], object]) -> float:
-    begin = time.perf_counter()
+def time_call(run: Callable[[], object]) -> float:
+    start = time.perf_counter()
     run()
-    return max(time.perf_counter() - begin, 1e-9)
+    return max(time.perf_counter() - start, 1e-9)

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.loading.model_files import as_executor_error, refuse_kv_bits
+from pxd.executors.loading.model_files import as_executor_error, kv_bits_error
 from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.models.describe import ModelFiles
 from pxd.models.encoders import read_encoder_cost, task_of
@@ -23,14 +23,14 @@ from pxd.wire import ModelVariant
 
 Floats = NDArray[np.float32]
 
-_UNUSED = re.compile(
+_UNUSED_TENSORS = re.compile(
     r"(^|\.)(position_ids|token_type_ids|inv_freq)$"
     r"|^(cls|lm_head|lm_predictions|mask_predictions|discriminator_predictions|predictions"
     r"|decoder|vocab_\w+|generator_\w+)\."
 )
 """Buffers, and the heads of pretraining."""
 # The layers before a reranker's classifier.
-_ONLY_FOR_SCORES = re.compile(r"(^|\.)pooler\.|^head\.")
+_RERANKER_ONLY_TENSORS = re.compile(r"(^|\.)pooler\.|^head\.")
 _OLD_NAMES = {"gamma": "weight", "beta": "bias"}
 """Early BERT files have these names for the parameters of LayerNorm."""
 
@@ -47,7 +47,7 @@ def describe_encoder(
 ) -> ModelDescription:
     """Describe an encoder for the planner. Raises `ExecutorError` if it cannot be served."""
     if variant.kv_bits == 8:
-        raise refuse_kv_bits("an encoder has no KV cache")
+        raise kv_bits_error("an encoder has no KV cache")
     cost = read_encoder_cost(path, model_files)
     if variant.scaled_context:
         raise ModelError(
@@ -68,17 +68,17 @@ def describe_encoder(
     )
 
 
-def is_needed(name: str, *, reranks: bool) -> bool:
+def is_tensor_used(name: str, *, reranks: bool) -> bool:
     """Whether a tensor affects embeddings or, if the encoder `reranks`, scores."""
-    return not _UNUSED.search(name) and (reranks or not _ONLY_FOR_SCORES.search(name))
+    return not _UNUSED_TENSORS.search(name) and (reranks or not _RERANKER_ONLY_TENSORS.search(name))
 
 
 def read_weights(
     path: Path, model_files: ModelFiles, *, reranks: bool
 ) -> Iterator[tuple[str, Floats]]:
-    """Yield the name and float32 values of each tensor that `is_needed`, one at a time."""
+    """Yield the name and float32 values of each tensor that `is_tensor_used`, one at a time."""
     for file in sorted(set(model_files.shards.values())):
-        for name, values in _read(path / file, reranks=reranks):
+        for name, values in _read_tensors(path / file, reranks=reranks):
             module, dot, part = name.rpartition(".")
             yield module + dot + _OLD_NAMES.get(part, part), values
 
@@ -88,7 +88,7 @@ def read_dense(path: Path, layer: DenseLayer) -> tuple[Floats, Floats]:
     file = path / layer.folder / "model.safetensors"
     if not file.is_file():
         raise ModelRefused(f"{file} is missing; pxd does not read pytorch_model.bin")
-    tensors = dict(_read(file, reranks=False))
+    tensors = dict(_read_tensors(file, reranks=False))
     shapes: dict[str, tuple[int, ...]] = {"linear.weight": (layer.out_features, layer.in_features)}
     if layer.bias:
         shapes["linear.bias"] = (layer.out_features,)
@@ -98,11 +98,11 @@ def read_dense(path: Path, layer: DenseLayer) -> tuple[Floats, Floats]:
     return tensors["linear.weight"], bias
 
 
-def _read(file: Path, *, reranks: bool) -> Iterator[tuple[str, Floats]]:
+def _read_tensors(file: Path, *, reranks: bool) -> Iterator[tuple[str, Floats]]:
     header = read_header(file)
     start = data_offset(header, file.stat().st_size)
     for name, tensor in header.items():
-        if not is_needed(name, reranks=reranks):
+        if not is_tensor_used(name, reranks=reranks):
             continue
         if (dtype := NUMPY_DTYPES.get(tensor.dtype)) is None:
             raise ModelRefused(f"{name} has the type {tensor.dtype}, and encoders need floats")

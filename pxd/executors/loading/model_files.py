@@ -19,9 +19,9 @@ from pxd.models.vision import Vision, read_vision
 from pxd.units import format_layer_range
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
-LISTED_NAMES = 5
+MAX_LISTED_NAMES = 5
 DEFAULT_CONTEXT = 4096
-KV_GROUP = 32
+KV_QUANT_GROUP_SIZE = 32
 """With `--kv-bits 8`, this many values of an attention head (or a multiple) share a scale."""
 
 
@@ -46,34 +46,35 @@ def open_files(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelFile
 
 
 @as_executor_error()
-def vision_to_run(path: Path, variant: ModelVariant) -> Vision | None:
+def find_usable_vision(path: Path, variant: ModelVariant) -> Vision | None:
     """Describe the model's vision encoder; None if it takes no images. Raises `ExecutorError`."""
     vision = read_vision(path) if variant.vision else None
     return None if vision is None or vision.refusal else vision
 
 
-def splits_with_images(splits: tuple[int, ...], vision: Vision | None) -> tuple[int, ...]:
+def drop_deepstack_splits(splits: tuple[int, ...], vision: Vision | None) -> tuple[int, ...]:
     """Drop the splits among DeepStack layers: only the first stage has their embeddings."""
     return tuple(
         boundary for boundary in splits if vision is None or boundary >= vision.deepstack_layers
     )
 
 
-def refuse_kv_bits(reason: str) -> ExecutorError:
+def kv_bits_error(reason: str) -> ExecutorError:
     return ExecutorError(f"--kv-bits 8 is not possible: {reason}; use --kv-bits 16")
 
 
 def check_kv_dims(head_dims: Collection[int], *, whole_model: bool) -> None:
     """Check that KV heads of these sizes can be stored in 8 bits. Raises `ExecutorError`."""
     if whole_model and not head_dims:
-        raise refuse_kv_bits("this model has only state, windows or compressed KV")
-    if indivisible := [dim for dim in head_dims if dim % KV_GROUP]:
-        raise refuse_kv_bits(
-            f"this model's heads have {indivisible[0]} values, not a multiple of {KV_GROUP}"
+        raise kv_bits_error("this model has only state, windows or compressed KV")
+    if indivisible := [dim for dim in head_dims if dim % KV_QUANT_GROUP_SIZE]:
+        raise kv_bits_error(
+            f"this model's heads have {indivisible[0]} values, "
+            f"not a multiple of {KV_QUANT_GROUP_SIZE}"
         )
 
 
-def read_files(spec: LoadSpec) -> ModelFiles:
+def open_stage_files(spec: LoadSpec) -> ModelFiles:
     """Describe the files to be loaded. Raises `ExecutorError` if they do not match `spec`."""
     model_files = open_files(Path(spec.path), spec.variant)
     # A fingerprint begins with the digest of the layout, which is all that is compared here.
@@ -97,7 +98,7 @@ def read_files(spec: LoadSpec) -> ModelFiles:
     return model_files
 
 
-def describe_with(
+def build_description(
     model_files: ModelFiles,
     *,
     hidden_size: int,
@@ -131,7 +132,7 @@ def describe_with(
     )
 
 
-def context_of(*settings: object) -> int:
+def find_context_length(*settings: object) -> int:
     """Return the context length in a library's config objects, for a config.json without one."""
     for config in settings:
         for name in CONTEXT_NAMES:
@@ -144,7 +145,8 @@ def context_of(*settings: object) -> int:
 def check_cuts(model_files: ModelFiles, splits: tuple[int, ...], start: int, end: int) -> None:
     """Check that layers [start, end) can be a stage. Raises `ModelRefused`."""
     forbidden = {start, end} - {0, model_files.layers, *splits}
-    for boundary in forbidden:
+    if forbidden:
+        boundary = forbidden.pop()
         allowed = ", ".join(map(str, splits)) or "nowhere"
         raise ModelRefused(
             f"{model_files.architecture} cannot be split after layer {boundary}; allowed: {allowed}"
@@ -170,22 +172,22 @@ def check_tensors(
 ) -> None:
     """Check that the files' tensors match the library's model. Raises `ModelRefused`."""
     if misshapen:
-        raise ModelRefused(f"tensors of the wrong shape: {listed(misshapen)}")
+        raise ModelRefused(f"tensors of the wrong shape: {format_names(misshapen)}")
     unused = [name for name in unused if not model_files.is_left_out(name)]
     if lacking:
-        instead = f"; it has {listed(unused)} instead" if unused else ""
-        raise ModelRefused(f"the checkpoint lacks {listed(lacking)}{instead}")
+        instead = f"; it has {format_names(unused)} instead" if unused else ""
+        raise ModelRefused(f"the checkpoint lacks {format_names(lacking)}{instead}")
     if unused:
         # Ignoring tensors that belong to the weights would silently give wrong results.
         raise ModelRefused(
-            f"{library}'s {model_files.architecture} does not use {listed(unused)}: its output "
-            "would be wrong"
+            f"{library}'s {model_files.architecture} does not use {format_names(unused)}: "
+            "its output would be wrong"
         )
 
 
-def listed(names: Collection[str]) -> str:
-    more = f" and {len(names) - LISTED_NAMES} more" if len(names) > LISTED_NAMES else ""
-    return ", ".join(sorted(names)[:LISTED_NAMES]) + more
+def format_names(names: Collection[str]) -> str:
+    more = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
+    return ", ".join(sorted(names)[:MAX_LISTED_NAMES]) + more
 
 
 @contextmanager

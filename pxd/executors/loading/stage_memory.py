@@ -12,13 +12,13 @@ from pxd.scheduler.cache_sizes import CacheSizes
 
 log = logging.getLogger("pxd.executors")
 
-RESERVE = 4 << 20
+MEMORY_RESERVE_BYTES = 4 << 20
 """Bytes that are left free beside a stage's working memory. Plans leave more, for its helpers."""
 
 DEFAULT_KV_TOKENS = 16_384
 """The capacity of the KV cache if there is no memory budget."""
 
-ADVICE = "close other programs, offer less with --memory, or add a node to the cluster"
+LOW_MEMORY_ADVICE = "close other programs, offer less with --memory, or add a node to the cluster"
 
 _GIB = 1 << 30
 _is_promised = False
@@ -29,12 +29,12 @@ class WeightsDoNotFit(NoMemory):
 
 
 def promise_memory(is_promised: bool) -> None:
-    """Set, for this whole process, whether the memory is promised; see `host_memory`."""
+    """Set, for this whole process, whether the memory is promised; see `available_host_memory`."""
     global _is_promised
     _is_promised = is_promised
 
 
-def host_memory() -> int:
+def available_host_memory() -> int:
     """Return the bytes of host memory that a stage may still take.
 
     If the owner of a Mac has promised memory with `--memory`, only the plan limits it: macOS
@@ -43,7 +43,7 @@ def host_memory() -> int:
     return hardware.memory_total() if _is_promised else hardware.memory_available()
 
 
-def stage_bytes(model_files: ModelFiles, start: int, end: int) -> int:
+def stage_weight_bytes(model_files: ModelFiles, start: int, end: int) -> int:
     """Return the bytes of weights for layers [start, end), with any embedding and `lm_head`."""
     layers = sum(model_files.layer_bytes[start:end])
     embedding = model_files.embedding_bytes if start == 0 else 0
@@ -54,17 +54,17 @@ def stage_bytes(model_files: ModelFiles, start: int, end: int) -> int:
     return layers + lm_head + embedding
 
 
-def check_fits(needed: int, free: int, advice: str) -> None:
+def check_weights_fit(needed: int, free: int, advice: str) -> None:
     """Check before loading that `needed` bytes of weights fit. Raises `WeightsDoNotFit`."""
-    if needed + RESERVE > free:
+    if needed + MEMORY_RESERVE_BYTES > free:
         raise WeightsDoNotFit(
             f"these layers take {needed / _GIB:.2f} GiB, but this machine has only "
-            f"{max(0, free - RESERVE) / _GIB:.2f} GiB free for them; {advice}"
+            f"{max(0, free - MEMORY_RESERVE_BYTES) / _GIB:.2f} GiB free for them; {advice}"
         )
 
 
 def cache_capacity(
-    sizes: CacheSizes, planned: int, free: int, context: int | None, advice: str = ADVICE
+    sizes: CacheSizes, planned: int, free: int, context: int | None, advice: str = LOW_MEMORY_ADVICE
 ) -> tuple[int, int]:
     """Return how many blocks and states fit in the `planned` bytes, or in what is `free`.
 
@@ -90,11 +90,11 @@ def kv_cache_budget(planned: int, free: int, block_bytes: int, advice: str) -> i
 
     `block_bytes` is the size of one block. Raises `NoMemory` if not even that is free.
     """
-    budget = min(planned, max(0, free - RESERVE))
+    budget = min(planned, max(0, free - MEMORY_RESERVE_BYTES))
     if budget < min(planned, block_bytes):
         raise NoMemory(
             f"the weights leave no memory for KV caches: {max(0, free) / _GIB:.2f} GiB are free, "
-            f"of which {RESERVE / _GIB:.2f} GiB are reserved; {advice}"
+            f"of which {MEMORY_RESERVE_BYTES / _GIB:.2f} GiB are reserved; {advice}"
         )
     if budget < planned:
         log.warning(

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-MAX_WAITING = 0.25
-"""How long threads may wait for a core, per second of processor time, on a calm machine."""
+MAX_WAIT_RATIO = 0.25
+"""How long threads may wait for a core, per second of processor time, on a quiet machine."""
 WINDOW_S = 0.1
 """The processor time per thread between two adjustments."""
 MAX_BACKOFF = 256
@@ -24,14 +24,14 @@ class ThreadCount:
     def __init__(self, max_threads: int) -> None:
         self.num_threads = 1
         self._max_threads = max_threads
-        self._backoff = 1  # how many calm windows it takes to double the count
-        self._calm = 0  # calm windows in a row
-        # The totals of processor time and of waiting for a core, at the last `learn`.
-        self.seconds = 0.0
-        self._waited = 0.0
+        self._backoff = 1  # how many quiet windows it takes to double the count
+        self._num_quiet_windows = 0  # quiet windows in a row
+        # The totals of processor time and of waiting for a core, at the last `adjust`.
+        self.last_cpu_s = 0.0
+        self._last_wait_s = 0.0
         self.is_fixed = False  # true within `fixed`
 
-    def half(self) -> "ThreadCount":
+    def starting_at_half(self) -> "ThreadCount":
         """A new count that begins with half of all threads, which a busy machine can spare."""
         count = ThreadCount(self._max_threads)
         count.num_threads = max(1, self._max_threads // 2)
@@ -45,7 +45,7 @@ class ThreadCount:
         idle must not slow its next step.
         """
         previous = self.num_threads
-        self.num_threads = self.half().num_threads
+        self.num_threads = self.starting_at_half().num_threads
         self.is_fixed = True
         try:
             yield
@@ -53,34 +53,34 @@ class ThreadCount:
             self.num_threads = previous
             self.is_fixed = False
 
-    def learn(self, waited: float, seconds: float) -> None:
+    def adjust(self, waited: float, seconds: float) -> None:
         """Adjust the count, given the total seconds that threads have `waited` and have run."""
-        disturbed = waited - self._waited > MAX_WAITING * (seconds - self.seconds)
-        self._waited = waited
-        self.seconds = seconds
-        self._calm = 0 if disturbed else self._calm + 1
-        if disturbed and self.num_threads > 1:
+        is_contended = waited - self._last_wait_s > MAX_WAIT_RATIO * (seconds - self.last_cpu_s)
+        self._last_wait_s = waited
+        self.last_cpu_s = seconds
+        self._num_quiet_windows = 0 if is_contended else self._num_quiet_windows + 1
+        if is_contended and self.num_threads > 1:
             # Each failed attempt with more threads delays the next one.
             self._backoff = min(2 * self._backoff, MAX_BACKOFF)
             self.num_threads //= 2
-        elif self._calm >= self._backoff:
-            self._calm = 0
+        elif self._num_quiet_windows >= self._backoff:
+            self._num_quiet_windows = 0
             if self.num_threads == self._max_threads:
                 self._backoff = 1
             self.num_threads = min(2 * self.num_threads, self._max_threads)
 
 
 @contextmanager
-def adapted(count: ThreadCount, set_threads: Callable[[int], None]) -> Iterator[None]:
+def adaptive_threads(count: ThreadCount, set_threads: Callable[[int], None]) -> Iterator[None]:
     """Compute with `count`'s threads within this context, and adjust the count afterwards."""
     set_threads(count.num_threads)
     yield
     seconds = time.process_time()
-    if not count.is_fixed and seconds >= count.seconds + WINDOW_S * count.num_threads:
-        count.learn(waited_for_cores(), seconds)
+    if not count.is_fixed and seconds >= count.last_cpu_s + WINDOW_S * count.num_threads:
+        count.adjust(read_run_queue_wait_s(), seconds)
 
 
-def waited_for_cores() -> float:
+def read_run_queue_wait_s() -> float:
     """The seconds in which this process's threads could have run, but did not. Linux only.
 
     Context switches would not do: threads also pause whenever they have nothing to compute.

@@ -14,7 +14,7 @@ from typing import Any
 from mlx_lm.utils import load_config
 from transformers import CONFIG_MAPPING
 
-from pxd.executors.loading.config_errors import UNREADABLE
+from pxd.executors.loading.config_errors import CONFIG_PARSE_ERRORS
 from pxd.executors.mlx.repack import get_repack_format, is_mxfp8
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
@@ -123,7 +123,7 @@ def _resolve_with_transformers(config: Config) -> Config | None:
     try:
         hf_config = CONFIG_MAPPING[model_type].from_dict(config)
         return _to_dict_with_aliases(hf_config)
-    except UNREADABLE as error:
+    except CONFIG_PARSE_ERRORS as error:
         lines = str(error).strip().splitlines()
         reason = lines[-1].strip() if lines else type(error).__name__
         raise ExecutorError(

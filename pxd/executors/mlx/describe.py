@@ -11,11 +11,11 @@ import mlx.nn as nn
 import msgspec
 
 from pxd.executors.loading.model_files import (
-    context_of,
-    describe_with,
+    build_description,
+    drop_deepstack_splits,
+    find_context_length,
+    find_usable_vision,
     open_files,
-    splits_with_images,
-    vision_to_run,
 )
 from pxd.executors.mlx.cache.quantized_kv import quantize_kv
 from pxd.executors.mlx.cache.state import make_example_caches, measure_cache_bytes
@@ -67,7 +67,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     kv_bytes, state_bytes = zip(
         *map(measure_cache_bytes, _make_caches_by_layer(stage, plan, dtype)), strict=True
     )
-    vision = vision_to_run(path, variant)
+    vision = find_usable_vision(path, variant)
     why_no_images = _find_vision_refusal(path, model_files, model, vision) if vision else ""
     # Some models send further values between stages, as extra columns of the hidden state.
     extra_columns = max(
@@ -75,14 +75,16 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     )
     context = model_files.context
     if not context:
-        context = context_of(*(getattr(module, "args", None) for module in model.modules()))
-    description = describe_with(
+        context = find_context_length(
+            *(getattr(module, "args", None) for module in model.modules())
+        )
+    description = build_description(
         model_files,
         hidden_size=plan.hidden_size + extra_columns,
         context=context,
         kv_bytes_per_token=kv_bytes,
         state_bytes=state_bytes,
-        splits=splits_with_images(plan.splits, None if why_no_images else vision),
+        splits=drop_deepstack_splits(plan.splits, None if why_no_images else vision),
         why_whole=why_whole,
     )
     config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)

@@ -12,10 +12,10 @@ import numpy as np
 from mlx import nn
 from mlx.utils import tree_flatten
 
-from pxd.executors.loading.config_errors import UNREADABLE
+from pxd.executors.loading.config_errors import CONFIG_PARSE_ERRORS
 from pxd.executors.loading.encoder_files import Floats, read_weights
 from pxd.executors.loading.model_files import check_tensors
-from pxd.executors.loading.stage_memory import ADVICE, check_fits
+from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, check_weights_fit
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.extra_models.vlm import import_vlm
 from pxd.executors.mlx.measure import check_device, free_memory
@@ -54,7 +54,7 @@ def check_encoder(path: Path) -> None:
 def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderModel:
     """Load an encoder that takes `size` bytes. Implements `LoadEncoder`."""
     check_device()
-    check_fits(size, free_memory(), ADVICE)
+    check_weights_fit(size, free_memory(), LOW_MEMORY_ADVICE)
     # This limits the freed buffers that MLX keeps for reuse.
     mx.set_cache_limit(spec.scratch_bytes // 2)
     path = Path(spec.path)
@@ -110,7 +110,7 @@ def _build_model(raw: Config) -> Any:
             layer.mlp.act = _ACTIVATIONS[config["hidden_activation"]]()
         if "head" in model:
             model.head.act = nn.GELU()
-    except UNREADABLE as error:
+    except CONFIG_PARSE_ERRORS as error:
         raise ModelRefused(
             f"mlx-vlm cannot run this {model_type} encoder: {error!r:.300}"
         ) from error

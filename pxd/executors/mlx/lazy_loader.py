@@ -20,7 +20,7 @@ from mlx_lm.utils import load_model
 from pxd.executors.loading.model_files import (
     check_cuts,
     check_tensors,
-    listed,
+    format_names,
 )
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.partial_stage import PartialMlxStage
@@ -196,7 +196,7 @@ class _LazyLoader:
         ]
         if mistyped:
             raise ExecutorError(
-                f"tensors of a type that config.json does not mention: {listed(mistyped)}"
+                f"tensors of a type that config.json does not mention: {format_names(mistyped)}"
             )
         check_tensors(
             "mlx-lm",

@@ -22,13 +22,18 @@ from pxd.cluster.records import VISION_ENCODER
 from pxd.executors.checks.fast_paths import record_fast_path, try_fast_path
 from pxd.executors.loading.model_files import (
     check_cuts,
-    listed,
-    read_files,
-    splits_with_images,
-    vision_to_run,
+    drop_deepstack_splits,
+    find_usable_vision,
+    format_names,
+    open_stage_files,
     wrap_library_errors,
 )
-from pxd.executors.loading.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
+from pxd.executors.loading.stage_memory import (
+    LOW_MEMORY_ADVICE,
+    cache_capacity,
+    check_weights_fit,
+    stage_weight_bytes,
+)
 from pxd.executors.mlx.cache.kv_cache import MlxKVCache
 from pxd.executors.mlx.cache.quantized_kv import quantize_kv
 from pxd.executors.mlx.cache.state import (
@@ -68,7 +73,7 @@ class LoadedStage(NamedTuple):
 def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
     """Load a stage, and find out what its caches can do. Raises `ExecutorError`."""
     check_device()
-    model_files = read_files(spec)
+    model_files = open_stage_files(spec)
     maybe_set_recommended_wired_limit()
     if spec.memory_limit:
         # At this limit, MLX waits for its pending operations, and frees what it has cached.
@@ -84,7 +89,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> MlxRunner:
             spec.start,
             spec.end,
             progress,
-            lambda needed: check_fits(needed, free_memory(), _get_out_of_memory_advice()),
+            lambda needed: check_weights_fit(needed, free_memory(), _get_out_of_memory_advice()),
             group,
         )
         images, encoder = _load_vision(spec, model_files, stage, dtype)
@@ -127,7 +132,7 @@ def _load_mtp_head(
             raise ExecutorError("the plan has set no memory aside for it")
         # The MTP head embeds tokens, so it loads the embedding if this stage has not.
         embedding_bytes = 0 if stage.is_first or model_files.tied else model_files.embedding_bytes
-        check_fits(
+        check_weights_fit(
             mtp_head.nbytes() + embedding_bytes + spec.working_bytes,
             free_memory(),
             _get_out_of_memory_advice(),
@@ -142,7 +147,7 @@ def _load_vision(
 ) -> tuple[ImageHooks | None, MlxVisionEncoder | None]:
     """Load what the stage needs for images. If the model's encoder is refused, serve text only."""
     path = Path(spec.path)
-    vision = vision_to_run(path, spec.variant)
+    vision = find_usable_vision(path, spec.variant)
     # Qwen3-VL adds image embeddings to its first layers (DeepStack), and only the first stage has
     # them. If a stage begins among those layers, the pipeline was planned without images.
     if vision is None or 0 < spec.start < vision.deepstack_layers:
@@ -158,9 +163,9 @@ def _load_vision(
         record_fast_path(VISION_ENCODER, str(refusal))
         return None, None
     # Refuse a first stage that ends among the DeepStack layers.
-    splits = splits_with_images(tuple(range(1, model_files.layers)), vision)
+    splits = drop_deepstack_splits(tuple(range(1, model_files.layers)), vision)
     check_cuts(model_files, splits, 0, spec.end)
-    check_fits(
+    check_weights_fit(
         sum(array.nbytes for array in encoder.weights.values()),
         free_memory(),
         _get_out_of_memory_advice(),
@@ -199,10 +204,10 @@ def _get_out_of_memory_advice() -> str:
     """Return what to tell a user whose stage does not fit into memory."""
     limit = wired_limit()
     if not limit:
-        return ADVICE
+        return LOW_MEMORY_ADVICE
     return (
         f"macOS lets the GPU use {limit / (1 << 30):.1f} GiB, which `sudo sysctl "
-        f"iogpu.wired_limit_mb=…` raises; otherwise {ADVICE}"
+        f"iogpu.wired_limit_mb=…` raises; otherwise {LOW_MEMORY_ADVICE}"
     )
 
 
@@ -261,7 +266,7 @@ def _count_non_layer_bytes(stage: MlxStage, model_files: ModelFiles, start: int,
     if not isinstance(stage, PartialMlxStage):
         return 0  # Its `active_layers` are the whole model.
     if stage.is_last:
-        return stage_bytes(model_files, start, end) - sum(model_files.layer_bytes[start:end])
+        return stage_weight_bytes(model_files, start, end) - sum(model_files.layer_bytes[start:end])
     return model_files.embedding_bytes if stage.is_first else 0
 
 
@@ -283,7 +288,7 @@ def read_leading_values(
     """
     parameters = dict(tree_flatten(check_weights(directory, model_files).parameters()))
     if unknown := {*names} - parameters.keys():
-        raise ExecutorError(f"mlx-lm's model has no {listed(unknown)}")
+        raise ExecutorError(f"mlx-lm's model has no {format_names(unknown)}")
     gc.collect()  # Or the model would keep what is read.
     values = {}
     for name in names:
@@ -307,4 +312,4 @@ def _warm_up(stage: MlxStage, dtype: mx.Dtype, missing_tensors: Collection[str])
             "pull a GGUF or quantized MLX version instead"
         ) from error
     if missing_tensors and not mx.isfinite(output).all().item():
-        raise ExecutorError(f"the checkpoint lacks {listed(missing_tensors)}")
+        raise ExecutorError(f"the checkpoint lacks {format_names(missing_tensors)}")

@@ -6,9 +6,9 @@ import mlx.core as mx
 import psutil
 
 from pxd.cluster.records import Device
-from pxd.executors.client.unusable_gpu import refuse_cpu
+from pxd.executors.client.unusable_gpu import fail_if_gpu_required
 from pxd.executors.loading.device_speed import measure_speed
-from pxd.executors.loading.stage_memory import host_memory
+from pxd.executors.loading.stage_memory import available_host_memory
 
 
 def check_device() -> None:
@@ -16,7 +16,7 @@ def check_device() -> None:
     if not mx.metal.is_available():
         mx.set_default_device(mx.cpu)
     if mx.default_device() != mx.gpu:
-        refuse_cpu("MLX found no GPU")
+        fail_if_gpu_required("MLX found no GPU")
 
 
 def measure() -> Device:
@@ -61,6 +61,6 @@ def wired_limit() -> int:
 
 def free_memory() -> int:
     """Return the bytes that this process could still allocate on the device."""
-    free = host_memory()
+    free = available_host_memory()
     limit = wired_limit()
     return min(free, limit - mx.get_active_memory()) if limit else free

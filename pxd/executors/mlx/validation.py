@@ -22,7 +22,7 @@ from pxd.executors.checks.validate import TOLERANCE, TOLERANCE_FLOAT32, Forward,
 from pxd.executors.mlx.cache.kv_cache import MlxKVCache
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.stage import MlxStage
-from pxd.executors.protocol import DEFAULT_SCRATCH
+from pxd.executors.protocol import DEFAULT_SCRATCH_BYTES
 from pxd.executors.runner import CacheSpec, ForwardBatch, ForwardOutput
 from pxd.scheduler.capabilities import Capabilities
 from pxd.settings import FastPathName
@@ -52,7 +52,7 @@ def _validate_fast_path(
     """Validate the fast path `name` with `check`, and return whether it may be used."""
     spec = CacheSpec(Capabilities())
     kv_cache = MlxKVCache(stage, dtype, spec, enforce_capacity=False)
-    runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH, batch_decodes=True)
+    runner = MlxRunner(stage, dtype, kv_cache, DEFAULT_SCRATCH_BYTES, batch_decodes=True)
     tolerance = TOLERANCE_FLOAT32 if dtype == mx.float32 else TOLERANCE
     validate = partial(
         check, Validator(runner, tolerance), partial(_forward_perturbed, runner, dtype)

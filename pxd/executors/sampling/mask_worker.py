@@ -5,7 +5,7 @@ llguidance's own limits bound neither its time nor its stack. So each constraine
 worker, which is killed when its masks take too long.
 
 The server receives the vocabulary once, and then forks a worker for each request. A worker replies
-to each `Advance` with a `Masked`.
+to each `MaskRequest` with a `MaskReply`.
 """
 
 import socket
@@ -24,40 +24,40 @@ from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import Limits
 
-FRAMES = Limits(header=128 << 20, body=0)
+FRAME_LIMITS = Limits(header=128 << 20, body=0)
 
-BUILD_S = 2.0
+BUILD_BUDGET_S = 2.0
 """Processor time for building a matcher. The ingress has already built one in less."""
-MASK_S = 0.5e-3
-ENTRY_S = 0.2e-6
-"""On average, a mask may take `MASK_S` of processor time, plus `ENTRY_S` per vocabulary entry.
-That is several times the cost of a mask that has to try every token."""
+MASK_BUDGET_S = 0.5e-3
+VOCAB_ENTRY_BUDGET_S = 0.2e-6
+"""On average, a mask may take `MASK_BUDGET_S` of processor time, plus `VOCAB_ENTRY_BUDGET_S` per
+vocabulary entry. That is several times the cost of a mask that has to try every token."""
 BURST_S = 0.1
 """The extra time that a single mask may take."""
 
 
-class Advance(msgspec.Struct, frozen=True):
+class MaskRequest(msgspec.Struct, frozen=True):
     """Asks for the mask after more `tokens`. Only a request's first message has the `grammar`."""
 
     tokens: Sequence[int]
     grammar: bytes = b""
 
 
-class Masked(msgspec.Struct, frozen=True):
-    """The reply to `Advance`: a bit for each token of the vocabulary, or an error."""
+class MaskReply(msgspec.Struct, frozen=True):
+    """The reply to `MaskRequest`: a bit for each token of the vocabulary, or an error."""
 
     bits: bytes
     error: str
 
 
-def _work(table: LLTokenizer, connection: socket.socket) -> None:
+def _serve_request(table: LLTokenizer, connection: socket.socket) -> None:
     """Compute one request's masks, until its credit of processor time is used up."""
-    frames = FrameSocket(connection, msgspec.msgpack.Decoder(Advance), FRAMES)
-    average_s = MASK_S + ENTRY_S * table.vocab_size
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(MaskRequest), FRAME_LIMITS)
+    average_s = MASK_BUDGET_S + VOCAB_ENTRY_BUDGET_S * table.vocab_size
     burst_s = BURST_S + 4 * average_s
     credit_s = burst_s
     command, _ = frames.receive()
-    set_cpu_time_alarm(BUILD_S + MASK_S * len(command.tokens))
+    set_cpu_time_alarm(BUILD_BUDGET_S + MASK_BUDGET_S * len(command.tokens))
     matcher = LLMatcher(
         table, command.grammar.decode(errors="replace"), log_level=0, limits=PARSER_LIMITS
     )
@@ -67,7 +67,7 @@ def _work(table: LLTokenizer, connection: socket.socket) -> None:
         set_cpu_time_alarm(credit_s)
         began = time.thread_time()
         matcher.consume_tokens(list(tokens))
-        masked = Masked(matcher.compute_bitmask(), get_matcher_error(matcher))
+        masked = MaskReply(matcher.compute_bitmask(), get_matcher_error(matcher))
         # Each mask earns `average_s`, and pays for the time that it took.
         credit_s = min(credit_s + average_s - (time.thread_time() - began), burst_s)
         frames.send(masked)
@@ -77,11 +77,11 @@ def _work(table: LLTokenizer, connection: socket.socket) -> None:
 
 def main(descriptor: int) -> None:
     connection = socket.socket(fileno=descriptor)
-    frames = FrameSocket(connection, msgspec.msgpack.Decoder(Vocabulary), FRAMES)
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(Vocabulary), FRAME_LIMITS)
     table = build_token_table(frames.receive()[0])
     frames.send(None)  # Tells the parent that the server is ready.
     memory.release()
-    serve_forks(connection, partial(_work, table))
+    serve_forks(connection, partial(_serve_request, table))
 
 
 if __name__ == "__main__":

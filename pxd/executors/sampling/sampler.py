@@ -5,10 +5,9 @@ logits never leave the device, and the vocabulary is never sorted. `Sampler.star
 without waiting, and `Sampler.finish` waits for the device once. Only log probabilities, and the
 rare rows that a first attempt leaves undecided, need further waits.
 
-A *row* here is the logits of one position. *Scores* are logits in float32, as masks, penalties and
-temperature change them. A token is sampled as the argmax of the scores plus Gumbel noise. To avoid
-sorting, top-k and top-p first look at a few candidates. If those cannot decide the result, the row
-is *unsettled*, and `finish` samples it again with `wait=True`.
+A token is the argmax of the processed logits (`scores`) plus Gumbel noise. To avoid sorting, top-k
+and top-p first look at only a few candidates. If those cannot decide a row's token, the row is
+flagged, and `finish` retries it in a loop that synchronizes with the device.
 """
 
 import math
@@ -20,9 +19,14 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.protocol import DEFAULT_SCRATCH, SampleResult, TokenWithLogprobs, token_of
+from pxd.executors.protocol import (
+    DEFAULT_SCRATCH_BYTES,
+    SampleResult,
+    TokenWithLogprobs,
+    get_token_id,
+)
 from pxd.executors.sampling.array_ops import Array, ArrayOps
-from pxd.executors.sampling.host_sampling import sample_from_few
+from pxd.executors.sampling.host_sampling import try_sample_on_host
 from pxd.executors.sampling.structured_output import GrammarMasks
 from pxd.executors.worker.step_errors import NotFinite
 from pxd.scheduler.sampling import (
@@ -38,7 +42,7 @@ TIE_MARGIN = 64
 """How many extra candidates a top-k takes. Ties for the last place are common in bfloat16."""
 CPU_BATCH_LOGITS = 1 << 18
 """How many logits a CPU processes at once, so that intermediate results stay in its cache."""
-GPU_CONTENDERS = 4
+GPU_TOP_P_CANDIDATES = 4
 """How many tokens of a whole vocabulary a GPU tests against top-p at once. All of them fail with
 a probability of at most (1 - top_p) ** 4. A CPU tests one."""
 SCRATCH_PER_LOGIT = 64
@@ -69,7 +73,7 @@ class _SampledBatch(NamedTuple):
 
     rows: Sequence[_Row]
     tokens: Array  # ids (rows, 1)
-    unsettled: tuple[Array, ...] = ()  # bool (rows, 1) each; true where a row must be sampled again
+    retry_flags: tuple[Array, ...] = ()  # bool (rows, 1) each; true for rows to resample
 
 
 @dataclass
@@ -79,8 +83,8 @@ class PendingSamples:
     logits: Array
     states: Sequence[SamplingState]
     requests: Sequence[int]
-    peaks: Array  # each row's largest logit, (rows, 1), to detect NaN and infinity
-    known: dict[int, SampleResult] = field(default_factory=dict)
+    max_logits: Array  # each row's largest logit, (rows, 1), to detect NaN and infinity
+    precomputed: dict[int, SampleResult] = field(default_factory=dict)
     """The results of rows that are not sampled: embeddings, scored prompt tokens and errors."""
     greedy: Array | None = None  # each row's argmax, (rows, 1), if any row needs only that
     batches: list[_SampledBatch] = field(default_factory=list)
@@ -88,11 +92,11 @@ class PendingSamples:
     @property
     def arrays(self) -> list[Array]:
         """The arrays that `Sampler.finish` reads, in order. A lazy library may start on them."""
-        arrays = [self.peaks]
+        arrays = [self.max_logits]
         if self.greedy is not None:
             arrays.append(self.greedy)
         for batch in self.batches:
-            arrays += [batch.tokens, *batch.unsettled]
+            arrays += [batch.tokens, *batch.retry_flags]
         return arrays
 
 
@@ -100,12 +104,16 @@ class Sampler:
     """Turns logits into tokens on the last stage of the model in `model_path`."""
 
     def __init__(
-        self, ops: ArrayOps, model_path: Path, vocab_size: int, scratch_bytes: int = DEFAULT_SCRATCH
+        self,
+        ops: ArrayOps,
+        model_path: Path,
+        vocab_size: int,
+        scratch_bytes: int = DEFAULT_SCRATCH_BYTES,
     ) -> None:
         self._ops = ops
         self._vocab_size = vocab_size
         max_logits = CPU_BATCH_LOGITS if ops.on_cpu else scratch_bytes // SCRATCH_PER_LOGIT
-        self._batch_rows = max(max_logits // vocab_size, 1)
+        self._max_batch_rows = max(max_logits // vocab_size, 1)
         self._masks = GrammarMasks(model_path, vocab_size)
 
     def open(self, new_request: NewRequest) -> SamplingState:
@@ -144,15 +152,17 @@ class Sampler:
         grammar, such a row waits for the one before it, so that only accepted tokens advance the
         state. On a CPU, waiting also saves the work of rejected rows.
         """
-        waits = []
+        depends_on_previous = []
         for token, state in zip(draft_tokens, states, strict=True):
             is_costly = self._ops.on_cpu and not state.is_greedy
-            waits.append(token is not None and (state.params.needs_history or is_costly))
+            depends_on_previous.append(
+                token is not None and (state.params.needs_history or is_costly)
+            )
         results: list[SampleResult | None] = [None] * len(states)
-        rows = [row for row in range(len(states)) if not waits[row]]
+        rows = [row for row in range(len(states)) if not depends_on_previous[row]]
         while rows:
             sampled = self.sample(
-                self._take(logits, rows),
+                self._take_rows(logits, rows),
                 [states[row] for row in rows],
                 [positions[row] for row in rows],
                 [requests[row] for row in rows],
@@ -160,8 +170,10 @@ class Sampler:
             for row, result in zip(rows, sampled, strict=True):
                 results[row] = result
             # Go on with each waiting row whose draft token has just been accepted.
-            following = (row + 1 for row in rows if row + 1 < len(states) and waits[row + 1])
-            rows = [row for row in following if draft_tokens[row] == token_of(results[row - 1])]
+            following = (
+                row + 1 for row in rows if row + 1 < len(states) and depends_on_previous[row + 1]
+            )
+            rows = [row for row in following if draft_tokens[row] == get_token_id(results[row - 1])]
         return results
 
     def start(
@@ -181,23 +193,23 @@ class Sampler:
         groups: dict[tuple[bool, bool], list[_Row]] = {}
         for number, (state, position) in enumerate(zip(states, positions, strict=True)):
             try:
-                if state.pool is not None:
-                    pending.known[number] = state.pool.vector()
+                if state.pooler is not None:
+                    pending.precomputed[number] = state.pooler.vector()
                 elif (token := state.prompt_token(position)) is not None:
-                    pending.known[number] = token
+                    pending.precomputed[number] = token
                 elif not state.is_argmax(position):
                     allowed = state.mask.allowed() if state.mask is not None else None
                     group = groups.setdefault((state.is_greedy, state.top_k > 0), [])
                     group.append(_Row(number, state, position, allowed))
             except ConstraintError as error:
-                pending.known[number] = error
+                pending.precomputed[number] = error
         num_grouped = sum(map(len, groups.values()))
-        if len(pending.known) + num_grouped < len(states):
+        if len(pending.precomputed) + num_grouped < len(states):
             # The remaining rows need only the argmax of their raw logits.
             pending.greedy = ops.greedy(logits)
         for group in groups.values():
             pending.batches += [
-                self._sample_batch(logits, rows, wait=False) for rows in self._split_rows(group)
+                self._sample_batch(logits, rows, sync=False) for rows in self._split_rows(group)
             ]
         return pending
 
@@ -220,29 +232,8 @@ class Sampler:
     def finish(self, pending: PendingSamples) -> list[SampleResult]:
         """Wait for the work that `start` queued. The results and errors are those of `sample`."""
         states = pending.states
-        # Each `next(arrays)` below must follow the order of `PendingSamples.arrays`.
-        arrays = iter(self._ops.to_numpy(*pending.arrays))
-        peaks = zip(pending.requests, next(arrays).tolist(), strict=True)
-        broken = {request for request, [peak] in peaks if not math.isfinite(peak)}
-        if broken:
-            raise NotFinite("the logits", tuple(sorted(broken)))
-
-        # Start with the argmax of every row. Sampled and known results then replace theirs.
-        by_row: dict[int, SampleResult] = {}
-        if pending.greedy is not None:
-            by_row.update(enumerate(next(arrays)[:, 0].tolist()))
-        for batch in pending.batches:
-            tokens = next(arrays)[:, 0].copy()
-            flags = [next(arrays) for _ in batch.unsettled]
-            if any(flag.any() for flag in flags):
-                unsettled = np.flatnonzero(np.any(flags, axis=0))
-                rows = [batch.rows[int(index)] for index in unsettled]
-                resampled = self._sample_batch(pending.logits, rows, wait=True)
-                tokens[unsettled] = self._ops.to_numpy(resampled.tokens)[0][:, 0]
-            for row, token in zip(batch.rows, tokens.tolist(), strict=True):
-                by_row[row.number] = token
-                row.state.append(token)
-        by_row |= pending.known
+        by_row = self._read_sampled_tokens(pending)
+        by_row |= pending.precomputed
         results = [by_row[number] for number in range(len(states))]
 
         logprob_rows = []
@@ -253,13 +244,39 @@ class Sampler:
             self._add_logprobs(pending.logits, chunk, results)
         return results
 
+    def _read_sampled_tokens(self, pending: PendingSamples) -> dict[int, SampleResult]:
+        """Copy each row's token to the host, retry flagged rows, and advance their states."""
+        # Each `next(arrays)` below must follow the order of `PendingSamples.arrays`.
+        arrays = iter(self._ops.to_numpy(*pending.arrays))
+        peaks = zip(pending.requests, next(arrays).tolist(), strict=True)
+        non_finite_requests = {request for request, [peak] in peaks if not math.isfinite(peak)}
+        if non_finite_requests:
+            raise NotFinite("the logits", tuple(sorted(non_finite_requests)))
+
+        # Start with the argmax of every row. Rows that were sampled then replace theirs.
+        by_row: dict[int, SampleResult] = {}
+        if pending.greedy is not None:
+            by_row.update(enumerate(next(arrays)[:, 0].tolist()))
+        for batch in pending.batches:
+            tokens = next(arrays)[:, 0].copy()
+            flags = [next(arrays) for _ in batch.retry_flags]
+            if any(flag.any() for flag in flags):
+                flagged = np.flatnonzero(np.any(flags, axis=0))
+                rows = [batch.rows[int(index)] for index in flagged]
+                resampled = self._sample_batch(pending.logits, rows, sync=True)
+                tokens[flagged] = self._ops.to_numpy(resampled.tokens)[0][:, 0]
+            for row, token in zip(batch.rows, tokens.tolist(), strict=True):
+                by_row[row.number] = token
+                row.state.append(token)
+        return by_row
+
     def _split_rows(self, rows: list[RowT]) -> list[list[RowT]]:
-        size = self._batch_rows
+        size = self._max_batch_rows
         return [rows[start : start + size] for start in range(0, len(rows), size)]
 
-    def _sample_batch(self, logits: Array, rows: Sequence[_Row], wait: bool) -> _SampledBatch:
-        """Sample a token for each of `rows`. With `wait`, read the device until all are settled."""
-        scores = self._select(logits, [row.number for row in rows])
+    def _sample_batch(self, logits: Array, rows: Sequence[_Row], sync: bool) -> _SampledBatch:
+        """Sample a token for each of `rows`. With `sync`, read the device until all are settled."""
+        scores = self._take_rows_as_float32(logits, [row.number for row in rows])
         scores = self._apply_penalties(self._apply_masks(scores, rows), rows)
         # `start` has grouped the rows: all or none are greedy, and all or none have top-k.
         if rows[0].state.is_greedy:
@@ -267,12 +284,12 @@ class Sampler:
         # Logits on the host have a shortcut, which gives None where it does not apply.
         if isinstance(scores, np.ndarray):
             tokens = [
-                sample_from_few(scores[index], row.state, row.position)
+                try_sample_on_host(scores[index], row.state, row.position)
                 for index, row in enumerate(rows)
             ]
             if None not in tokens:
                 return _SampledBatch(rows, np.array(tokens).reshape(-1, 1))
-        return self._gumbel_max(scores, rows, wait)
+        return self._sample_gumbel_max(scores, rows, sync)
 
     def _apply_masks(self, scores: Array, rows: Sequence[_Row]) -> Array:
         """Set forbidden and suppressed tokens to -inf in `scores`, float32 ``(rows, vocab)``."""
@@ -318,33 +335,44 @@ class Sampler:
             flat[index] = values - self._concat([state.penalties() for state in states])
         return flat.reshape(scores.shape)
 
-    def _gumbel_max(self, scores: Array, rows: Sequence[_Row], wait: bool) -> _SampledBatch:
+    def _sample_gumbel_max(self, scores: Array, rows: Sequence[_Row], sync: bool) -> _SampledBatch:
         """Sample from `scores`, float32 ``(rows, vocab)``."""
         ops = self._ops
         params = [row.state.params for row in rows]
-        unsettled = []
-        if top_k := rows[0].state.top_k:
-            scores, tokens, more_ties = self._top_k(scores, [row.state.top_k for row in rows], wait)
-            unsettled.append(more_ties)
+        retry_flags = []
+        has_top_k = rows[0].state.top_k > 0
+        if has_top_k:
+            scores, tokens, may_miss_ties = self._apply_top_k(
+                scores, [row.state.top_k for row in rows], sync
+            )
+            retry_flags.append(may_miss_ties)
         else:
             tokens = ops.arange(self._vocab_size).reshape(1, -1)
-        scores = (scores - ops.max(scores)) / self._per_row([p.temperature for p in params])
+        scores = (scores - ops.max(scores)) / self._to_scalar_or_column(
+            [p.temperature for p in params]
+        )
         if any(p.min_p for p in params):
             limits = [math.log(p.min_p) if p.min_p else -math.inf for p in params]
-            scores = ops.where(scores < self._per_row(limits), -math.inf, scores)
+            scores = ops.where(scores < self._to_scalar_or_column(limits), -math.inf, scores)
         keys = [noise_key(row.state.params.seed, row.position) for row in rows]
-        noisy = scores + gumbel_noise(ops, tokens, self._per_row(keys, np.int32))
+        noisy = scores + gumbel_noise(ops, tokens, self._to_scalar_or_column(keys, np.int32))
         if any(p.top_p < 1 for p in params):
-            top_p = self._per_row([p.top_p if p.top_p < 1 else math.inf for p in params])
-            winner, rejected = self._top_p(scores, noisy, tokens if top_k else None, top_p, wait)
-            unsettled.append(rejected)
+            top_p = self._to_scalar_or_column(
+                [p.top_p if p.top_p < 1 else math.inf for p in params]
+            )
+            winner, rejected = self._sample_top_p(
+                scores, noisy, tokens if has_top_k else None, top_p, sync
+            )
+            retry_flags.append(rejected)
         else:
             winner = ops.argmax(noisy)
         return _SampledBatch(
-            rows, ops.gather(tokens, winner) if top_k else winner, tuple(unsettled)
+            rows, ops.gather(tokens, winner) if has_top_k else winner, tuple(retry_flags)
         )
 
-    def _top_k(self, scores: Array, top_k: Sequence[int], wait: bool) -> tuple[Array, Array, Array]:
+    def _apply_top_k(
+        self, scores: Array, top_k: Sequence[int], sync: bool
+    ) -> tuple[Array, Array, Array]:
         """Narrow `scores` ``(rows, vocab)`` to candidates ``(rows, n)``.
 
         Returns their scores, their token ids, and bool ``(rows, 1)``: whether ties for the last
@@ -357,49 +385,49 @@ class Sampler:
             if len(set(top_k)) == 1:
                 kth = values[:, top_k[0] - 1 : top_k[0]]
             else:
-                kth = ops.gather(values, self._column([k - 1 for k in top_k], np.int32))
+                kth = ops.gather(values, self._to_column([k - 1 for k in top_k], np.int32))
             # No tie is missing if all tokens are candidates, and ties at -inf do not matter.
             tie_threshold = math.inf if width >= self._vocab_size else -math.inf
-            more_ties = (values[:, -1:] == kth) & (kth > tie_threshold)
-            if not wait or not ops.to_numpy(more_ties)[0].any():
-                return ops.where(values < kth, -math.inf, values), tokens, more_ties
+            may_miss_ties = (values[:, -1:] == kth) & (kth > tie_threshold)
+            if not sync or not ops.to_numpy(may_miss_ties)[0].any():
+                return ops.where(values < kth, -math.inf, values), tokens, may_miss_ties
             width *= 8  # Try again with more candidates.
 
-    def _top_p(
-        self, scores: Array, noisy: Array, tokens: Array | None, top_p: Array | float, wait: bool
+    def _sample_top_p(
+        self, scores: Array, noisy: Array, tokens: Array | None, top_p: Array | float, sync: bool
     ) -> tuple[Array, Array]:
         """Find the argmax of `noisy` within the nucleus of `scores`, both float32 ``(rows, n)``.
 
         This is rejection sampling as in FlashInfer (https://flashinfer.ai/2025/03/10/sampling.html):
-        the best tokens of `noisy` are contenders, and one is rejected if likelier tokens already
+        the best tokens of `noisy` are candidates, and one is rejected if likelier tokens already
         reach `top_p`. `tokens` are the ids of the columns, if those are not the whole vocabulary.
 
         Returns the columns ``(rows, 1)``, and bool ``(rows, 1)``: whether all were rejected.
         """
         ops = self._ops
         num_rows, width = scores.shape
-        per_vocabulary = 1 if ops.on_cpu else GPU_CONTENDERS
-        # Narrower rows can test more contenders in the same memory.
-        num_contenders = min(width, per_vocabulary * self._vocab_size // width)
+        per_vocabulary = 1 if ops.on_cpu else GPU_TOP_P_CANDIDATES
+        # Narrower rows can test more candidates in the same memory.
+        num_candidates = min(width, per_vocabulary * self._vocab_size // width)
         ids = ops.arange(width).reshape(1, 1, -1) if tokens is None else tokens[:, None]
         weights = ops.exp(scores)
         all_scores = scores[:, None]
         total = ops.sum(weights)
         while True:
-            contenders = (
-                ops.argmax(noisy) if num_contenders == 1 else ops.topk(noisy, num_contenders)[1]
+            candidates = (
+                ops.argmax(noisy) if num_candidates == 1 else ops.topk(noisy, num_candidates)[1]
             )
-            score = ops.gather(scores, contenders)[:, :, None]
-            token = (contenders if tokens is None else ops.gather(tokens, contenders))[:, :, None]
-            # (rows, contenders, n). Of tied tokens, the lower id counts as likelier.
+            score = ops.gather(scores, candidates)[:, :, None]
+            token = (candidates if tokens is None else ops.gather(tokens, candidates))[:, :, None]
+            # (rows, candidates, n). Of tied tokens, the lower id counts as likelier.
             likelier = (all_scores > score) | ((all_scores == score) & (ids < token))
             likelier_mass = ops.sum((weights[:, None] * likelier).reshape(-1, width))
-            share = likelier_mass.reshape(num_rows, num_contenders) / total
+            share = likelier_mass.reshape(num_rows, num_candidates) / total
             outside = (share >= top_p) & (share > 0)  # The likeliest token always stays.
-            accepted = ops.where(outside, -math.inf, ops.gather(noisy, contenders))
+            accepted = ops.where(outside, -math.inf, ops.gather(noisy, candidates))
             rejected = ops.max(accepted) == -math.inf
-            if not wait or not ops.to_numpy(rejected)[0].any():
-                return ops.gather(contenders, ops.argmax(accepted)), rejected
+            if not sync or not ops.to_numpy(rejected)[0].any():
+                return ops.gather(candidates, ops.argmax(accepted)), rejected
             # All that is less likely than a rejected token is outside the nucleus, too. The others
             # compete again with the same noise.
             noisy = ops.where(rejected & ~likelier[:, 0], -math.inf, noisy)
@@ -409,11 +437,11 @@ class Sampler:
     ) -> None:
         """Replace the tokens of `rows` in `results` with `TokenWithLogprobs`."""
         ops = self._ops
-        scores = self._select(logits, [row.number for row in rows])
+        scores = self._take_rows_as_float32(logits, [row.number for row in rows])
         scores = scores - ops.max(scores)
         scores = scores - ops.log(ops.sum(ops.exp(scores)))
         # The first stage refuses a prompt token beyond the vocabulary, but perhaps a step later.
-        chosen = self._column([row.token % self._vocab_size for row in rows], np.int32)
+        chosen = self._to_column([row.token % self._vocab_size for row in rows], np.int32)
         width = min(max(row.num_top for row in rows) + TIE_MARGIN, self._vocab_size)
         chosen_scores, top_scores, top_tokens = ops.to_numpy(
             ops.gather(scores, chosen), *ops.topk(scores, width)
@@ -426,23 +454,25 @@ class Sampler:
             logprob = max(float(chosen_scores[index, 0]), MIN_LOGPROB)
             results[row.number] = TokenWithLogprobs(row.token, Logprobs(logprob, likeliest))
 
-    def _select(self, logits: Array, rows: Sequence[int]) -> Array:
+    def _take_rows_as_float32(self, logits: Array, rows: Sequence[int]) -> Array:
         """Return the ascending `rows` of `logits`, as float32 ``(len(rows), vocab)``."""
-        return self._ops.float32(self._take(logits, rows))
+        return self._ops.float32(self._take_rows(logits, rows))
 
-    def _take(self, logits: Array, rows: Sequence[int]) -> Array:
+    def _take_rows(self, logits: Array, rows: Sequence[int]) -> Array:
         """Return the ascending `rows` of `logits`. Consecutive ones are sliced, without a copy."""
         if rows[-1] - rows[0] == len(rows) - 1:
             return logits[rows[0] : rows[-1] + 1]
         return logits[self._ops.asarray(np.array(rows, np.int32))]
 
-    def _per_row(self, values: Sequence[float], dtype: type = np.float32) -> Array | float:
-        """As `_column`, but a value that all rows share stays a scalar, which needs no copy."""
+    def _to_scalar_or_column(
+        self, values: Sequence[float], dtype: type = np.float32
+    ) -> Array | float:
+        """As `_to_column`, but a value that all rows share stays a scalar, which needs no copy."""
         if len(set(values)) == 1:
             return np.array(values[0], dtype).item()
-        return self._column(values, dtype)
+        return self._to_column(values, dtype)
 
-    def _column(self, values: Sequence[float], dtype: type = np.float32) -> Array:
+    def _to_column(self, values: Sequence[float], dtype: type = np.float32) -> Array:
         """One value per row, as ``(rows, 1)`` on the device."""
         return self._ops.asarray(np.array(values, dtype).reshape(-1, 1))
 

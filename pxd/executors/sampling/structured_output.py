@@ -16,14 +16,14 @@ from numpy.typing import NDArray
 from pxd.chat.grammars import TOO_COMPLEX
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
-from pxd.executors.sampling.mask_worker import FRAMES, Advance, Masked
+from pxd.executors.sampling.mask_worker import FRAME_LIMITS, MaskReply, MaskRequest
 from pxd.process import memory
 from pxd.process.fork_server import ForkServer
 from pxd.process.worker_socket import FrameSocket
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.wire import NewRequest
 
-_decoder = msgspec.msgpack.Decoder(Masked)
+_decoder = msgspec.msgpack.Decoder(MaskReply)
 
 
 class GrammarMasks:
@@ -39,7 +39,7 @@ class GrammarMasks:
         self._server: Future[ForkServer] | None = None
 
     def open(self, new_request: NewRequest) -> "GrammarMask":
-        if self._server is None or _is_gone(self._server):
+        if self._server is None or _has_died(self._server):
             self._server = ThreadPoolExecutor(1).submit(_start_server, self._path)
         return GrammarMask(new_request, self._server, self._vocab_size)
 
@@ -47,17 +47,17 @@ class GrammarMasks:
 def _start_server(path: Path) -> ForkServer:
     vocabulary = ChatTokenizer.load(path).base_vocabulary
     memory.release()
-    return mask_server(vocabulary)
+    return start_mask_server(vocabulary)
 
 
-def _is_gone(server: "Future[ForkServer]") -> bool:
+def _has_died(server: "Future[ForkServer]") -> bool:
     return server.done() and (server.exception() is not None or server.result().has_exited)
 
 
-def mask_server(vocabulary: Vocabulary) -> ForkServer:
+def start_mask_server(vocabulary: Vocabulary) -> ForkServer:
     """Start the server and wait until it is ready. Raises `OSError` and `EOFError`."""
     server = ForkServer("pxd.executors.sampling.mask_worker")
-    frames = FrameSocket(server.connection, msgspec.msgpack.Decoder(type(None)), FRAMES)
+    frames = FrameSocket(server.connection, msgspec.msgpack.Decoder(type(None)), FRAME_LIMITS)
     frames.send(vocabulary)
     frames.receive()
     return server
@@ -75,25 +75,25 @@ class GrammarMask:
         self._tokens = list(new_request.history.output) if new_request.history else []
         self._server = server
         self._num_logits = vocabulary
-        self._worker: FrameSocket[Masked] | None = None
-        self._masked = Masked(b"", "")  # the worker's latest reply
-        self._unread = 0  # replies that have yet to be received
+        self._worker: FrameSocket[MaskReply] | None = None
+        self._last_reply = MaskReply(b"", "")  # the worker's latest reply
+        self._num_pending_replies = 0  # replies that have yet to be received
 
     def allowed(self) -> NDArray[np.bool_]:
         """Return the tokens allowed next, as bool ``(vocab,)``. Raises `ConstraintError`."""
         try:
             worker = self._worker or self._start_worker()
-            while self._unread:
-                self._masked, _ = worker.receive()
-                self._unread -= 1
+            while self._num_pending_replies:
+                self._last_reply, _ = worker.receive()
+                self._num_pending_replies -= 1
         except (EOFError, OSError) as error:
             # A worker ends when its masks take too long. Keep the error for later calls.
-            self._masked = Masked(b"", TOO_COMPLEX)
-            self._unread = 0
+            self._last_reply = MaskReply(b"", TOO_COMPLEX)
+            self._num_pending_replies = 0
             raise GrammarFailed(TOO_COMPLEX) from error
-        if self._masked.error:
-            raise GrammarFailed(self._masked.error)
-        bits = np.frombuffer(self._masked.bits, np.uint8)
+        if self._last_reply.error:
+            raise GrammarFailed(self._last_reply.error)
+        bits = np.frombuffer(self._last_reply.bits, np.uint8)
         # The model may have logits for more tokens than its tokenizer, or for fewer.
         allowed = np.unpackbits(bits, count=self._num_logits, bitorder="little").view(np.bool_)
         if not allowed.any():
@@ -104,19 +104,19 @@ class GrammarMask:
         if self._worker is None:
             self._tokens.append(token)
             return
-        self._unread += 1
+        self._num_pending_replies += 1
         # If the worker has ended, `allowed` will report it.
         with suppress(OSError):
-            self._worker.send(Advance([token]))
+            self._worker.send(MaskRequest([token]))
 
-    def _start_worker(self) -> FrameSocket[Masked]:
+    def _start_worker(self) -> FrameSocket[MaskReply]:
         try:
             connection = self._server.result().fork()
         except Exception as error:
             # The server loads a third-party tokenizer, which may raise anything.
             raise ConstraintError(f"the model's tokenizer cannot be used: {error}") from error
-        self._worker = FrameSocket(connection, _decoder, FRAMES)
-        self._unread = 1
+        self._worker = FrameSocket(connection, _decoder, FRAME_LIMITS)
+        self._num_pending_replies = 1
         weakref.finalize(self, self._worker.close)
-        self._worker.send(Advance(self._tokens, self._grammar))
+        self._worker.send(MaskRequest(self._tokens, self._grammar))
         return self._worker

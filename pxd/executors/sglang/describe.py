@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import torch
 
-from pxd.executors.loading.model_files import context_of, describe_with, open_files
+from pxd.executors.loading.model_files import build_description, find_context_length, open_files
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.sglang.architectures import read_config
 from pxd.executors.sglang.images import accepted_vision
@@ -59,10 +59,10 @@ def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
     # Without `layer_types`, no layer has linear attention.
     kinds = getattr(text, "layer_types", None) or [""] * model_files.layers
     linear_layers = [kind == "linear_attention" for kind in kinds]
-    description = describe_with(
+    description = build_description(
         model_files,
         hidden_size=text.hidden_size,
-        context=model_files.context or context_of(text),
+        context=model_files.context or find_context_length(text),
         kv_bytes_per_token=tuple(
             0 if is_linear else _kv_values(text) * itemsize for is_linear in linear_layers
         ),

@@ -8,7 +8,7 @@ them. `mrope_section` says how many frequencies each of the three gets.
 
 from pathlib import Path
 
-from pxd.executors.loading.model_files import vision_to_run
+from pxd.executors.loading.model_files import find_usable_vision
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.vision_encoder import why_no_vision_encoder
@@ -24,7 +24,7 @@ def accepted_vision(source: Path, model_files: ModelFiles, variant: ModelVariant
     Raises `ModelRefused` if images would not work on SGLang. The model then runs on PyTorch, whose
     release of transformers may be newer.
     """
-    if (vision := vision_to_run(source, variant)) is None:
+    if (vision := find_usable_vision(source, variant)) is None:
         return None
     if not vision.traits.on_sglang:
         raise ModelRefused(f"{vision.architecture} does not accept images on SGLang")

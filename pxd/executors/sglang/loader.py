@@ -16,8 +16,12 @@ from pathlib import Path
 import torch
 
 from pxd.executors.checks.cached_results import has_passed
-from pxd.executors.loading.model_files import read_files, wrap_library_errors
-from pxd.executors.loading.stage_memory import ADVICE, check_fits, stage_bytes
+from pxd.executors.loading.model_files import open_stage_files, wrap_library_errors
+from pxd.executors.loading.stage_memory import (
+    LOW_MEMORY_ADVICE,
+    check_weights_fit,
+    stage_weight_bytes,
+)
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
@@ -46,7 +50,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     """
     progress(0.0)
     source = Path(spec.path)
-    model_files = read_files(spec)
+    model_files = open_stage_files(spec)
     rank = spec.shard.rank if spec.shard else 0
     num_ranks = len(spec.shard.shares) if spec.shard else 1
     config = read_config(source, model_files, spec.variant)
@@ -69,7 +73,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         raise ModelRefused("SGLang cannot keep experts in the host's memory")
     runtime.check_unused()
     device = torch.device(runtime.choose_device())
-    weight_bytes = cdiv(stage_bytes(model_files, spec.start, spec.end), num_ranks)
+    weight_bytes = cdiv(stage_weight_bytes(model_files, spec.start, spec.end), num_ranks)
     with (
         wrap_library_errors(),
         tempfile.TemporaryDirectory(dir=ensure_directory()) as view_directory,
@@ -80,7 +84,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             # Load the encoder before SGLang's pools, which then leave room for it.
             encoder = TorchVisionEncoder(source, model_files, device)
             encoding_bytes = read_vision_cost(source, vision).working_bytes
-        check_fits(weight_bytes, free_memory(device), ADVICE)
+        check_weights_fit(weight_bytes, free_memory(device), LOW_MEMORY_ADVICE)
         check_headers(source, model_files, spec.start, spec.end)
         make_view(source, Path(view_directory), model_files, spec.start, spec.end, config)
         # No reference is needed if an earlier load of this stage has passed the comparison.

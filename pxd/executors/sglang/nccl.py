@@ -22,12 +22,12 @@ import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
 
-from pxd.executors.client.watchdog import MAX_S
+from pxd.executors.client.watchdog import MAX_TIMEOUT_S
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.tensor_parallel.collective import Collective, GroupBroken, Messenger
 from pxd.wire import CollectiveKind, LinkEnd, LinkSpec
 
-TIMEOUT = timedelta(seconds=MAX_S)
+TIMEOUT = timedelta(seconds=MAX_TIMEOUT_S)
 """Only a backstop: the daemon kills a rank much sooner if it waits for a dead one."""
 EXCHANGE_EVERY_S = 0.01
 MAX_MESSAGE = 1 << 20

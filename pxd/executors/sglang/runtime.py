@@ -23,7 +23,7 @@ import torch
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.checks.validate import NUM_BLOCKS
-from pxd.executors.loading.stage_memory import ADVICE, cache_capacity
+from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, cache_capacity
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import CPU_ENGINE, register
@@ -253,7 +253,7 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
         free_bytes -= EXECUTOR_KINDS["sglang"].gpu_overhead
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, spec.context)
     if num_blocks < 1:
-        raise ExecutorError(f"there is no memory for one KV block; {ADVICE}")
+        raise ExecutorError(f"there is no memory for one KV block; {LOW_MEMORY_ADVICE}")
     # One extra block and one extra state are for health checks.
     num_states = max(max_requests + 1, MIN_STATES)
     pools = MemoryPoolConfig(

@@ -29,9 +29,9 @@ import torch
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.checks.cached_results import check_once, has_passed
 from pxd.executors.checks.fast_paths import (
-    forget_fast_paths,
-    is_allowed,
+    is_fast_path_allowed,
     record_fast_path,
+    reset_fast_paths,
     try_fast_path,
 )
 from pxd.executors.checks.validate import Outputs, Span, Validator, check_tolerance
@@ -102,7 +102,7 @@ def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | No
         except WeightsDoNotFit as error:
             log.warning("layers [%d, %d) are not compared: %s", spec.start, end, error)
         finally:
-            forget_fast_paths()  # They are PyTorch's, not this stage's.
+            reset_fast_paths()  # They are PyTorch's, not this stage's.
             memory.release()
     return None
 
@@ -142,7 +142,9 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
         prompts.compare_image_with_tokens()
     progress(0.9)
     with_graphs = partial(_check_graphs, runner, spec, prompts)
-    has_graphs = runtime.has_graphs(runner.sglang) and is_allowed(GRAPHS) and not spec.shard
+    has_graphs = (
+        runtime.has_graphs(runner.sglang) and is_fast_path_allowed(GRAPHS) and not spec.shard
+    )
     if has_graphs and not try_fast_path(GRAPHS, with_graphs):
         runtime.drop_graphs(runner.sglang)
         # A capture that fails may leave CUDA unusable.
@@ -167,7 +169,7 @@ def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Coll
                 prompts.compare_with_transformers(spec.reference)
     if isinstance(collective, NcclCollective) and runtime.has_graphs(runner.sglang):
         # Graphs contain all-reduces, so they are used only if every rank allows them.
-        objection = 0 if is_allowed(GRAPHS) else 1
+        objection = 0 if is_fast_path_allowed(GRAPHS) else 1
         objections = collective.all_reduce(np.array([objection], np.float32))
         if not objections[0]:
             _check_graphs(runner, spec, _WholePrompts(runner, spec, stage_tolerance))
@@ -247,7 +249,7 @@ class _WholePrompts:
         self._validator = Validator(runner, tolerance, LENGTHS)
         has_grid = spec.vision is not None and spec.vision.mrope
         self._image = IMAGE if has_grid else ImageSpan(IMAGE.start, IMAGE.count, IMAGE.digest)
-        self._outputs = self._validator.whole_prompts(self._forward)
+        self._outputs = self._validator.run_whole_prompts(self._forward)
 
     def compare_with_steps(self) -> None:
         self._validator.check_steps(self._outputs, CUTS, self._forward)
@@ -270,7 +272,7 @@ class _WholePrompts:
         tokens[inside] = 0  # Now only the image's embeddings can give the right output.
 
         def forward(batch: ForwardBatch) -> ForwardOutput:
-            images = BatchImages.of(batch.rows, [[self._image]], encoded)
+            images = BatchImages.from_rows(batch.rows, [[self._image]], encoded)
             return self._runner.forward(replace(batch, body=tokens.tobytes(), images=images))
 
         outputs = self._validator.run([[Span(0, 0, len(tokens))]], forward)
@@ -279,9 +281,9 @@ class _WholePrompts:
 
     def _compare(self, message: str, actual: Outputs, expected: Outputs, span: Span) -> None:
         check_tolerance(
-            message, self._validator.error(actual, expected, [span]), self._validator.tolerance
+            message, self._validator.max_error(actual, expected, [span]), self._validator.tolerance
         )
 
     def _forward(self, batch: ForwardBatch) -> ForwardOutput:
         spans = [[self._image] if row.request == 0 else [] for row in batch.rows]
-        return self._runner.forward(replace(batch, images=BatchImages.of(batch.rows, spans)))
+        return self._runner.forward(replace(batch, images=BatchImages.from_rows(batch.rows, spans)))

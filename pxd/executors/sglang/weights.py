@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from pxd.executors.loading.model_files import check_tensors, listed, open_files
+from pxd.executors.loading.model_files import check_tensors, format_names, open_files
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import language_model_name
@@ -69,7 +69,7 @@ def check_written(model: nn.Module) -> None:
     """Raise `ModelRefused` if the checkpoint lacks tensors, whose parameters are still NaN."""
     lacking = [name for name, value in model.named_parameters() if _is_lacking(value)]
     if lacking:
-        raise ModelRefused(f"the checkpoint lacks all or parts of {listed(lacking)}")
+        raise ModelRefused(f"the checkpoint lacks all or parts of {format_names(lacking)}")
 
 
 def _is_lacking(value: torch.Tensor) -> bool:
@@ -99,7 +99,7 @@ def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
         try:
             yield
         except ExecutorError as error:
-            if skipped := listed([*filter(matters, unused_names)]):
+            if skipped := format_names([*filter(matters, unused_names)]):
                 raise ExecutorError(f"{error}; it has {skipped}, which SGLang skips") from error
             raise
     check_tensors(

@@ -13,21 +13,21 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from pxd.executors.client.watchdog import MAX_S
+from pxd.executors.client.watchdog import MAX_TIMEOUT_S
 from pxd.executors.protocol import ExecutorError, StepOutput, StepRejected
 from pxd.executors.tensor_parallel.collective import GroupBroken
 from pxd.executors.tensor_parallel.rank_messages import receive_message
 from pxd.executors.tensor_parallel.shard_engine import RankFailed, ShardEngine
 from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.executors.worker.messages import Command, Following, GroupBroke, JoinGroup
-from pxd.executors.worker.step_errors import code_of
+from pxd.executors.worker.step_errors import classify_step_error
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import MAX_REASON, Buffer, NackCode, Step
 
 log = logging.getLogger("pxd.executors")
 
 HANDSHAKE_S = 20.0
-SILENCE_S = MAX_S
+SILENCE_S = MAX_TIMEOUT_S
 """How long a rank may be silent: a first step may compile. The daemons notice dead ranks sooner."""
 IDLE_POLL_S = 0.5
 """How often rank 0 polls its link between steps. Spinning on it would take its daemon's core."""
@@ -140,7 +140,9 @@ class GroupMembership:
             self._break(str(error), error.code if isinstance(error, RankFailed) else None)
         except Exception as error:
             log.exception("this rank failed")
-            self._break(f"{type(error).__name__}: {error}".removesuffix(": "), code_of(error))
+            self._break(
+                f"{type(error).__name__}: {error}".removesuffix(": "), classify_step_error(error)
+            )
 
     def _break(self, reason: str, own_failure: NackCode | None) -> None:
         """Report and leave. `own_failure` is None if another rank or the link is at fault."""

@@ -107,7 +107,7 @@ class ShardEngine(Engine):
     def follow(self, message: RankMessage, body: Buffer) -> None:
         """On another rank, do what rank 0 has sent. Raises `GroupBroken`."""
         if isinstance(message, Discard) and self._last_step is not None:
-            self._discard(self._loaded(), self._last_step)
+            self._discard_requests(self._require_runner(), self._last_step)
         elif isinstance(message, Step):
             self._last_step = message
             self._expect_images(message)
@@ -134,11 +134,12 @@ class ShardEngine(Engine):
             raise ExecutorError("this engine cannot be a rank of a group")
         return self.runner
 
-    def _open_async(self, _runner: ModelRunner, _sampler: Sampler) -> None:
+    def _create_async_decoder(self, _runner: ModelRunner, _sampler: Sampler) -> None:
         """Leave async decoding off: other ranks could not know the token that rank 0 sampled."""
 
     def _expect_images(self, step: Step) -> None:
-        """Register empty encodings of the step's images; `_batch` gets the values from rank 0."""
+        """Register empty encodings of the step's images; `_build_batch` gets the values from rank
+        0."""
         running = (self._requests.get(row.request) for row in step.rows)
         images = [request.images for request in running if request]
         images += [request.images for request in step.new_requests]
@@ -148,7 +149,7 @@ class ShardEngine(Engine):
             for span in spans
         }
 
-    def _batch(
+    def _build_batch(
         self,
         runner: ModelRunner,
         rows: Sequence[Row],
@@ -157,7 +158,7 @@ class ShardEngine(Engine):
         pooled: Collection[int] = (),
     ) -> ForwardBatch:
         """Build the batch, and broadcast its image embeddings from rank 0."""
-        batch = super()._batch(runner, rows, inputs, body, pooled)
+        batch = super()._build_batch(runner, rows, inputs, body, pooled)
         link = self._link
         if link is None or batch.images is None or batch.images.embeddings is None:
             return batch
@@ -174,17 +175,19 @@ class ShardEngine(Engine):
         images = dataclasses.replace(batch.images, embeddings=embeddings)
         return dataclasses.replace(batch, images=images)
 
-    def _rejection(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
+    def _abort_step(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
         """Convert a step's error as `Engine` does, but let `GroupBroken` propagate."""
         if isinstance(error, GroupBroken):
             raise error
-        return super()._rejection(runner, step, error)
+        return super()._abort_step(runner, step, error)
 
-    def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
+    def _make_step_output(
+        self, runner: ModelRunner, step: Step, output: ForwardOutput
+    ) -> StepOutput:
         """Return the step's output on rank 0, and nothing on the other ranks."""
         if self._link is not None and self._link.rank != 0:
             return ()
-        return super()._result(runner, step, output)
+        return super()._make_step_output(runner, step, output)
 
 
 def _applied_part(step: Step) -> Step:

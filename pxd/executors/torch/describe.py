@@ -10,11 +10,11 @@ import msgspec
 import torch
 
 from pxd.executors.loading.model_files import (
-    context_of,
-    describe_with,
+    build_description,
+    drop_deepstack_splits,
+    find_context_length,
+    find_usable_vision,
     open_files,
-    splits_with_images,
-    vision_to_run,
 )
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.torch.kv_cache import elements_per_token
@@ -45,13 +45,13 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     layers = range(model_files.layers)
     if variant.kv_bits == 8:
         plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
-    vision = vision_to_run(path, variant)
+    vision = find_usable_vision(path, variant)
     # Empty if images work, or if the model runs without them anyway.
     why_no_images = why_no_vision_encoder(path, model_files) if vision else ""
-    description = describe_with(
+    description = build_description(
         model_files,
         hidden_size=plan.hidden_size,
-        context=model_files.context or context_of(config.get_text_config()),
+        context=model_files.context or find_context_length(config.get_text_config()),
         kv_bytes_per_token=tuple(
             elements_per_token(plan.kv_shapes(layer, layer + 1)) * dtype.itemsize
             for layer in layers
@@ -59,7 +59,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         state_bytes=tuple(
             state_bytes(plan.state_layout(layer, layer + 1, dtype)) for layer in layers
         ),
-        splits=splits_with_images(plan.splits, None if why_no_images else vision),
+        splits=drop_deepstack_splits(plan.splits, None if why_no_images else vision),
     )
     sharding = Sharding(refusal=NO_TENSOR_PARALLELISM)
     return msgspec.structs.replace(

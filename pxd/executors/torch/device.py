@@ -3,8 +3,8 @@
 import torch
 
 from pxd import hardware
-from pxd.executors.client.unusable_gpu import is_gpu_required, refuse_cpu
-from pxd.executors.loading.stage_memory import host_memory
+from pxd.executors.client.unusable_gpu import fail_if_gpu_required, is_gpu_required
+from pxd.executors.loading.stage_memory import available_host_memory
 
 
 def choose_device() -> torch.device:
@@ -16,15 +16,15 @@ def choose_device() -> torch.device:
         try:
             torch.cuda.init()  # Unlike `is_available`, it says why.
         except (RuntimeError, AssertionError) as error:
-            refuse_cpu(f"PyTorch found no GPU: {error}")
-        refuse_cpu("PyTorch found no GPU")
+            fail_if_gpu_required(f"PyTorch found no GPU: {error}")
+        fail_if_gpu_required("PyTorch found no GPU")
     return torch.device("cpu")
 
 
 def free_memory(device: torch.device) -> int:
     """Return how many bytes this process could still allocate on the device."""
     if device.type != "cuda":
-        return host_memory()
+        return available_host_memory()
     # PyTorch's allocator can reuse this memory, though the driver counts it as taken.
     cached = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     free, total = torch.cuda.mem_get_info(device)

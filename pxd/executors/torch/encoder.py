@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from transformers import AutoModel, AutoModelForSequenceClassification
 
-from pxd.executors.loading.encoder_files import Floats, is_needed, read_weights
+from pxd.executors.loading.encoder_files import Floats, is_tensor_used, read_weights
 from pxd.executors.loading.model_files import check_tensors
-from pxd.executors.loading.stage_memory import ADVICE, check_fits
+from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, check_weights_fit
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.skeleton import read_config
@@ -53,7 +53,7 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
     path = Path(spec.path)
     device = choose_device()
     limit_memory(device, spec.memory_limit)
-    check_fits(size, free_memory(device), ADVICE)
+    check_weights_fit(size, free_memory(device), LOW_MEMORY_ADVICE)
     config = read_config(path)
     reranks = task_of(path) == "rerank"
     config.update({"return_dict": True, "output_hidden_states": False, "output_attentions": False})
@@ -74,7 +74,9 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
         "transformers",
         model_files,
         misshapen=[name for name, *_ in loading_info["mismatched_keys"]],
-        lacking=[name for name in loading_info["missing_keys"] if is_needed(name, reranks=reranks)],
+        lacking=[
+            name for name in loading_info["missing_keys"] if is_tensor_used(name, reranks=reranks)
+        ],
         unused=loading_info["unexpected_keys"],
     )
     if not reranks and hasattr(model, "pooler"):

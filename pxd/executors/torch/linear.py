@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.loading.device_speed import seconds
+from pxd.executors.loading.device_speed import time_call
 
 MIN_POSITIONS = 8
 """For fewer positions, converting the weights takes longer than it saves."""
@@ -54,8 +54,8 @@ def _float32_is_faster(dtype: torch.dtype) -> bool:
     inputs = torch.ones(4 * MIN_POSITIONS, 1024, dtype=dtype)
     weight = torch.ones(1024, 1024, dtype=dtype)
     # Take the best of three runs each.
-    float32_s = min(seconds(partial(_in_float32, inputs, weight)) for _ in range(3))
-    native_s = min(seconds(partial(F.linear, inputs, weight)) for _ in range(3))
+    float32_s = min(time_call(partial(_in_float32, inputs, weight)) for _ in range(3))
+    native_s = min(time_call(partial(F.linear, inputs, weight)) for _ in range(3))
     return float32_s < native_s
 
 

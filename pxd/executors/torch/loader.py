@@ -25,12 +25,17 @@ from pxd.executors.checks.fast_paths import record_fast_path
 from pxd.executors.loading.model_files import (
     check_cuts,
     check_tensors,
-    read_files,
-    splits_with_images,
-    vision_to_run,
+    drop_deepstack_splits,
+    find_usable_vision,
+    open_stage_files,
     wrap_library_errors,
 )
-from pxd.executors.loading.stage_memory import ADVICE, cache_capacity, check_fits, stage_bytes
+from pxd.executors.loading.stage_memory import (
+    LOW_MEMORY_ADVICE,
+    cache_capacity,
+    check_weights_fit,
+    stage_weight_bytes,
+)
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.describe import NO_TENSOR_PARALLELISM
@@ -66,7 +71,7 @@ def load_runner(
     """Load a stage, and allocate its KV cache. Raises `ExecutorError`."""
     if spec.shard is not None:
         raise ModelRefused(NO_TENSOR_PARALLELISM)
-    model_files = read_files(spec)
+    model_files = open_stage_files(spec)
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)
     with wrap_library_errors():
@@ -85,7 +90,7 @@ def _load_vision(
     Both are None if the stage serves text only.
     """
     directory = Path(spec.path)
-    vision = vision_to_run(directory, spec.variant)
+    vision = find_usable_vision(directory, spec.variant)
     if vision is None:
         return None, None
     if spec.start == 0:
@@ -170,14 +175,14 @@ def load_stage(
     tensors.named = language_model_names(tensors.named, whole_model_names)
     # The dry run's result is reused if this stage was loaded before.
     split_plan = remembered_plan(skeleton, model_files)
-    allowed_boundaries = splits_with_images(split_plan.splits, vision)
+    allowed_boundaries = drop_deepstack_splits(split_plan.splits, vision)
     check_cuts(model_files, allowed_boundaries, start, end)
     if end < split_plan.layers:
         # Without the last layer, there is no `lm_head` to share the embedding with.
         config = copy.deepcopy(config)
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
     stage_model_class: Any = stage_class(model_class(config), split_plan, start, end)
-    needed_bytes = stage_bytes(model_files, start, end)
+    needed_bytes = stage_weight_bytes(model_files, start, end)
     if quantization is not None:
         log.info("quantized weights are dequantized to %s", tensors.dtype)
         # They then take more memory than in the files, so count the parameters instead.
@@ -186,7 +191,7 @@ def load_stage(
                 config, attn_implementation=NAME, dtype=tensors.dtype
             )
         needed_bytes = sum(weight.nbytes for weight in stage_skeleton.parameters())
-    check_fits(needed_bytes, free_memory(device), ADVICE)
+    check_weights_fit(needed_bytes, free_memory(device), LOW_MEMORY_ADVICE)
     # Read tensors on demand, to limit peak memory. By default, transformers reads all of them
     # before it merges any, such as a layer's experts.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"

@@ -6,7 +6,7 @@ import psutil
 import torch
 
 from pxd.cluster.records import Device
-from pxd.executors.loading.device_speed import context_bytes, measure_speed
+from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
 from pxd.executors.torch.device import choose_device, free_memory, is_integrated, wait_for
 from pxd.executors.torch.linear import linear
 from pxd.hardware import device_name, gpu_memory_free, memory_available
@@ -54,7 +54,9 @@ def measure(executor: str = "torch") -> Device:
         tflops = max(tflops, single_tflops)
         bandwidth = max(bandwidth, single_bandwidth)
     # The GPU memory that this process takes without any model.
-    overhead_bytes = 0 if kind == "cpu" else context_bytes(free_before - free_memory(device))
+    overhead_bytes = (
+        0 if kind == "cpu" else estimate_gpu_context_bytes(free_before - free_memory(device))
+    )
     return Device(
         kind=kind,
         name=name[:128],

@@ -22,7 +22,7 @@ import torch
 import torch.nn.functional as F
 from numpy.typing import NDArray
 
-from pxd.executors.protocol import DEFAULT_SCRATCH
+from pxd.executors.protocol import DEFAULT_SCRATCH_BYTES
 from pxd.executors.runner import ForwardBatch, Indices
 from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim, attention, causal
 from pxd.executors.torch.kv_cache import TorchKVCache
@@ -116,7 +116,7 @@ class PagedAttention(TransformersCacheShim):
         self,
         kv_cache: TorchKVCache,
         batch: ForwardBatch,
-        scratch_bytes: int = DEFAULT_SCRATCH,
+        scratch_bytes: int = DEFAULT_SCRATCH_BYTES,
         vision: Vision | None = None,
     ) -> None:
         self.kv_cache = kv_cache

@@ -6,7 +6,7 @@ and offloads them like any KV. A layer dequantizes its KV for each pass.
 
 import torch
 
-from pxd.executors.loading.model_files import KV_GROUP, check_kv_dims
+from pxd.executors.loading.model_files import KV_QUANT_GROUP_SIZE, check_kv_dims
 from pxd.executors.torch.kv_cache import KVShapes
 
 
@@ -22,12 +22,12 @@ def packed_shapes(shapes: KVShapes, dtype: torch.dtype, *, whole_model: bool) ->
             head_dims += [key_dim, value_dim]
     check_kv_dims(head_dims, whole_model=whole_model)
     # In elements of `dtype`: one byte for each of a group's values, plus one element for its scale.
-    packed_group_size = KV_GROUP // dtype.itemsize + 1
+    packed_group_size = KV_QUANT_GROUP_SIZE // dtype.itemsize + 1
     return dict(shapes) | {
         layer_id: (
             heads,
-            key_dim // KV_GROUP * packed_group_size,
-            value_dim // KV_GROUP * packed_group_size,
+            key_dim // KV_QUANT_GROUP_SIZE * packed_group_size,
+            value_dim // KV_QUANT_GROUP_SIZE * packed_group_size,
         )
         for layer_id, (heads, key_dim, value_dim) in shapes.items()
         if layer_id >= 0
@@ -36,7 +36,7 @@ def packed_shapes(shapes: KVShapes, dtype: torch.dtype, *, whole_model: bool) ->
 
 def pack(floats: torch.Tensor) -> torch.Tensor:
     """Quantize ``(..., head_dim)`` to the bits of ``(..., n)``, which has the same dtype."""
-    groups = floats.float().unflatten(-1, (-1, KV_GROUP))
+    groups = floats.float().unflatten(-1, (-1, KV_QUANT_GROUP_SIZE))
     scales = (groups.abs().amax(-1) / 127).to(floats.dtype)
     # A group of zeros has the scale 0, and so gives NaN here.
     integers = (groups / scales[..., None]).nan_to_num_().round_().clamp_(-127, 127)
@@ -47,8 +47,8 @@ def pack(floats: torch.Tensor) -> torch.Tensor:
 def unpack(packed: torch.Tensor) -> torch.Tensor:
     """Undo `pack`: floats ``(..., head_dim)`` of the same dtype."""
     # A row has the integers of all groups, and then one scale for each group.
-    num_groups = packed.shape[-1] // (KV_GROUP // packed.dtype.itemsize + 1)
+    num_groups = packed.shape[-1] // (KV_QUANT_GROUP_SIZE // packed.dtype.itemsize + 1)
     integers = packed[..., :-num_groups].view(torch.int8)
     scales = packed[..., -num_groups:]
-    floats = integers.to(packed.dtype).unflatten(-1, (num_groups, KV_GROUP))
+    floats = integers.to(packed.dtype).unflatten(-1, (num_groups, KV_QUANT_GROUP_SIZE))
     return floats.mul_(scales[..., None]).flatten(-2)

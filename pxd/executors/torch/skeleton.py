@@ -14,7 +14,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 from transformers.initialization import no_init_weights
 from transformers.utils import logging as transformers_logging
 
-from pxd.executors.loading.config_errors import UNREADABLE
+from pxd.executors.loading.config_errors import CONFIG_PARSE_ERRORS
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.split import FEED_FORWARD
@@ -66,7 +66,7 @@ def read_whole_config(path: Path, yarn: Yarn | None = None) -> Any:
         if yarn is not None:
             text.update(yarn.settings(text.rope_parameters))
         _settle_longrope(text)
-    except UNREADABLE as error:
+    except CONFIG_PARSE_ERRORS as error:
         kind = raw.get("model_type")
         raise ExecutorError(
             f"transformers cannot run {kind} models: {_first_line(error)}"

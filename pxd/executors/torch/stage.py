@@ -22,7 +22,7 @@ from torch import nn
 
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.loading.model_files import check_skip
-from pxd.executors.loading.threads import ThreadCount, adapted
+from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.recurrent import mixers_of
 from pxd.executors.torch.split import TorchSplitPlan, find_layers, route
@@ -230,7 +230,7 @@ class TorchStage:
         with (
             torch.inference_mode(),
             attention_backend(backend),
-            adapted(self.threads, torch.set_num_threads),
+            adaptive_threads(self.threads, torch.set_num_threads),
             image_hooks,
         ):
             logits = self.model(**kwargs, past_key_values=backend, use_cache=use_cache).logits

@@ -26,9 +26,9 @@ from pxd.executors.checks.validate import (
     Span,
     Validator,
     check_tolerance,
-    distance,
+    median_relative_error,
 )
-from pxd.executors.protocol import DEFAULT_SCRATCH
+from pxd.executors.protocol import DEFAULT_SCRATCH_BYTES
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.torch.attention import NAME
 from pxd.executors.torch.kv_cache import StatefulTorchKVCache
@@ -77,7 +77,7 @@ class _Reference:
             stage.shapes, NUM_BLOCKS, stage.dtype, stage.device, stage.state_layout, max_requests=1
         )
         tolerance = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
-        return Validator(TorchRunner(stage, kv_cache, DEFAULT_SCRATCH), tolerance)
+        return Validator(TorchRunner(stage, kv_cache, DEFAULT_SCRATCH_BYTES), tolerance)
 
     def _forward_uncached(self, batch: ForwardBatch) -> ForwardOutput:
         device = self._stage.device
@@ -92,7 +92,7 @@ class _Reference:
         stage = self._stage
         validator = self._validator()
         steps = [[chunk] for chunk in CHUNKS]
-        error = validator.error(validator.run(steps), self._outputs, CHUNKS)
+        error = validator.max_error(validator.run(steps), self._outputs, CHUNKS)
         if error <= validator.tolerance:
             return
         # Trained layers can amplify a rounding error tenfold. So compare them one by one, each with
@@ -127,10 +127,15 @@ class _Reference:
 
 
 def _distance(actual: torch.Tensor, expected: torch.Tensor) -> float:
-    """Return the largest `distance` between two float ``(tokens, hidden)`` in any chunk."""
+    """Return the largest `median_relative_error` between two float ``(tokens, hidden)`` in any
+    chunk."""
     ours = actual.flatten(1).float().numpy()
     theirs = expected.flatten(1).float().numpy()
-    return float(np.max([distance(ours[start:end], theirs[start:end]) for _, start, end in CHUNKS]))
+    return float(
+        np.max(
+            [median_relative_error(ours[start:end], theirs[start:end]) for _, start, end in CHUNKS]
+        )
+    )
 
 
 @contextmanager

@@ -23,10 +23,10 @@ from transformers import AutoModelForImageTextToText
 from transformers.initialization import no_init_weights
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.loading.config_errors import UNREADABLE
-from pxd.executors.loading.model_files import check_tensors, listed
-from pxd.executors.loading.stage_memory import ADVICE, check_fits
-from pxd.executors.loading.threads import ThreadCount, adapted
+from pxd.executors.loading.config_errors import CONFIG_PARSE_ERRORS
+from pxd.executors.loading.model_files import check_tensors, format_names
+from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, check_weights_fit
+from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.linear import is_slow, linear
@@ -69,9 +69,9 @@ class TorchVisionEncoder:
             if is_vision_tensor(name)
         }
         if absent := [*filter(is_vision_tensor, model_files.absent)]:
-            raise ModelRefused(f"this node has not fetched {listed(absent)}")
+            raise ModelRefused(f"this node has not fetched {format_names(absent)}")
         needed_bytes = sum(weight.nbytes for weight in skeleton.parameters())
-        check_fits(needed_bytes, free_memory(device), ADVICE)
+        check_weights_fit(needed_bytes, free_memory(device), LOW_MEMORY_ADVICE)
         self.model, loading_info = type(skeleton).from_pretrained(
             None,
             config=config,
@@ -86,7 +86,7 @@ class TorchVisionEncoder:
         check_tensors("transformers", model_files, misshapen=misshapen, lacking=lacking, unused=())
         # Checked here, because `check_tensors` lets all unused vision tensors pass.
         if unused := [name for name in loading_info["unexpected_keys"] if "inv_freq" not in name]:
-            raise ModelRefused(f"transformers' vision encoder does not use {listed(unused)}")
+            raise ModelRefused(f"transformers' vision encoder does not use {format_names(unused)}")
         self.model.requires_grad_(False).eval().to(device)
 
         [self._token_embedding] = (
@@ -191,7 +191,7 @@ def _make_skeleton(config: Any, dtype: torch.dtype) -> Any:
     try:
         with torch.device("meta"), no_init_weights():
             return encoder_class._from_config(config, attn_implementation="sdpa", dtype=dtype)
-    except (*UNREADABLE, ImportError, RuntimeError) as error:
+    except (*CONFIG_PARSE_ERRORS, ImportError, RuntimeError) as error:
         raise ModelRefused(f"transformers cannot build its vision encoder: {error}") from error
 
 
@@ -230,7 +230,7 @@ class _OnCpu(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         if function is F.linear:
-            with adapted(self._threads, torch.set_num_threads):
+            with adaptive_threads(self._threads, torch.set_num_threads):
                 return linear(*args, **kwargs)
         products = F.scaled_dot_product_attention, F.conv2d, F.conv3d
         if function in products and is_slow(args[0], args[0].numel()):

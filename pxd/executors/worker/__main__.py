@@ -21,14 +21,13 @@ import msgspec
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device, FastPath
 from pxd.executors.backends import Backend
-from pxd.executors.checks.cached_results import remembering
-from pxd.executors.checks.fast_paths import fast_paths, leave_out
+from pxd.executors.checks.cached_results import cache_trial_results
+from pxd.executors.checks.fast_paths import disable_fast_paths, fast_paths
 from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.loading.encoder_files import is_encoder
 from pxd.executors.loading.stage_memory import promise_memory
 from pxd.executors.protocol import (
     ExecutorError,
-    Findings,
     GpuUnusable,
     LoadSpec,
     ModelDescription,
@@ -40,6 +39,7 @@ from pxd.executors.protocol import (
     StepRejected,
     TokenWithDrafts,
     TokenWithLogprobs,
+    ValidationResults,
 )
 from pxd.executors.tensor_parallel.membership import GroupMembership
 from pxd.executors.worker.encoder_engine import EncoderEngine
@@ -100,10 +100,10 @@ from pxd.wire import (
 
 log = logging.getLogger("pxd.executors.worker")
 
-REASON_CHARACTERS = 2000
-PROCESS_GROWTH = 32 << 20
+MAX_REASON_CHARACTERS = 2000
+PROCESS_GROWTH_BYTES = 32 << 20
 """The extra memory that a process takes once it serves: mostly library pages that steps touch."""
-OVERHEAD_STEP = 8 << 20
+OVERHEAD_ROUNDING_BYTES = 8 << 20
 """The measured size of a process is rounded up to a multiple of this many bytes."""
 
 _Request = (
@@ -131,7 +131,7 @@ def run_step(
             session=step.session,
             step=step.step,
             code=error.code,
-            reason=error.reason[:REASON_CHARACTERS],
+            reason=error.reason[:MAX_REASON_CHARACTERS],
             requests=error.requests,
         )
         return nack, b""
@@ -165,7 +165,7 @@ def _to_sampled_token(
     return SampledToken(request, position, result)
 
 
-def _try_chat(path: Path) -> ToolSupport:
+def _validate_chat_template(path: Path) -> ToolSupport:
     """Test the model's tokenizer and template. Raises `ExecutorError` if they cannot handle chats.
 
     This runs in the worker because both are untrusted and may take any time.
@@ -200,12 +200,12 @@ class Worker:
     ) -> None:
         self._frames = frames
         self._backend = backend
-        self._other = other
+        self._alternative_backend = other
         self._engine: Engine | EncoderEngine | None = None
-        self._is_confined = False
+        self._is_sandboxed = False
         self._health_check: HealthCheck | None = None
         self._heartbeat: Heartbeat | None = None
-        self._images: ImageThread | None = None
+        self._image_thread: ImageThread | None = None
         self._group: GroupMembership | None = None
 
     def run(self) -> None:
@@ -227,16 +227,9 @@ class Worker:
                 self._encode_image(command, body)
                 del body  # Do not keep the pixels alive until the next command.
             elif isinstance(command, SkipTo):
-                if self._group is not None:
-                    self._group.leave()
-                self._engine_or_new().skip_to(command.layer)
-                if self._health_check is not None:
-                    self._health_check.begin_at(command.layer)
+                self._skip_to(command.layer)
             elif isinstance(command, Check):
-                checked = self._health_check.run() if self._health_check else Checked()
-                self._frames.send(checked)
-                if checked.fault and self._group is not None:
-                    self._group.leave()
+                self._run_health_check()
             else:
                 self._frames.send(self._reply_to(command))
 
@@ -265,50 +258,63 @@ class Worker:
             return nack, b""
         return run_step(self._group or self._engine, step, body)
 
+    def _skip_to(self, layer: int) -> None:
+        if self._group is not None:
+            self._group.leave()
+        self._get_or_create_engine().skip_to(layer)
+        if self._health_check is not None:
+            self._health_check.set_first_layer(layer)
+
+    def _run_health_check(self) -> None:
+        checked = self._health_check.run() if self._health_check else Checked()
+        self._frames.send(checked)
+        if checked.fault and self._group is not None:
+            self._group.leave()
+
     def _encode_image(self, command: EncodeImageInputs, body: Buffer) -> None:
-        if self._images is None:
+        if self._image_thread is None:
             self._frames.send(ImageEncoded(failure="its engine has no vision encoder loaded"))
         else:
-            self._images.submit(command, body)
+            self._image_thread.submit(command, body)
 
     def _reply_to(self, command: _Request) -> WorkerReply:
         try:
             return self._execute(command)
         except ExecutorError as error:
             return Failed(
-                str(error)[:REASON_CHARACTERS],
+                str(error)[:MAX_REASON_CHARACTERS],
                 refused=isinstance(error, ModelRefused),
                 no_gpu=isinstance(error, GpuUnusable),
-                no_memory=_lacks_memory(error),
+                no_memory=_is_memory_error(error),
                 stage_rejected=isinstance(error, StageRejected),
             )
         except Exception as error:
             # Nothing in a model directory may end the process.
             log.exception("%s failed", type(command).__name__)
-            reason = f"{type(error).__name__}: {error}"[:REASON_CHARACTERS]
-            return Failed(reason, no_memory=_lacks_memory(error))
+            reason = f"{type(error).__name__}: {error}"[:MAX_REASON_CHARACTERS]
+            return Failed(reason, no_memory=_is_memory_error(error))
 
     def _execute(self, command: _Request) -> WorkerReply:
         match command:
             case Load(spec):
-                self._confine(spec.path, spec.offload_directory if spec.offload_bytes else "")
+                self._enter_sandbox(spec.path, spec.offload_directory if spec.offload_bytes else "")
                 return Loaded(self._load(spec))
             case Resize(kv_bytes):
                 memory.trim()  # Memory that steps have freed is budgeted as working memory.
-                return Resized(self._engine_or_new().resize(kv_bytes))
+                return Resized(self._get_or_create_engine().resize(kv_bytes))
             case Rebuild(target):
-                engine = self._engine_or_new()
+                engine = self._get_or_create_engine()
                 if isinstance(engine, EncoderEngine):
                     raise ExecutorError("an encoder has no KV cache")
                 with memory.free_large_blocks_eagerly():
                     return Loaded(engine.rebuild(target))
             case ReadMemory():
-                return Memory(self._engine_or_new().memory())
+                return Memory(self._get_or_create_engine().memory())
             case Describe(path, offload_directory, variant, outcomes):
-                self._confine(path, offload_directory)
+                self._enter_sandbox(path, offload_directory)
                 description = self._describe(Path(path), variant, outcomes)
                 memory.release()
-                tools = _try_chat(Path(path))
+                tools = _validate_chat_template(Path(path))
                 memory.release()
                 return Described(msgspec.structs.replace(description, tools=tools))
             case JoinGroup() | LeaveGroup():
@@ -325,12 +331,12 @@ class Worker:
                 return GpuMemory(self._backend.free_gpu_memory())
 
     def _load(self, spec: LoadSpec) -> StageInfo:
-        leave_out(spec.left_out, self._frames.send)
+        disable_fast_paths(spec.left_out, self._frames.send)
         promise_memory(spec.is_memory_promised)
-        with remembering(spec.findings.outcomes) as outcomes:
+        with cache_trial_results(spec.findings.outcomes) as outcomes:
             info = self._load_stage(spec)
         assert self._health_check is not None
-        findings = Findings(self._health_check.baseline, outcomes)
+        findings = ValidationResults(self._health_check.baseline, outcomes)
         return msgspec.structs.replace(info, findings=findings)
 
     def _load_stage(self, spec: LoadSpec) -> StageInfo:
@@ -343,19 +349,19 @@ class Worker:
         if is_first_load and spec.shard is not None:
             self._engine = self._backend.shard_engine(self._frames.send)
             group = GroupMembership(self._engine, self._frames)
-        engine = self._engine_or_new()
+        engine = self._get_or_create_engine()
         if isinstance(engine, EncoderEngine):
             raise ExecutorError("this process already holds a stage; start another process")
         memory.release()
         with memory.free_large_blocks_eagerly():
-            info = engine.load(spec, self._progress)
+            info = engine.load(spec, self._send_progress)
         self._health_check = HealthCheck(engine, spec.start, spec.findings.baseline)
         self._group = group
         if (runner := engine.runner) is not None:
             if runner.config.needs_heartbeat:
                 self._heartbeat = Heartbeat(runner.ops)
             if encode := runner.config.encode_image:
-                self._images = ImageThread(encode, engine.encoded_images, self._frames.send)
+                self._image_thread = ImageThread(encode, engine.encoded_images, self._frames.send)
         if spec.working_bytes:
             tokens, samples = engine.measure_steps(spec.working_bytes - spec.scratch_bytes)
             capabilities = msgspec.structs.replace(
@@ -367,7 +373,7 @@ class Worker:
 
     def _load_encoder(self, spec: LoadSpec) -> StageInfo:
         with memory.free_large_blocks_eagerly():
-            engine = self._backend.encoder_engine(spec, self._progress)
+            engine = self._backend.encoder_engine(spec, self._send_progress)
         self._health_check = HealthCheck(engine, 0, spec.findings.baseline)
         self._engine = engine
         memory.release()
@@ -383,50 +389,55 @@ class Worker:
             return device
         if not EXECUTOR_KINDS[self._backend.kind].needs_process_per_model:
             # A trial that ends the process must not keep the node from starting.
-            leave_out(FastPath(name, "it only measures") for name in FAST_PATHS)
+            disable_fast_paths(FastPath(name, "it only measures") for name in FAST_PATHS)
             engine = self._backend.engine()
             engine.load(LoadSpec(path=str(DEMO_DIRECTORY), start=1, end=2), lambda _: None)
-            _try_chat(DEMO_DIRECTORY)
+            _validate_chat_template(DEMO_DIRECTORY)
         memory.release()
         # Round up, so that the same `--memory` gives the same capacity after each measurement.
-        process_bytes = cdiv(memory.resident_bytes(), OVERHEAD_STEP) * OVERHEAD_STEP
-        overhead = device.overhead + process_bytes + PROCESS_GROWTH
+        process_bytes = (
+            cdiv(memory.resident_bytes(), OVERHEAD_ROUNDING_BYTES) * OVERHEAD_ROUNDING_BYTES
+        )
+        overhead = device.overhead + process_bytes + PROCESS_GROWTH_BYTES
         return msgspec.structs.replace(device, overhead=overhead)
 
-    def _confine(self, model: str, writable: str) -> None:
+    def _enter_sandbox(self, model: str, writable: str) -> None:
         """Sandbox the process, once: it may read `model`, and write `writable` unless empty."""
-        if not self._is_confined:
+        if not self._is_sandboxed:
             confine(
                 model_paths(Path(model)), [Path(writable)] if writable else [], is_executor=True
             )
-            self._is_confined = True
+            self._is_sandboxed = True
 
     def _describe(
-        self, path: Path, variant: ModelVariant, earlier: dict[str, bytes] | None
+        self, path: Path, variant: ModelVariant, cached_outcomes: dict[str, bytes] | None
     ) -> ModelDescription:
-        """Describe a model. `earlier` has cached results of trials; None turns caching off."""
+        """Describe a model. `cached_outcomes` has cached results of trials; None turns caching
+        off."""
         try:
-            if earlier is None:
+            if cached_outcomes is None:
                 return self._backend.describe(path, variant)
-            with remembering(earlier) as outcomes:
+            with cache_trial_results(cached_outcomes) as outcomes:
                 description = self._backend.describe(path, variant)
             return msgspec.structs.replace(description, outcomes=outcomes)
         except ExecutorError as error:
-            if self._other is None or not _can_run(self._other, path, variant):
+            if self._alternative_backend is None or not _can_run(
+                self._alternative_backend, path, variant
+            ):
                 raise
-            advice = f"`pxd start --executor {self._other.kind}` runs it, but slowly"
+            advice = f"`pxd start --executor {self._alternative_backend.kind}` runs it, but slowly"
             raise ExecutorError(f"{error}; {advice}") from error
 
-    def _engine_or_new(self) -> Engine | EncoderEngine:
+    def _get_or_create_engine(self) -> Engine | EncoderEngine:
         if self._engine is None:
             self._engine = self._backend.engine(self._frames.send)
         return self._engine
 
-    def _progress(self, done: float) -> None:
+    def _send_progress(self, done: float) -> None:
         self._frames.send(LoadProgress(min(max(done, 0.0), 1.0)))
 
 
-def _lacks_memory(error: Exception) -> bool:
+def _is_memory_error(error: Exception) -> bool:
     cause = error.__cause__ if isinstance(error.__cause__, Exception) else error
     return isinstance(error, NoMemory) or is_out_of_memory(cause)
 

@@ -1,13 +1,10 @@
 """Starts a request's next decode before its last token is read, as `mlx_lm.generate_step` does.
 
-Otherwise a GPU idles while the token goes to the head, the next step comes back, and the host
-builds its graph. This needs the whole model in one stage. The head is not involved: the stage
+Otherwise a GPU idles while the token goes to the scheduler, the next step comes back, and the host
+builds its graph. This needs the whole model in one stage. The scheduler is not involved: the stage
 predicts that the next step is the same batch, one token further, and runs its forward pass early.
 Sampling waits for the real step, so penalties and grammars work as usual. If anything else comes
 first, the pass is undone. So the output is the same as with synchronous decoding.
-
-The head is the scheduler, in the daemon. A *hit* is an early pass that was used, and a *miss* one
-that was undone.
 """
 
 import os
@@ -21,7 +18,7 @@ from msgspec.structs import replace
 
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.checks.cached_results import check_once
-from pxd.executors.checks.fast_paths import is_allowed, record_fast_path, try_fast_path
+from pxd.executors.checks.fast_paths import is_fast_path_allowed, record_fast_path, try_fast_path
 from pxd.executors.checks.validate import TOLERANCE, Validator
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
 from pxd.executors.sampling.array_ops import Array
@@ -31,12 +28,12 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Row, Step
 
 FAST_PATH: Final = "async-decode"
-SWITCH = "PXD_ASYNC_DECODE"
+FORCE_ENV_VAR = "PXD_ASYNC_DECODE"
 """If this environment variable is "on", a CPU decodes asynchronously too. It is for tests."""
 
-MIN_HITS = 8
-"""An undone pass costs about what this many used ones save. A miss after fewer causes a pause."""
-MAX_PAUSE = 64
+BREAK_EVEN_HITS = 8
+"""One wrong prediction costs about as much time as this many correct ones save."""
+MAX_PAUSE_STEPS = 64
 """The longest pause, in steps. The pause doubles with each early miss."""
 
 Undo = Callable[[], None]
@@ -67,11 +64,32 @@ class _Prediction:
     undo: Undo
 
 
+class _Backoff:
+    """Pauses prediction, for exponentially more steps, while predictions keep failing."""
+
+    def __init__(self) -> None:
+        self.steps_left = 0
+        self._last_pause = 0
+        self._num_hits = 0  # correct predictions since the last wrong one
+
+    def record_hit(self) -> None:
+        self._num_hits += 1
+
+    def record_miss(self) -> None:
+        if self._num_hits < BREAK_EVEN_HITS:
+            self.steps_left = min(2 * self._last_pause + 1, MAX_PAUSE_STEPS)
+        else:
+            self.steps_left = 0
+        self._last_pause = self.steps_left
+        self._num_hits = 0
+
+
 class AsyncDecoder:
     """Runs the forward pass of the predicted next step.
 
-    For each step, the engine calls `expect`, `take` and `start`. It calls `cancel` before it
-    changes the KV cache in any other way. `requests` is the engine's live table of requests.
+    For each step, the engine calls `cancel_if_mispredicted`, `take_output` and `launch_next_step`.
+    It calls `cancel` before it changes the KV cache in any other way. `requests` is the engine's
+    live table of requests.
     """
 
     def __init__(
@@ -81,15 +99,13 @@ class AsyncDecoder:
         self._sampler = sampler
         self._requests = requests
         self._prediction: _Prediction | None = None
-        self._hits = 0  # correct predictions since the last miss
-        self._pause = 0  # steps left without a prediction
-        self._last_pause = 0
+        self._backoff = _Backoff()
 
-    def expect(self, step: Step, body: Buffer) -> None:
+    def cancel_if_mispredicted(self, step: Step, body: Buffer) -> None:
         """Undo the early pass unless it is exactly that of `step`."""
         if not all(row.count == row.num_samples == 1 for row in step.rows) or step.new_requests:
             # A prompt's first token should not wait until the pass after it is queued.
-            self._pause = max(self._pause, 1)
+            self._backoff.steps_left = max(self._backoff.steps_left, 1)
         if (prediction := self._prediction) is None:
             return
         [tokens] = self._runner.ops.to_numpy(prediction.tokens)
@@ -104,13 +120,13 @@ class AsyncDecoder:
         if step != predicted or bytes(body) != tokens.astype("<i4").tobytes():
             self.cancel()
 
-    def take(self) -> ForwardOutput | None:
+    def take_output(self) -> ForwardOutput | None:
         """Return the output of the step's forward pass, if that was started early."""
         prediction = self._prediction
         if prediction is None:
             return None
         self._prediction = None
-        self._hits += 1
+        self._backoff.record_hit()
         return prediction.output
 
     def cancel(self) -> None:
@@ -119,25 +135,20 @@ class AsyncDecoder:
         self._prediction = None
         if prediction is not None:
             prediction.undo()
-            if self._hits < MIN_HITS:
-                self._pause = min(2 * self._last_pause + 1, MAX_PAUSE)
-            else:
-                self._pause = 0
-            self._last_pause = self._pause
-            self._hits = 0
+            self._backoff.record_miss()
 
-    def start(self, step: Step, samples: PendingSamples) -> None:
+    def launch_next_step(self, step: Step, samples: PendingSamples) -> None:
         """Start the pass that is likely to follow `step`, with the tokens that it samples."""
         # Rows that are not sampled, and upcoming draft tokens, make the next step unpredictable.
-        if samples.known or step.mtp_tokens or not self._will_repeat(step.rows):
+        if samples.precomputed or step.mtp_tokens or not self._can_predict_next_step(step.rows):
             return
-        if self._pause:
-            self._pause -= 1
+        if self._backoff.steps_left:
+            self._backoff.steps_left -= 1
             return
         rows = tuple(replace(row, position=row.position + 1) for row in step.rows)
         tables = [self._runner.kv_cache.block_table(row.request) for row in rows]
         tokens = self._sampler.device_tokens(samples).reshape(-1)
-        images = BatchImages.of(rows, [self._requests[row.request].images for row in rows])
+        images = BatchImages.from_rows(rows, [self._requests[row.request].images for row in rows])
         output, undo = self._runner.forward_async(
             ForwardBatch.build(rows, tables, images=images, for_mtp=step.mtp_tokens is not None),
             tokens,
@@ -148,7 +159,7 @@ class AsyncDecoder:
         )
         self._prediction = _Prediction(following, tokens, output, undo)
 
-    def _will_repeat(self, rows: Sequence[Row]) -> bool:
+    def _can_predict_next_step(self, rows: Sequence[Row]) -> bool:
         """Whether all requests decode, and can go on within the memory that they were given."""
         max_requests = self._runner.kv_cache.spec.capabilities.max_requests
         if len(rows) != len(self._requests):
@@ -157,7 +168,7 @@ class AsyncDecoder:
             return False  # Undoing needs a second copy of each request's state.
         for row in rows:
             is_decode = row.count == row.num_samples == 1
-            needs_block = (row.position + 1) % BLOCK_TOKENS == 0  # Only the head can allocate one.
+            needs_block = (row.position + 1) % BLOCK_TOKENS == 0  # Only the scheduler allocates.
             next_length = row.position + 2  # after this row's token and the predicted one
             if not is_decode or needs_block or next_length > self._runner.config.max_model_len:
                 return False
@@ -168,14 +179,14 @@ def open_async_decoder(
     runner: ModelRunner, sampler: Sampler, requests: Mapping[int, RequestState]
 ) -> AsyncDecoder | None:
     """Return an `AsyncDecoder` if it pays for this stage and passes validation, else None."""
-    is_forced = os.environ.get(SWITCH) == "on"
-    is_whole = runner.config.first and runner.config.last
-    if not is_whole or not isinstance(runner, AsyncRunner):
+    is_forced = os.environ.get(FORCE_ENV_VAR) == "on"
+    is_single_stage = runner.config.first and runner.config.last
+    if not is_single_stage or not isinstance(runner, AsyncRunner):
         return None
     if runner.ops.on_cpu and not is_forced:
         return None
 
-    if is_allowed(FAST_PATH) and not runner.kv_cache.spec.capabilities.can_rollback:
+    if is_fast_path_allowed(FAST_PATH) and not runner.kv_cache.spec.capabilities.can_rollback:
         record_fast_path(FAST_PATH, "its caches cannot be rolled back")
         return None
 
@@ -184,7 +195,7 @@ def open_async_decoder(
         max_batch_size = min(2, runner.kv_cache.spec.capabilities.max_requests or 2)
         for size in range(1, max_batch_size + 1):
             with runner.kv_cache.scratch():
-                forward = partial(_forward_after_a_miss, runner)
+                forward = partial(_forward_after_misprediction, runner)
                 check = Validator(runner, TOLERANCE).check_decoding
                 check_once(f"{FAST_PATH} of {size}", partial(check, FAST_PATH, forward, size))
 
@@ -195,7 +206,7 @@ def open_async_decoder(
     return AsyncDecoder(runner, sampler, requests)
 
 
-def _forward_after_a_miss(runner: AsyncRunner, batch: ForwardBatch) -> ForwardOutput:
+def _forward_after_misprediction(runner: AsyncRunner, batch: ForwardBatch) -> ForwardOutput:
     """Decode a batch early, after an early pass with other tokens has been undone."""
     if not batch.positions.all():
         return runner.forward(batch)  # A token at position 0 is never decoded early.

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from pxd.executors.checks.probe import PROBE_TOKENS
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.executors.loading.encoder_files import Floats, describe_encoder, read_dense
-from pxd.executors.loading.model_files import read_files, wrap_library_errors
+from pxd.executors.loading.model_files import open_stage_files, wrap_library_errors
 from pxd.executors.protocol import (
     CacheSize,
     ExecutorError,
@@ -29,8 +29,8 @@ from pxd.executors.protocol import (
     StepOutput,
     StepRejected,
 )
-from pxd.executors.worker.step_checks import check_max_len, check_tokens, requests_of
-from pxd.executors.worker.step_errors import NotFinite, code_of
+from pxd.executors.worker.step_checks import check_max_len, check_tokens, unique_request_ids
+from pxd.executors.worker.step_errors import NotFinite, classify_step_error
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.pooling import Activation, read_embedding
@@ -43,9 +43,9 @@ log = logging.getLogger("pxd.executors")
 
 Integers = NDArray[np.int64]
 
-MIN_ADMITTED = 8192
+MIN_REPORTED_KV_TOKENS = 8192
 """The head admits requests by KV capacity, so an encoder reports at least this many tokens."""
-MAX_PADDING = 0.25
+MAX_PADDING_SHARE = 0.25
 """How much shorter than the longest text of a batch the others may be."""
 
 _ACTIVATIONS: dict[Activation, Callable[[Floats], Floats]] = {
@@ -75,7 +75,7 @@ class _Text(NamedTuple):
     task: EncoderPass
 
 
-def batches(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
+def group_by_length(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
     """Group the indices of texts by similar length, longest first.
 
     With padding, a group of several texts has at most `max_tokens`.
@@ -84,8 +84,8 @@ def batches(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
     for index in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
         # The first text of the current group is its longest.
         longest = lengths[groups[-1][0]] if groups else 0
-        alike = lengths[index] >= (1 - MAX_PADDING) * longest
-        if groups and alike and (len(groups[-1]) + 1) * longest <= max_tokens:
+        has_similar_length = lengths[index] >= (1 - MAX_PADDING_SHARE) * longest
+        if groups and has_similar_length and (len(groups[-1]) + 1) * longest <= max_tokens:
             groups[-1].append(index)
         else:
             groups.append([index])
@@ -98,7 +98,7 @@ class EncoderEngine:
     def __init__(self, load_encoder: LoadEncoder, spec: LoadSpec, progress: Progress) -> None:
         """Load an encoder. Raises `ExecutorError`."""
         path = Path(spec.path)
-        model_files = read_files(spec)
+        model_files = open_stage_files(spec)
         description = describe_encoder(path, model_files, spec.variant)
         if (spec.start, spec.end) != (0, description.layers):
             raise ExecutorError(description.unsupported)
@@ -117,7 +117,7 @@ class EncoderEngine:
             self._model = load_encoder(spec, model_files, size)
         self.info = StageInfo(
             capabilities=Capabilities(
-                kv_tokens=max(2 * round_up_to_blocks(self._context), MIN_ADMITTED)
+                kv_tokens=max(2 * round_up_to_blocks(self._context), MIN_REPORTED_KV_TOKENS)
             )
         )
         progress(1.0)
@@ -125,19 +125,19 @@ class EncoderEngine:
     def step(self, step: Step, body: Buffer) -> StepOutput:
         if not step.rows:
             return ()
-        texts = self._texts_of(step, body)
-        requests = requests_of(step.rows)
+        texts = self._split_into_texts(step, body)
+        requests = unique_request_ids(step.rows)
         try:
-            vectors = self._run(texts)
+            vectors = self._encode(texts)
             if not np.isfinite(vectors).all():
                 raise NotFinite("the results", requests)
         except Exception as error:
             log.exception("step %d failed", step.step)
             reason = f"{type(error).__name__}: {error}"
-            raise StepRejected(code_of(error), reason, requests) from error
+            raise StepRejected(classify_step_error(error), reason, requests) from error
         return tuple(vector.tobytes() for vector in vectors)
 
-    def _texts_of(self, step: Step, body: Buffer) -> list[_Text]:
+    def _split_into_texts(self, step: Step, body: Buffer) -> list[_Text]:
         """Split a step into texts. Steps come from other nodes; bad ones raise `StepRejected`."""
         check_tokens(step, body, self._vocab_size)
         check_max_len({row.request: row.count for row in step.rows}, self._context)
@@ -149,31 +149,35 @@ class EncoderEngine:
             is_whole = row.position == 0 and row.num_samples == 1
             if not isinstance(task, EncoderPass) or not is_whole or len(step.rows) > MAX_VECTORS:
                 reason = "an encoder takes only whole texts, and does not generate"
-                raise StepRejected("bad-step", reason, requests_of(step.rows))
+                raise StepRejected("bad-step", reason, unique_request_ids(step.rows))
             texts.append(_Text(tokens[: row.count], task))
             tokens = tokens[row.count :]
         return texts
 
-    def _run(self, texts: Sequence[_Text]) -> Floats:
+    def _encode(self, texts: Sequence[_Text]) -> Floats:
         """The embeddings or scores, float32 ``(texts, size)``."""
         results: dict[int, Floats] = {}
-        for batch in batches([len(text.tokens) for text in texts], self._batch_tokens):
-            longest = len(texts[batch[0]].tokens)
-            tokens = np.full((len(batch), longest), self._pad_token_id, np.int64)
-            mask = np.zeros_like(tokens)
-            types = np.zeros_like(tokens)
-            for row, index in enumerate(batch):
-                text = texts[index]
-                length = len(text.tokens)
-                tokens[row, :length] = text.tokens
-                mask[row, :length] = 1
-                if text.task.second_segment and self._has_segment_ids:
-                    types[row, text.task.second_segment : length] = 1
+        for batch in group_by_length([len(text.tokens) for text in texts], self._batch_tokens):
+            tokens, mask, types = self._pad_batch([texts[index] for index in batch])
             for index, output in zip(batch, self._model.forward(tokens, mask, types), strict=True):
-                results[index] = self._result(output, texts[index])
+                results[index] = self._postprocess(output, texts[index])
         return np.stack([results[index] for index in range(len(texts))]).astype("<f4")
 
-    def _result(self, output: Floats, text: _Text) -> Floats:
+    def _pad_batch(self, texts: Sequence[_Text]) -> tuple[Integers, Integers, Integers]:
+        """Build the token ids, attention mask and segment ids. The first text is the longest."""
+        longest = len(texts[0].tokens)
+        tokens = np.full((len(texts), longest), self._pad_token_id, np.int64)
+        mask = np.zeros_like(tokens)
+        types = np.zeros_like(tokens)
+        for row, text in enumerate(texts):
+            length = len(text.tokens)
+            tokens[row, :length] = text.tokens
+            mask[row, :length] = 1
+            if text.task.second_segment and self._has_segment_ids:
+                types[row, text.task.second_segment : length] = 1
+        return tokens, mask, types
+
+    def _postprocess(self, output: Floats, text: _Text) -> Floats:
         """Turn a text's model output into its embedding or score, float32 ``(size,)``."""
         if self._embedding.encoder == "rerank":
             name = "Identity" if text.task.raw_score else self._embedding.activation
@@ -189,9 +193,11 @@ class EncoderEngine:
         """Run the health probe. Returns a row for each of `PROBE_TOKENS`, like hidden states."""
         task = EncoderPass(raw_score=True)
         try:
-            vectors = self._run([_Text((token, *PROBE_TOKENS), task) for token in PROBE_TOKENS])
+            vectors = self._encode([_Text((token, *PROBE_TOKENS), task) for token in PROBE_TOKENS])
         except Exception as error:
-            raise StepRejected(code_of(error), f"{type(error).__name__}: {error}") from error
+            raise StepRejected(
+                classify_step_error(error), f"{type(error).__name__}: {error}"
+            ) from error
         if not np.isfinite(vectors).all():
             raise StepRejected("not-finite", "the results are not finite")
         return Tensor("f32", vectors.shape), vectors.tobytes()

@@ -1,20 +1,13 @@
-"""Runs the steps of one stage, on any backend.
+"""Runs the steps of one pipeline stage, on any backend.
 
-The head has scheduled each step. The engine checks it against its own state, updates the KV cache,
-has the `ModelRunner` run it, and returns hidden states or, on the last stage, sampled tokens.
+A step is a batch from the pipeline's scheduler (the head), with a row of tokens for each request.
+Its `body` has the inputs: token ids on the first stage, hidden states on the others. The engine
+validates the step, updates the KV cache, and has the `ModelRunner` run it. It returns hidden states
+or, on the last stage, sampled tokens.
 
-Rejected draft tokens are rolled back when a request's next row starts before its end. KV is simply
-truncated, but recurrent state cannot be. So either the runner keeps the state after each draft
-token (`_kept_drafts`), or the engine returns to an earlier state and runs the accepted tokens again
-(`_replays`).
-
-Terms:
-- The head is the pipeline's scheduler. The MTP (multi-token prediction) head is something else: a
-  layer of the model that makes draft tokens.
-- A step is one batch, and a row is one request's run of tokens in it. The step's `body` has the
-  inputs: token ids on the first stage, hidden states on the others.
-- A session is the life of one scheduler. Requests and cached blocks are valid only within it.
-- A checkpoint is a copy of a request's recurrent state, for the prefix cache.
+A row that starts before its request's end means that draft tokens were rejected, so the engine
+rolls them back. A step with a new session id comes from a new scheduler, so the engine drops all
+requests and cached blocks.
 """
 
 import copy
@@ -27,14 +20,14 @@ from typing import cast
 from msgspec.structs import replace
 
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
-from pxd.executors.checks.fast_paths import fast_paths, forget_fast_paths
-from pxd.executors.checks.probe import probe_step, prompt_step
+from pxd.executors.checks.fast_paths import fast_paths, reset_fast_paths
+from pxd.executors.checks.probe import build_probe_step, build_prompt_step
 from pxd.executors.kv_cache.budget import CacheBudget
 from pxd.executors.kv_cache.host_checkpoints import HostCheckpoints
 from pxd.executors.kv_cache.offload import KVOffloader, open_offloader
 from pxd.executors.kv_cache.offload_files import SlotFiles
-from pxd.executors.kv_cache.offload_thread import Report
-from pxd.executors.kv_cache.state_checkpoints import Replay, StateCheckpoints
+from pxd.executors.kv_cache.offload_thread import OffloadReporter
+from pxd.executors.kv_cache.state_checkpoints import StateCheckpoints
 from pxd.executors.protocol import (
     CacheSize,
     CacheTarget,
@@ -48,29 +41,30 @@ from pxd.executors.protocol import (
     StepSample,
     TokenWithDrafts,
     TokenWithLogprobs,
-    token_of,
+    get_token_id,
 )
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner, StatefulKVCache
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.async_decode import AsyncDecoder, open_async_decoder
+from pxd.executors.worker.draft_rollback import DraftRollback, Replay
 from pxd.executors.worker.mtp import MtpDrafter
 from pxd.executors.worker.request_state import RequestState
 from pxd.executors.worker.step_checks import (
     check_copies,
     check_draft_tokens,
     check_finite,
-    check_hidden,
+    check_hidden_states,
     check_images,
     check_max_len,
-    check_output,
+    check_output_size,
     check_rows,
     check_tokens,
-    draft_tokens_before,
-    requests_of,
+    list_preceding_draft_tokens,
     sample_positions,
+    unique_request_ids,
 )
-from pxd.executors.worker.step_errors import code_of
-from pxd.executors.worker.step_size import max_step_samples, max_step_tokens
+from pxd.executors.worker.step_errors import classify_step_error
+from pxd.executors.worker.step_size import max_step_samples, profile_max_step_tokens
 from pxd.scheduler.blocks import blocks_for
 from pxd.units import format_layer_range
 from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
@@ -80,9 +74,6 @@ log = logging.getLogger("pxd.executors")
 LoadRunner = Callable[[LoadSpec, Progress], ModelRunner]
 """Loads a stage. Raises `ExecutorError` with a reason that a person can act on."""
 
-_NO_SESSION = -1
-"""No step has this session, so the next one starts a new session and clears the KV cache."""
-
 
 def _input_format(runner: ModelRunner) -> tuple[DType, int]:
     """The dtype of a stage's inputs, and their width unless they are token ids."""
@@ -90,40 +81,49 @@ def _input_format(runner: ModelRunner) -> tuple[DType, int]:
     return ("i32", 0) if runner.config.first else (dtype, runner.input_width(dtype))
 
 
+def _count_accepted(draft_tokens: Sequence[int], samples: Sequence[StepSample]) -> int:
+    """Count the leading draft tokens that equal what the model has sampled in their place."""
+    num_accepted = 0
+    for draft_token, sample in zip(draft_tokens, samples, strict=False):
+        if draft_token != get_token_id(sample):
+            break
+        num_accepted += 1
+    return num_accepted
+
+
 class Engine:
     """Runs one stage inside the worker process. Not thread-safe: one thread calls everything."""
 
-    def __init__(self, load_runner: LoadRunner, report: Report = lambda _: None) -> None:
+    def __init__(self, load_runner: LoadRunner, report: OffloadReporter = lambda _: None) -> None:
         """`report` is called from another thread, whenever offloaded blocks have been copied."""
         self._load_runner = load_runner
         self._report = report
         self.runner: ModelRunner | None = None
         self._requests: dict[int, RequestState] = {}
-        self._replays: dict[int, Replay] = {}
-        self._kept_drafts: dict[int, Replay] = {}  # see `_settle_drafts`
+        self._draft_rollback = DraftRollback()
         self.encoded_images: dict[bytes, ImageEmbeddings] = {}
         """Encodings by `ImageSpan.digest`. `ImageThread` adds and evicts them as the head says."""
         self._offloader: KVOffloader | None = None
-        self._async: AsyncDecoder | None = None
+        self._async_decoder: AsyncDecoder | None = None
         self._mtp: MtpDrafter | None = None
-        self._session = _NO_SESSION
+        self._session: int | None = None  # if None, the next step clears the KV cache
         self._cache_limits: CacheLimits | None = None
         self._cache_generation = 0
-        self._lost_session = _NO_SESSION  # whose KV the last `rebuild` has discarded
+        self._invalidated_session: int | None = None  # whose KV the last `rebuild` has discarded
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
         if self.runner is not None:
             raise ExecutorError("this process already holds a stage; start another process")
-        forget_fast_paths()  # An earlier load may have failed.
+        reset_fast_paths()  # An earlier load may have failed.
         runner = self._load_runner(spec, progress)
         self.runner = runner
-        self._layers = f"layers {format_layer_range(spec.start, spec.end)}"
+        self._layers_label = f"layers {format_layer_range(spec.start, spec.end)}"
         self._sampler = Sampler(
             runner.ops, Path(spec.path), runner.config.vocab_size, spec.scratch_bytes
         )
-        self._checkpoints = self._open_checkpoints(runner)
-        self._async = self._open_async(runner, self._sampler)
+        self._checkpoints = self._create_checkpoint_store(runner)
+        self._async_decoder = self._create_async_decoder(runner, self._sampler)
         if runner.config.mtp_head is not None:
             self._mtp = MtpDrafter(runner.config.mtp_head, self._sampler)
         if spec.offload_bytes:
@@ -131,14 +131,14 @@ class Engine:
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
             )
         self._budget = CacheBudget(runner.kv_cache, spec.kv_bytes, spec.min_working_bytes)
-        return self._info(runner, spec.kv_bytes)
+        return self._build_stage_info(runner, spec.kv_bytes)
 
-    def _open_checkpoints(self, runner: ModelRunner) -> StateCheckpoints:
+    def _create_checkpoint_store(self, runner: ModelRunner) -> StateCheckpoints:
         if runner.kv_cache.spec.capabilities.host_checkpoints:
             return HostCheckpoints(runner.kv_cache, self._requests)
         return StateCheckpoints(runner.kv_cache, self._requests)
 
-    def _info(self, runner: ModelRunner, kv_bytes: int) -> StageInfo:
+    def _build_stage_info(self, runner: ModelRunner, kv_bytes: int) -> StageInfo:
         cache = runner.kv_cache.spec
         files = self.offload_files
         capabilities = replace(
@@ -157,7 +157,7 @@ class Engine:
             fast_paths=fast_paths(),
         )
 
-    def _open_async(self, runner: ModelRunner, sampler: Sampler) -> AsyncDecoder | None:
+    def _create_async_decoder(self, runner: ModelRunner, sampler: Sampler) -> AsyncDecoder | None:
         return open_async_decoder(runner, sampler, self._requests)
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
@@ -171,10 +171,10 @@ class Engine:
 
     def admit(self, step: Step, body: Buffer) -> None:
         """Apply a step's session, releases, limits and moves, and check it. `run` follows."""
-        runner = self._loaded()
-        if self._async is not None:
-            self._async.expect(step, body)
-        if step.session == self._lost_session:
+        runner = self._require_runner()
+        if self._async_decoder is not None:
+            self._async_decoder.cancel_if_mispredicted(step, body)
+        if step.session == self._invalidated_session:
             raise StepRejected("session-closed", "its KV cache was rebuilt with another size")
         if step.session != self._session:
             self._start_session(runner, step)
@@ -183,12 +183,12 @@ class Engine:
         if self._offloader is not None:
             self._offloader.finish_loads()
         if step.moves:
-            self._move(runner, dict(step.moves))
-        self._check(runner, step, body)
+            self._move_blocks(runner, dict(step.moves))
+        self._validate_step(runner, step, body)
 
     def run(self, step: Step, body: Buffer) -> StepOutput:
         """Compute a step that `admit` has accepted. Raises `StepRejected`."""
-        runner = self._loaded()
+        runner = self._require_runner()
         try:
             self._update_cache(runner, step)
             if not step.rows:
@@ -196,21 +196,20 @@ class Engine:
                 return () if runner.config.last else (Tensor("i32", (0,)), b"")
             return self._execute(runner, step, body)
         except Exception as error:
-            raise self._rejection(runner, step, error) from error
+            raise self._abort_step(runner, step, error) from error
 
-    def _rejection(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
+    def _abort_step(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
         """Drop the requests of a failed step, and return the exception that reports it."""
-        lost = self._discard(runner, step)
+        lost = self._discard_requests(runner, step)
         log.error("step %d failed", step.step, exc_info=error)
-        reason = f"{self._layers}: {type(error).__name__}: {error}".removesuffix(": ")
-        return StepRejected(code_of(error), reason, lost)
+        reason = f"{self._layers_label}: {type(error).__name__}: {error}".removesuffix(": ")
+        return StepRejected(classify_step_error(error), reason, lost)
 
     def release(self, requests: Collection[int]) -> None:
         """Free requests; unknown ones are ignored."""
         for request in requests:
             self._requests.pop(request, None)
-            self._replays.pop(request, None)
-            self._kept_drafts.pop(request, None)
+            self._draft_rollback.remove(request)
         if requests and self.runner is not None:
             self._cancel_async()
             self.runner.kv_cache.free(requests)
@@ -224,7 +223,7 @@ class Engine:
         if self.runner is None:
             raise ExecutorError("no layers are loaded")
         self._cancel_async()
-        self._settle_drafts(self.runner)
+        self._draft_rollback.flush_backend_states(self.runner.kv_cache)
         cache = self.runner.kv_cache
         old_num_blocks = cache.spec.num_blocks
         size = self._budget.resize(kv_bytes, self._cache_limits)
@@ -249,17 +248,17 @@ class Engine:
         if runner is None or runner.config.rebuild_cache is None:
             raise ExecutorError("there is no KV cache to rebuild")
         # Session 0 belongs to no head: it ends the last one, and runs health checks.
-        if self._session > 0:
-            self._lost_session = self._session
+        if self._session is not None and self._session > 0:
+            self._invalidated_session = self._session
         self._end_session(runner)
         self.runner = None  # If this fails, no step may reach the cache that it has freed.
         runner.config.rebuild_cache(target)
         self.runner = runner
         self._cache_generation += 1
-        self._checkpoints = self._open_checkpoints(runner)
+        self._checkpoints = self._create_checkpoint_store(runner)
         if self._offloader is not None:
             self._offloader.attach(runner.kv_cache, self._checkpoints)
-        return self._info(runner, target.kv_bytes)
+        return self._build_stage_info(runner, target.kv_bytes)
 
     def skip_to(self, layer: int) -> None:
         """Run only layers [layer, end) in later steps, and forget all requests.
@@ -271,7 +270,7 @@ class Engine:
         if self.runner is None:
             raise ExecutorError("no layers are loaded")
         self.runner.skip_to(layer)
-        self._session = _NO_SESSION
+        self._session = None
 
     def memory(self) -> MemoryReport:
         if self.runner is None:
@@ -284,27 +283,27 @@ class Engine:
         )
 
     def probe(self) -> StepOutput:
-        """Run `probe_step` like any other step, but isolated from all requests and their KV.
+        """Run `build_probe_step` like any other step, but isolated from all requests and their KV.
         Raises `StepRejected`."""
-        runner = self._loaded()
+        runner = self._require_runner()
         # A shallow copy shares the runner, but gets its own tables of requests below.
         isolated = copy.copy(self)
-        self._settle_drafts(runner)
+        self._draft_rollback.flush_backend_states(runner.kv_cache)
         isolated._requests = {}
         isolated._offloader = None
-        isolated._replays = {}
-        isolated._async = None
+        isolated._draft_rollback = DraftRollback()
+        isolated._async_decoder = None
         isolated._checkpoints = StateCheckpoints(runner.kv_cache, isolated._requests)
         with runner.kv_cache.scratch() as block, runner.deterministic():
             dtype, width = _input_format(runner)
-            return isolated.step(*probe_step(dtype, width, block))
+            return isolated.step(*build_probe_step(dtype, width, block))
 
     def measure_steps(self, budget: int) -> tuple[int, int]:
         """Return the `Capabilities.step_tokens` and `step_samples` that fit in `budget` bytes.
 
         Call this before the first step, since it clears the KV cache. Raises `StepRejected`.
         """
-        runner = self._loaded()
+        runner = self._require_runner()
         # A shallow copy, so that trials neither offload nor change this engine's session.
         trial = copy.copy(self)
         trial._offloader = None
@@ -312,17 +311,17 @@ class Engine:
 
         def prefill(count: int) -> None:
             tokens = [token % config.vocab_size for token in range(count)]
-            trial._session = _NO_SESSION
+            trial._session = None
             try:
                 dtype, width = _input_format(runner)
-                trial.step(*prompt_step(tokens, dtype, width, range(blocks_for(count))))
+                trial.step(*build_prompt_step(tokens, dtype, width, range(blocks_for(count))))
             except StepRejected as error:
                 if error.code != "not-finite":  # which random inputs may cause
                     raise
 
         samples = max_step_samples(config.vocab_size, budget) if config.last else 0
         try:
-            return max_step_tokens(runner, budget, prefill), samples
+            return profile_max_step_tokens(runner, budget, prefill), samples
         finally:
             self._requests.clear()
             runner.kv_cache.clear()
@@ -331,23 +330,22 @@ class Engine:
     def offload_files(self) -> SlotFiles | None:
         return self._offloader.files if self._offloader is not None else None
 
-    def _loaded(self) -> ModelRunner:
+    def _require_runner(self) -> ModelRunner:
         if self.runner is None:
             raise StepRejected("not-ready", "no layers are loaded")
         return self.runner
 
     def _cancel_async(self) -> None:
-        if self._async is not None:
-            self._async.cancel()
+        if self._async_decoder is not None:
+            self._async_decoder.cancel()
 
     def _end_session(self, runner: ModelRunner) -> None:
-        self._session = _NO_SESSION
+        self._session = None
         self._requests.clear()
-        self._replays.clear()
-        self._kept_drafts.clear()
+        self._draft_rollback.clear()
         self._checkpoints.clear()
         if self._mtp is not None:
-            self._mtp.forget()
+            self._mtp.reset()
         runner.kv_cache.clear()
 
     def _start_session(self, runner: ModelRunner, step: Step) -> None:
@@ -356,7 +354,7 @@ class Engine:
             self._offloader.report_contents(step)
         self._session = step.session
 
-    def _move(self, runner: ModelRunner, moves: dict[int, int]) -> None:
+    def _move_blocks(self, runner: ModelRunner, moves: dict[int, int]) -> None:
         """Move KV blocks. Raises `StepRejected`, after which the head must begin a new session."""
         targets = set(moves.values())
         if len(targets) < len(moves) or max(targets) >= runner.kv_cache.spec.num_blocks:
@@ -365,11 +363,13 @@ class Engine:
             runner.kv_cache.move(moves)
         except Exception as error:
             log.exception("blocks could not be moved")
-            self._session = _NO_SESSION
-            raise StepRejected(code_of(error), f"{self._layers}: {error}") from error
+            self._session = None
+            raise StepRejected(
+                classify_step_error(error), f"{self._layers_label}: {error}"
+            ) from error
         self._checkpoints.move(moves)
 
-    def _check(self, runner: ModelRunner, step: Step, body: Buffer) -> None:
+    def _validate_step(self, runner: ModelRunner, step: Step, body: Buffer) -> None:
         """Check that a step, which may come from another node, can run. Raises `StepRejected`."""
         config = runner.config
         cache = runner.kv_cache
@@ -386,77 +386,50 @@ class Engine:
             check_tokens(step, body, config.vocab_size)
         else:
             dtype = step.tensor.dtype
-            check_hidden(step, 0 if dtype == "i32" else runner.input_width(dtype))
+            check_hidden_states(step, 0 if dtype == "i32" else runner.input_width(dtype))
         if not config.last:
-            check_output(step, config.hidden_bytes)
+            check_output_size(step, config.hidden_bytes)
 
     def _update_cache(self, runner: ModelRunner, step: Step) -> None:
         """Offload blocks before they are reused, open new requests, restore their state, and roll
         back rejected draft tokens."""
-        self._settle_drafts(runner, step.rows)
+        self._draft_rollback.flush_backend_states(runner.kv_cache, step.rows)
         if self._offloader is not None and step.store is not None:
             self._offloader.store(step, step.store)
         runner.kv_cache.open(step)
         for new_request in step.new_requests:
             sampling = self._sampler.open(new_request) if runner.config.last else None
-            self._requests[new_request.request] = RequestState.of(new_request, sampling)
+            self._requests[new_request.request] = RequestState.from_new_request(
+                new_request, sampling
+            )
         self._checkpoints.open(step)
         if self._offloader is not None and step.load is not None:
             self._offloader.load(step, step.load)
         for row in step.rows:
-            replay = self._replays.pop(row.request, None)
-            # Without a snapshot, `_settle_drafts` has already rolled back all its draft tokens.
-            is_behind = replay is not None and replay.snapshot is None
-            if is_behind or row.position < self._requests[row.request].seq_len:
+            replay = self._draft_rollback.replays.pop(row.request, None)
+            # Without a snapshot, `flush_backend_states` has undone even the accepted tokens.
+            must_replay = replay is not None and replay.snapshot is None
+            if must_replay or row.position < self._requests[row.request].seq_len:
                 self._roll_back(runner, row.request, row.position, replay)
                 self._requests[row.request].seq_len = row.position
-
-    def _settle_drafts(self, runner: ModelRunner, rows: Sequence[Row] = ()) -> None:
-        """Roll back the requests whose draft states the runner keeps, before it loses them.
-
-        Those states last only until the runner's next operation. A request with one of `rows` goes
-        back to that row's start. Any other goes back to before its drafts, to be replayed later.
-        """
-        # Reversed, so that a request's first row wins.
-        starts = {row.request: row.position for row in reversed(rows)}
-        while self._kept_drafts:
-            request, replay = self._kept_drafts.popitem()
-            runner.kv_cache.truncate(request, starts.get(request, replay.position))
-            if request not in starts:
-                self._replays[request] = replay
 
     def _roll_back(
         self, runner: ModelRunner, request: int, length: int, replay: Replay | None
     ) -> None:
         """Shorten a request to `length` tokens, and recompute its state with `replay`, if any."""
         cache = cast(StatefulKVCache, runner.kv_cache)
-        cache.truncate(request, replay.position if replay else length)
-        if replay is not None and replay.snapshot is not None:
+        if replay is None:
+            cache.truncate(request, length)
+            return
+        cache.truncate(request, replay.position)
+        if replay.snapshot is not None:
             cache.restore(request, replay.snapshot)
-        if replay is not None and length > replay.position:
-            row, inputs, body = replay.up_to(request, length)
-            runner.forward(self._batch(runner, [row], inputs, body))
+        if length > replay.position:
+            row, inputs, body = replay.build_inputs(request, length)
+            runner.forward(self._build_batch(runner, [row], inputs, body))
             cache.commit(request, replay.position, length)
 
-    def _prepare_replays(self, runner: ModelRunner, step: Step, batch: ForwardBatch) -> None:
-        """Save what is needed to roll back the state of the rows that have draft tokens."""
-        num_drafts = {}
-        for row in step.rows:
-            if count := row.num_draft_tokens(self._requests[row.request].num_scored):
-                num_drafts[row.request] = count
-        if not num_drafts:
-            return
-        keep_states = runner.config.keep_draft_states
-        are_kept = keep_states is not None and keep_states(batch, max(num_drafts.values()))
-        for request, count in num_drafts.items():
-            if are_kept:
-                replay = Replay.of(step, batch.body, request, None)
-                self._kept_drafts[request] = replay.last(count)
-            else:
-                snapshot = cast(StatefulKVCache, runner.kv_cache).snapshot(request)
-                self._replays[request] = Replay.of(step, batch.body, request, snapshot)
-
-    def _batch(
+    def _build_batch(
         self,
         runner: ModelRunner,
         rows: Sequence[Row],
@@ -466,19 +439,23 @@ class Engine:
     ) -> ForwardBatch:
         tables = [runner.kv_cache.block_table(row.request) for row in rows]
         spans = [self._requests[row.request].images for row in rows]
-        images = BatchImages.of(rows, spans, self.encoded_images if runner.config.first else None)
+        images = BatchImages.from_rows(
+            rows, spans, self.encoded_images if runner.config.first else None
+        )
         return ForwardBatch.build(rows, tables, inputs, body, pooled, images)
 
     def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
         """Run the forward pass, record the requests' new lengths, and save checkpoints."""
         cache = runner.kv_cache
         pooled = {row.request for row in step.rows if self._requests[row.request].is_pooled}
-        forward_batch = self._batch(runner, step.rows, step.tensor, body, pooled)
+        forward_batch = self._build_batch(runner, step.rows, step.tensor, body, pooled)
         if self._mtp is not None and step.mtp_tokens is not None:
             forward_batch = dataclasses.replace(forward_batch, for_mtp=True)
         if cache.spec.state_bytes:
-            self._prepare_replays(runner, step, forward_batch)
-        early_output = self._async.take() if self._async is not None else None
+            self._draft_rollback.prepare(runner, step, forward_batch, self._requests)
+        early_output = (
+            self._async_decoder.take_output() if self._async_decoder is not None else None
+        )
         output = early_output or runner.forward(forward_batch)
         for row in step.rows:
             request = self._requests[row.request]
@@ -487,9 +464,11 @@ class Engine:
             request.num_draft_tokens = row.num_draft_tokens(request.num_scored)
             cache.commit(row.request, row.position, request.seq_len)
         self._checkpoints.save(step)
-        return self._result(runner, step, output)
+        return self._make_step_output(runner, step, output)
 
-    def _result(self, runner: ModelRunner, step: Step, output: ForwardOutput) -> StepOutput:
+    def _make_step_output(
+        self, runner: ModelRunner, step: Step, output: ForwardOutput
+    ) -> StepOutput:
         if runner.config.last:
             results = self._sample(step, output)
             if self._mtp is not None and step.mtp_tokens is not None:
@@ -507,9 +486,9 @@ class Engine:
             if state is not None:
                 states[row.request] = state
         for index, row in enumerate(step.rows):
-            pool = states[row.request].pool
-            if pool is not None and index in output.normed:
-                pool.add(output.normed[index], row.position)
+            pooler = states[row.request].pooler
+            if pooler is not None and index in output.normed:
+                pooler.add(output.normed[index], row.position)
         samples = sample_positions(step.rows)
         if not samples:
             return []
@@ -517,11 +496,11 @@ class Engine:
         positions = [position for _, position in samples]
         sampling = [states[request] for request in requests]
         if step.token_ids and any(row.num_samples > 1 for row in step.rows):
-            drafts = draft_tokens_before(step, self._requests)
+            drafts = list_preceding_draft_tokens(step, self._requests)
             return [*self._sampler.verify(output.values, sampling, positions, requests, drafts)]
         pending = self._sampler.start(output.values, sampling, positions, requests)
-        if self._async is not None:
-            self._async.start(step, pending)
+        if self._async_decoder is not None:
+            self._async_decoder.launch_next_step(step, pending)
         return [*self._sampler.finish(pending)]
 
     def _run_mtp(
@@ -538,11 +517,7 @@ class Engine:
         if output.mtp_hidden is None or request.sampling is None:
             return
         num_known = row.count - request.num_draft_tokens
-        num_accepted = 0
-        for draft_token, sample in zip(step.token_ids[num_known:], results, strict=False):
-            if draft_token != token_of(sample):
-                break
-            num_accepted += 1
+        num_accepted = _count_accepted(step.token_ids[num_known:], results)
         try:
             [hidden] = runner.ops.to_numpy(runner.ops.float32(output.mtp_hidden))
             # The ids come from another node, and one out of range would read out of bounds.
@@ -558,14 +533,13 @@ class Engine:
             log.exception("the MTP head failed and is now disabled")
             self._mtp = None
 
-    def _discard(self, runner: ModelRunner, step: Step) -> tuple[int, ...]:
+    def _discard_requests(self, runner: ModelRunner, step: Step) -> tuple[int, ...]:
         """Drop the requests of a failed step, whose KV is now unknown. Returns all lost ones."""
         self._cancel_async()
         new = (new_request.request for new_request in step.new_requests)
-        involved = tuple(dict.fromkeys((*requests_of(step.rows), *new)))
+        involved = tuple(dict.fromkeys((*unique_request_ids(step.rows), *new)))
         lost = (*involved, *runner.kv_cache.discard(involved))
         for request in lost:
             self._requests.pop(request, None)
-            self._replays.pop(request, None)
-            self._kept_drafts.pop(request, None)
+            self._draft_rollback.remove(request)
         return lost

@@ -48,9 +48,9 @@ class ImageThread:
         """
         for key in self._encoded.keys() - {command.key, *command.keep}:
             del self._encoded[key]
-        if (known := self._encoded.get(command.key)) is not None:
+        if (cached := self._encoded.get(command.key)) is not None:
             # It was encoded for a session that has ended.
-            self._reply(ImageEncoded(known.nbytes, reused=True))
+            self._reply(ImageEncoded(cached.nbytes, reused=True))
         else:
             self._jobs.put((command.key, body))
 
@@ -63,7 +63,7 @@ class ImageThread:
     def _encode_and_store(self, key: bytes, body: Buffer) -> ImageEncoded:
         try:
             inputs = msgspec.msgpack.decode(body, type=ImageInputs)
-            embeddings = _checked(self._encode(inputs), len(inputs.tokens))
+            embeddings = _validate_embeddings(self._encode(inputs), len(inputs.tokens))
             self._encoded[key] = embeddings
         except ExecutorError as error:
             failure = str(error)
@@ -77,7 +77,7 @@ class ImageThread:
         return ImageEncoded(failure=failure[:MAX_REASON] or "the vision encoder failed")
 
 
-def _checked(embeddings: ImageEmbeddings, tokens: int) -> ImageEmbeddings:
+def _validate_embeddings(embeddings: ImageEmbeddings, tokens: int) -> ImageEmbeddings:
     """Return `embeddings`, or raise `ExecutorError` if they would make a whole step fail."""
     if embeddings.ndim != 3 or not embeddings.size or embeddings.shape[1] != tokens:
         raise ExecutorError(

@@ -7,8 +7,8 @@ is fed back in. Whatever goes wrong here changes only the speed.
 The head's KV cache holds one request, and only tokens that the stage has just computed for it. So
 it needs no blocks, and tells no request anything about another.
 
-The head runs lazily: `add` queues tokens, which it reads once `MAX_PASS` have piled up or a draft
-is wanted. `_hidden` always has one row more than `_tokens`.
+The head runs lazily: `add` queues tokens, which it reads once `MAX_MTP_BATCH` have piled up or a
+draft is wanted. `_queued_hidden` always has one row more than `_queued_tokens`.
 """
 
 import time
@@ -22,7 +22,7 @@ from pxd.executors.sampling.array_ops import Array
 from pxd.executors.sampling.sampler import Sampler
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Drafts, NewRequest, Row, SamplingParams
 
-MAX_PASS = 128
+MAX_MTP_BATCH = 128
 """The max tokens of one pass of the head."""
 
 
@@ -32,33 +32,33 @@ class MtpDrafter:
     def __init__(self, head: MtpHead, sampler: Sampler) -> None:
         self._head = head
         self._sampler = sampler
-        self.forget()
+        self.reset()
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         self._request: int | None = None
-        self._end = 0  # the position in the request after the last token that was added
+        self._next_position = 0  # the position in the request after the last token that was added
         self._num_cached = 0  # tokens in the head's KV cache
         # The tokens after those, and the hidden state before each of them and after the last.
-        self._tokens: list[int] = []
-        self._hidden: NDArray[np.float32] = np.zeros(0, np.float32)
+        self._queued_tokens: list[int] = []
+        self._queued_hidden: NDArray[np.float32] = np.zeros(0, np.float32)
 
     def add(self, row: Row, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
         """Add the accepted `tokens` of a row, with their hidden states ``(tokens, hidden)``."""
-        length = self._num_cached + len(self._tokens) + len(tokens) + MAX_MTP_TOKENS
-        continues = row.request == self._request and row.position == self._end
-        if not continues or length > MTP_CONTEXT:
-            self.forget()
+        length = self._num_cached + len(self._queued_tokens) + len(tokens) + MAX_MTP_TOKENS
+        is_continuation = row.request == self._request and row.position == self._next_position
+        if not is_continuation or length > MTP_CONTEXT:
+            self.reset()
             self._request = row.request
             # The head's context starts over. Zeros stand for the hidden state before its first
             # token.
-            self._hidden = np.zeros_like(hidden[:1])
-        self._end = row.position + len(tokens)
-        self._tokens += tokens
-        self._hidden = np.concatenate([self._hidden, hidden])
-        while len(self._tokens) >= MAX_PASS:
-            self._catch_up(MAX_PASS)
+            self._queued_hidden = np.zeros_like(hidden[:1])
+        self._next_position = row.position + len(tokens)
+        self._queued_tokens += tokens
+        self._queued_hidden = np.concatenate([self._queued_hidden, hidden])
+        while len(self._queued_tokens) >= MAX_MTP_BATCH:
+            self._run_queued_tokens(MAX_MTP_BATCH)
 
-    def _catch_up(
+    def _run_queued_tokens(
         self, count: int, provisional: Sequence[int] = ()
     ) -> tuple[Array, NDArray[np.float32]]:
         """Run the head on `count` queued tokens, and then on the `provisional` ones.
@@ -66,11 +66,11 @@ class MtpDrafter:
         The next call overwrites the KV of the provisional tokens. Returns the logits and the hidden
         state after the last token.
         """
-        tokens = [*self._tokens[:count], *provisional]
-        output = self._head(tokens, self._hidden[: len(tokens)], self._num_cached)
+        tokens = [*self._queued_tokens[:count], *provisional]
+        output = self._head(tokens, self._queued_hidden[: len(tokens)], self._num_cached)
         self._num_cached += count
-        self._tokens = self._tokens[count:]
-        self._hidden = self._hidden[count:]
+        self._queued_tokens = self._queued_tokens[count:]
+        self._queued_hidden = self._queued_hidden[count:]
         return output
 
     def draft(self, token: int, count: int, params: SamplingParams) -> Drafts:
@@ -78,22 +78,22 @@ class MtpDrafter:
 
         They are sampled with the request's own noise, so that more of them are accepted.
         """
-        began = time.monotonic()
+        start_time = time.monotonic()
         tokens = []
-        state = self._sampler.open(NewRequest(0, _without_history(params)))
-        logits, hidden = self._catch_up(len(self._tokens), [token])
+        state = self._sampler.open(NewRequest(0, _strip_history_params(params)))
+        logits, hidden = self._run_queued_tokens(len(self._queued_tokens), [token])
         for index in range(1, count + 1):
             [sampled] = self._sampler.sample(
-                logits, [state], positions=[self._end + index], requests=[0]
+                logits, [state], positions=[self._next_position + index], requests=[0]
             )
             assert isinstance(sampled, int)
             tokens.append(sampled)
             if index < count:
                 logits, hidden = self._head([sampled], hidden, self._num_cached + index)
-        return Drafts(tuple(tokens), time.monotonic() - began)
+        return Drafts(tuple(tokens), time.monotonic() - start_time)
 
 
-def _without_history(params: SamplingParams) -> SamplingParams:
+def _strip_history_params(params: SamplingParams) -> SamplingParams:
     """Keep only the parameters that need no earlier tokens: no penalties and no grammar."""
     return SamplingParams(
         temperature=params.temperature,

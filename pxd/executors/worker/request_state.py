@@ -30,7 +30,9 @@ class RequestState:
         return self.seq_len > 0 and not self.has_state
 
     @classmethod
-    def of(cls, new_request: NewRequest, sampling: SamplingState | None = None) -> "RequestState":
+    def from_new_request(
+        cls, new_request: NewRequest, sampling: SamplingState | None = None
+    ) -> "RequestState":
         return cls(
             seq_len=new_request.cached,
             num_scored=len(scored_tokens(new_request.task)),

@@ -10,6 +10,7 @@ on, of which the last `num_samples` are followed by a sampled token.
 from collections.abc import Iterable, Mapping
 
 import numpy as np
+from numpy.typing import NDArray
 
 from pxd.executors.batch_images import ImageEmbeddings
 from pxd.executors.protocol import StepRejected
@@ -64,15 +65,19 @@ def check_rows(step: Step, requests: Mapping[int, RequestState]) -> dict[int, in
             sampled.add(row.request)
     num_samples = sum(row.num_samples for row in step.rows)
     if num_samples > MAX_SAMPLES:
-        raise StepRejected("bad-step", f"{num_samples} samples in one step", requests_of(step.rows))
+        raise StepRejected(
+            "bad-step", f"{num_samples} samples in one step", unique_request_ids(step.rows)
+        )
     return seq_lens
 
 
 def _check_new_requests(step: Step, requests: Mapping[int, RequestState]) -> None:
     opened = [new_request.request for new_request in step.new_requests]
-    again = tuple({number for number in opened if number in requests or opened.count(number) > 1})
-    if again:
-        raise StepRejected("bad-step", f"requests {again} are opened twice", again)
+    duplicates = tuple(
+        {number for number in opened if number in requests or opened.count(number) > 1}
+    )
+    if duplicates:
+        raise StepRejected("bad-step", f"requests {duplicates} are opened twice", duplicates)
 
 
 def check_copies(step: Step, *, has_offload: bool) -> None:
@@ -89,22 +94,24 @@ def check_copies(step: Step, *, has_offload: bool) -> None:
 def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: CacheSpec) -> None:
     """Check that draft tokens can be rolled back and verified. Call this after `check_rows`."""
     states = dict(requests)
-    states |= {new.request: RequestState.of(new) for new in step.new_requests}
+    states |= {new.request: RequestState.from_new_request(new) for new in step.new_requests}
     draft_rows = tuple(
         row for row in step.rows if row.num_draft_tokens(states[row.request].num_scored)
     )
     if draft_rows and not cache.capabilities.can_rollback:
         reason = "this model's caches cannot roll back draft tokens"
-        raise StepRejected("bad-step", reason, requests_of(draft_rows))
+        raise StepRejected("bad-step", reason, unique_request_ids(draft_rows))
     has_ids = len(step.token_ids) == sum(row.count for row in step.rows)
     needs_ids = step.mtp_tokens is not None or any(
         states[row.request].needs_history for row in draft_rows
     )
     # Ids are optional unless they are needed, but any that are given must be complete.
     if not has_ids and (step.token_ids or needs_ids):
-        raise StepRejected("bad-step", "the step lacks its token ids", requests_of(step.rows))
+        raise StepRejected(
+            "bad-step", "the step lacks its token ids", unique_request_ids(step.rows)
+        )
     if step.mtp_tokens is not None and len(step.rows) != 1:
-        raise StepRejected("bad-step", "an MTP head takes one row", requests_of(step.rows))
+        raise StepRejected("bad-step", "an MTP head takes one row", unique_request_ids(step.rows))
 
 
 def check_images(
@@ -158,7 +165,7 @@ def check_capacity(step: Step, seq_lens: Mapping[int, int], kv_tokens: int) -> N
         raise StepRejected(
             "bad-step",
             f"the step needs {total} positions of KV cache, but this stage has {kv_tokens}",
-            requests_of(step.rows),
+            unique_request_ids(step.rows),
         )
 
 
@@ -168,7 +175,9 @@ def check_tokens(step: Step, body: Buffer, vocab_size: int) -> None:
     count = sum(row.count for row in step.rows)
     if step.tensor.dtype != "i32" or step.tensor.shape != (count,):
         raise StepRejected(
-            "bad-step", f"expected {count} token ids, got {step.tensor}", requests_of(step.rows)
+            "bad-step",
+            f"expected {count} token ids, got {step.tensor}",
+            unique_request_ids(step.rows),
         )
     tokens = np.frombuffer(body, "<i4")
     start = 0
@@ -183,7 +192,7 @@ def check_tokens(step: Step, body: Buffer, vocab_size: int) -> None:
             )
 
 
-def check_output(step: Step, hidden_bytes: int) -> None:
+def check_output_size(step: Step, hidden_bytes: int) -> None:
     """Check that hidden states of `hidden_bytes` for each position fit into one frame."""
     size = sum(row.count for row in step.rows) * hidden_bytes
     if size > FRAME_BYTES:
@@ -192,11 +201,11 @@ def check_output(step: Step, hidden_bytes: int) -> None:
             "out-of-memory",
             f"{size >> 20} MiB of hidden states are more than the {FRAME_BYTES >> 20} MiB that fit "
             "into one frame",
-            requests_of(step.rows),
+            unique_request_ids(step.rows),
         )
 
 
-def check_hidden(step: Step, hidden_size: int) -> None:
+def check_hidden_states(step: Step, hidden_size: int) -> None:
     """Check that a later stage gets float ``(tokens, hidden_size)``. The wire has checked the
     length of the body."""
     count = sum(row.count for row in step.rows)
@@ -204,7 +213,7 @@ def check_hidden(step: Step, hidden_size: int) -> None:
         raise StepRejected(
             "bad-step",
             f"expected hidden states of shape ({count}, {hidden_size}), got {step.tensor}",
-            requests_of(step.rows),
+            unique_request_ids(step.rows),
         )
 
 
@@ -213,33 +222,42 @@ def check_finite(rows: Iterable[Row], tensor: Tensor, body: Buffer) -> None:
 
     They are on the host by now, so this does not wait for the device.
     """
+    is_non_finite = _find_non_finite_tokens(tensor, body)
+    if is_non_finite.any():
+        owners = np.array([row.request for row in rows for _ in range(row.count)])
+        raise NotFinite("the hidden states", tuple(np.unique(owners[is_non_finite]).tolist()))
+
+
+def _find_non_finite_tokens(tensor: Tensor, body: Buffer) -> NDArray[np.bool_]:
+    """Compute ``~np.isfinite(x).all(axis=1)`` on the raw bits, since NumPy has no bfloat16."""
     size, infinity = _INFINITY_BITS[tensor.dtype]
     sign_bit = 1 << (8 * size - 1)
     signed = np.frombuffer(body, f"<i{size}").reshape(tensor.shape)
     unsigned = np.frombuffer(body, f"<u{size}").reshape(tensor.shape)
     # As integers, infinity and NaN are above all finite values of the same sign. The signed
     # maximum finds the positive ones, and the unsigned maximum the negative ones.
-    bad = signed.max(axis=1) >= infinity
-    bad |= unsigned.max(axis=1) >= sign_bit + infinity
-    if bad.any():
-        owners = np.array([row.request for row in rows for _ in range(row.count)])
-        raise NotFinite("the hidden states", tuple(np.unique(owners[bad]).tolist()))
+    is_non_finite: NDArray[np.bool_] = signed.max(axis=1) >= infinity
+    is_non_finite |= unsigned.max(axis=1) >= sign_bit + infinity
+    return is_non_finite
 
 
 def sample_positions(rows: Iterable[Row]) -> list[tuple[int, int]]:
     """Return the request and position of each sampled token, in the order of a `Sampled`."""
-    return [
-        (row.request, row.position + row.count - behind)
-        for row in rows
-        for behind in reversed(range(row.num_samples))
-    ]
+    positions = []
+    for row in rows:
+        end = row.position + row.count  # The last sample is the token that follows the row.
+        for position in range(end - row.num_samples + 1, end + 1):
+            positions.append((row.request, position))
+    return positions
 
 
-def requests_of(rows: tuple[Row, ...]) -> tuple[int, ...]:
+def unique_request_ids(rows: tuple[Row, ...]) -> tuple[int, ...]:
     return tuple(dict.fromkeys(row.request for row in rows))
 
 
-def draft_tokens_before(step: Step, requests: Mapping[int, RequestState]) -> list[int | None]:
+def list_preceding_draft_tokens(
+    step: Step, requests: Mapping[int, RequestState]
+) -> list[int | None]:
     """Return the draft token before each of `sample_positions`; None if none is known."""
     tokens: list[int | None] = []
     end = 0

@@ -2,7 +2,7 @@
 
 from pxd.wire import NackCode
 
-_NO_MEMORY = (
+_OUT_OF_MEMORY_PHRASES = (
     "malloc",
     "out of memory",
     "unable to allocate",
@@ -21,7 +21,7 @@ class NotFinite(Exception):
         super().__init__(f"{what} of requests {requests} are not finite")
 
 
-def code_of(error: Exception) -> NackCode:
+def classify_step_error(error: Exception) -> NackCode:
     if isinstance(error, NotFinite):
         return "not-finite"
     return "out-of-memory" if is_out_of_memory(error) else "executor-failed"
@@ -31,4 +31,6 @@ def is_out_of_memory(error: Exception) -> bool:
     if isinstance(error, MemoryError):
         return True
     message = str(error).lower()
-    return isinstance(error, RuntimeError) and any(phrase in message for phrase in _NO_MEMORY)
+    return isinstance(error, RuntimeError) and any(
+        phrase in message for phrase in _OUT_OF_MEMORY_PHRASES
+    )

@@ -1,11 +1,9 @@
-"""Finds out how large a step may be, so that it stays within the stage's working memory.
+"""Profiles how large a step may be within the stage's working memory, like vLLM's profile run.
 
-One half of that memory is for what grows with a step's tokens: activations and frames, or later
-logits. The other half is scratch space for what could grow without bounds: attention over long
-contexts, and sampling. Both work in pieces that fit into it.
+Half of the working memory is for what grows with a step's tokens: activations, network buffers and
+logits. The other half is scratch space for attention and sampling, which work in pieces that fit.
 
-The size is measured with *trials*: prefills of growing length, whose peak memory gives the bytes
-per token.
+The bytes per token come from the peak memory of trial prefills of growing length.
 """
 
 import logging
@@ -22,9 +20,9 @@ from pxd.wire import MAX_DRAFT_TOKENS
 
 log = logging.getLogger("pxd.executors")
 
-FIRST_TRIAL = 16
+FIRST_TRIAL_TOKENS = 16
 """The tokens of the first trial step."""
-GROWTH = 4
+TRIAL_GROWTH = 4
 """Each trial is up to this many times as long as the one before."""
 CPU_TRIAL_S = 0.05
 """On a CPU, trials stop once one takes this long: there, time limits the steps anyway."""
@@ -36,7 +34,9 @@ LOGIT_BYTES = 10
 """A logit in float32, its copy, and the same in the model's dtype."""
 
 
-def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], None]) -> int:
+def profile_max_step_tokens(
+    runner: ModelRunner, budget: int, prefill: Callable[[int], None]
+) -> int:
     """Measure how many tokens of a step fit in `budget` bytes. `prefill(n)` runs n tokens.
 
     A trial's whole peak is charged to its tokens, so a longer one gives a closer bound.
@@ -44,7 +44,7 @@ def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], N
     if runner.config.step_tokens:
         return runner.config.step_tokens
     hidden_bytes = runner.config.hidden_bytes
-    tokens = FIRST_TRIAL
+    tokens = FIRST_TRIAL_TOKENS
     capacity = min(runner.kv_cache.spec.capabilities.kv_tokens, runner.config.max_model_len)
     if capacity < tokens:
         return BLOCK_TOKENS
@@ -63,12 +63,12 @@ def max_step_tokens(runner: ModelRunner, budget: int, prefill: Callable[[int], N
             if error.code != "out-of-memory":
                 raise
             # Other programs may free memory, and the head makes steps smaller if they do not.
-            return max(BLOCK_TOKENS, tokens // GROWTH)
+            return max(BLOCK_TOKENS, tokens // TRIAL_GROWTH)
         is_slow = runner.ops.on_cpu and seconds > CPU_TRIAL_S
         # A peak of 0 means that the backend cannot measure it.
         token_bytes = peak_bytes // tokens or UNMEASURED_COPIES * hidden_bytes
         max_tokens = budget // (token_bytes + FRAME_COPIES * hidden_bytes)
-        next_tokens = min(GROWTH * tokens, max(max_tokens, BLOCK_TOKENS), capacity)
+        next_tokens = min(TRIAL_GROWTH * tokens, max(max_tokens, BLOCK_TOKENS), capacity)
         # Another trial is worthwhile only if it can be at least twice as long.
         if is_slow or max_tokens >= MAX_STEP_TOKENS or next_tokens < 2 * tokens:
             break

@@ -114,7 +114,7 @@ class Drains:
             record = self._cluster.record
             before = record.drained, record.drain_forced, record.drained_until
             # Resuming also applies to a node that gave up a model or a fast path by itself.
-            gave_up = record.quarantined != () or self._stages.fallbacks.leaves_out
+            gave_up = record.quarantined != () or self._stages.fallbacks.has_active_fallbacks
             changed = before != (drained, force, until) or (not drained and gave_up)
             if changed:
                 if not self._rate_limit.take(trio.current_time()):

@@ -120,9 +120,9 @@ class StageContext(ABC):
         )
         self.baselines: dict[tuple[LoadedKey, tuple[str, ...]], ProbeResult | None] = {}
         """The baselines of stages that have failed a health check, by what they had loaded and
-        by their executor and fast paths (`Selection.code`). A baseline is the result of a test
-        computation at load. It is kept because a new process on a faulty device would agree with
-        itself."""
+        by their executor and fast paths (`Selection.code_path_key`). A baseline is the result of a
+        test computation at load. It is kept because a new process on a faulty device would agree
+        with itself."""
 
     @abstractmethod
     def report_changed(self) -> None:

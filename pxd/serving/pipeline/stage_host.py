@@ -73,7 +73,7 @@ class StageHost(StageContext):
         self._plan = plan
         for model in plan.models:
             self.backoff.planned(model)
-        self.fallbacks.planned(plan)
+        self.fallbacks.apply_plan(plan)
         self._plan_changed.set()
 
     def reconcile_again(self) -> None:

@@ -20,7 +20,7 @@ Terms:
 - A *fast path* is an optional optimization of an executor. A `Selection` names the executor to use,
   and the fast paths to leave out.
 - A *baseline* is the result of a test computation at load. A *health check* repeats it.
-- `Findings` are the stored results of a load's validations, including the baseline.
+- `ValidationResults` are the stored results of a load's validations, including the baseline.
 - The *head* schedules the pipeline. Its *session* is the lifetime of the KV cache's contents.
 """
 
@@ -46,20 +46,20 @@ from pxd.cluster.records import (
     LoadStep,
     RejectedCut,
 )
-from pxd.executors.checks.health_check import agrees
+from pxd.executors.checks.health_check import matches_baseline
 from pxd.executors.client.fallbacks import ExecutorFailure, Outcome, Selection
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
     CacheTarget,
     ExecutorDied,
     ExecutorError,
-    Findings,
     GpuUnusable,
     LoadSpec,
     ModelRefused,
     NoMemory,
     StageInfo,
     StageRejected,
+    ValidationResults,
 )
 from pxd.executors.worker.messages import Checked
 from pxd.models.catalog import other_files
@@ -227,7 +227,7 @@ class Supervisor:
         """Reload if the fallbacks now select another executor or other fast paths."""
         if not self.executor or not self._attempt:
             return
-        if self._attempt.selection.code != self._select_executor().code:
+        if self._attempt.selection.code_path_key != self._select_executor().code_path_key:
             self.reload(why)
 
     def with_advice(self, reason: str) -> str:
@@ -417,7 +417,7 @@ class Supervisor:
         """Report a failure to `Fallbacks`, which decides how to load the model next time."""
         model = self.assignment.model
         now = trio.current_time()
-        outcome = self._host.fallbacks.failed(model, attempt.selection, failure, now)
+        outcome = self._host.fallbacks.record_failure(model, attempt.selection, failure, now)
         if outcome == "fall-back":
             without = ", ".join(failure.suspects) or attempt.selection.executor
             log.warning(
@@ -541,20 +541,21 @@ class Supervisor:
         return max(0, int(limit_gib * 2**30) - sum(gpu.offer for gpu in record.devices))
 
     def _findings_key(self, selection: Selection, weights: WeightStamps, working_bytes: int) -> str:
-        """Return the cache key of the stage's `Findings`. It covers all that they depend on."""
+        """Return the cache key of the stage's `ValidationResults`. It covers all that they depend
+        on."""
         assignment = self.assignment
         record = self._host.cluster.record
         files = assignment.model.spec.revision, list(weights.stamps.values())
         machine = record.software, [device.name for device in record.devices]
-        return key_of(files, assignment.loaded, working_bytes, selection.code, machine)
+        return key_of(files, assignment.loaded, working_bytes, selection.code_path_key, machine)
 
     async def _load(
         self, executor: WorkerExecutor, selection: Selection, model_dir: Path, weights: WeightStamps
     ) -> StageInfo | None:
         """Load and validate the layers, and set `executor`.
 
-        The load reuses the `Findings` of an earlier one, to skip validations. If those turn out
-        to be stale, this returns None, and the stage is reloaded without them.
+        The load reuses the `ValidationResults` of an earlier one, to skip validations. If those
+        turn out to be stale, this returns None, and the stage is reloaded without them.
         """
         settings = self._host.settings
         working_bytes, memory_limit = self._memory_limits()
@@ -562,9 +563,9 @@ class Supervisor:
         stage = self.assignment.stage
         findings_store = self._host.models.check_results
         key = self._findings_key(selection, weights, working_bytes)
-        stored_findings = Findings()
+        stored_findings = ValidationResults()
         if not self._may_be_corrupt:
-            stored_findings = await findings_store.get(key, Findings) or stored_findings
+            stored_findings = await findings_store.get(key, ValidationResults) or stored_findings
 
         target = self._cache_target(stage)
         spec = LoadSpec(
@@ -596,12 +597,15 @@ class Supervisor:
 
         await self._check_files_unchanged(model, model_dir)
         self._check_fault_is_gone(selection, info)
-        if not agrees(info.findings.baseline, stored_findings.baseline):
+        if not matches_baseline(info.findings.baseline, stored_findings.baseline):
             # Something has changed that the key does not cover: a driver, or data on a bad disk.
             log.warning("stage %s computes different values than at its last load", self.assignment)
             self.reload("with all checks, because its results changed", corrupt=True)
             return None
-        if info.findings.outcomes != stored_findings.outcomes or stored_findings == Findings():
+        if (
+            info.findings.outcomes != stored_findings.outcomes
+            or stored_findings == ValidationResults()
+        ):
             await findings_store.put(key, info.findings)
 
         self.executor = executor
@@ -613,7 +617,7 @@ class Supervisor:
             executor.skip_to(stage.start + skipped)
         log.info("stage %s is ready (executor pid %d)", self.assignment, executor.pid)
         mark_working(self._host.cluster, stage.device)
-        self._host.fallbacks.loaded(model, selection)
+        self._host.fallbacks.record_loaded(model, selection)
         self._reporter.set(
             load_step=None,
             progress=1.0,
@@ -637,8 +641,8 @@ class Supervisor:
 
     def _check_fault_is_gone(self, selection: Selection, info: StageInfo) -> None:
         """After a failed health check, raise `ExecutorDied` if the new process is wrong too."""
-        expected = self._host.baselines.get((self.assignment.loaded, selection.code))
-        if not agrees(info.findings.baseline, expected):
+        expected = self._host.baselines.get((self.assignment.loaded, selection.code_path_key))
+        if not matches_baseline(info.findings.baseline, expected):
             self.fault = "a test computation gives a different result than before the restart"
             raise ExecutorDied(FAILED_CHECK + self.fault)
 
@@ -667,7 +671,9 @@ class Supervisor:
             death = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.fault:
-            self._host.baselines[self.assignment.loaded, selection.code] = info.findings.baseline
+            self._host.baselines[self.assignment.loaded, selection.code_path_key] = (
+                info.findings.baseline
+            )
             raise ExecutorDied(FAILED_CHECK + self.fault)
         if not self._reload_reason:
             raise ExecutorDied(death)

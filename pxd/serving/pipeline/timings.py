@@ -318,7 +318,7 @@ class PipelineTimings:
         # Steps compare by their first field, `sent_at`.
         oldest = min(self._sent.values())
         started = max(oldest.sent_at, self._returned_at, self.encoding_until)
-        return now - started > self._watchdog.limit(oldest.work)
+        return now - started > self._watchdog.timeout_s(oldest.work)
 
     def work_within(self, seconds: float) -> float | None:
         """How much prefill a stage can do in `seconds`, in the unit of `total_work`; None if not

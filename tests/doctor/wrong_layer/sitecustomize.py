@@ -30,8 +30,8 @@ if "pxd.executors.worker" in sys.orig_argv:
             values += 0.25 * np.maximum(values, 1)  # The hybrid's norms add 1 to their weights.
             stored[:] = values if info.dtype == "F32" else to_bfloat16(values)
 
-    def load(self: Backend, part: str, original: Any = Backend._load) -> Any:
-        function = original(self, part)
+    def load(self: Backend, module: str, name: str, original: Any = Backend._import_from) -> Any:
+        function = original(self, module, name)
 
         def load_runner(spec: Any, progress: Any) -> Any:
             copy = Path(tempfile.mkdtemp(dir=ensure_directory()), "model")
@@ -39,6 +39,6 @@ if "pxd.executors.worker" in sys.orig_argv:
             spoil(next(copy.glob("model*")))
             return function(msgspec.structs.replace(spec, path=str(copy), fingerprint=""), progress)
 
-        return load_runner if part == "loader:load_runner" else function
+        return load_runner if name == "load_runner" else function
 
-    Backend._load = load  # type: ignore[method-assign]
+    Backend._import_from = load  # type: ignore[method-assign]

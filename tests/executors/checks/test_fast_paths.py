@@ -5,9 +5,9 @@ import pytest
 
 from pxd.cluster.records import FastPath
 from pxd.executors.checks.fast_paths import (
+    disable_fast_paths,
     fast_paths,
-    forget_fast_paths,
-    leave_out,
+    reset_fast_paths,
     try_fast_path,
     use_fast_path,
 )
@@ -19,9 +19,9 @@ def test_trials_are_announced_and_their_outcomes_suit_peers(request: pytest.Fixt
         raise RuntimeError("no kernel image " + "x" * 5000 + "\nmore advice")
 
     told: list[Suspects] = []
-    forget_fast_paths()
-    leave_out([known := FastPath("async-decode", "SIGABRT", "trial")], told.append)
-    request.addfinalizer(lambda: leave_out(()))
+    reset_fast_paths()
+    disable_fast_paths([known := FastPath("async-decode", "SIGABRT", "trial")], told.append)
+    request.addfinalizer(lambda: disable_fast_paths(()))
     assert not try_fast_path("async-decode", lambda: pytest.fail("it was tried"))
     assert use_fast_path("flash-attention")
     assert not try_fast_path("cuda-graphs", fails)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from pxd.executors.checks.cached_results import check_once, has_passed, remembering
+from pxd.executors.checks.cached_results import cache_trial_results, check_once, has_passed
 from pxd.executors.checks.validate import TOLERANCE, Validator
 from pxd.executors.protocol import Mismatch
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
@@ -52,7 +52,7 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
 def test_a_later_load_repeats_only_what_could_not_run(error: Exception | None, runs: int) -> None:
     check, outcomes = Mock(side_effect=error), dict[str, bytes]()
     for _ in range(2):
-        with remembering(outcomes) as outcomes:
+        with cache_trial_results(outcomes) as outcomes:
             with pytest.raises(type(error)) if error else nullcontext():
                 check_once("batches", check)
             assert has_passed("batches") == (error is None)

@@ -18,7 +18,7 @@ import numpy as np
 
 from pxd.cluster.records import Device
 from pxd.executors.backends import Backend
-from pxd.executors.kv_cache.offload_thread import Report
+from pxd.executors.kv_cache.offload_thread import OffloadReporter
 from pxd.executors.protocol import (
     ExecutorError,
     LoadSpec,
@@ -42,7 +42,7 @@ from pxd.wire import Buffer, CopyDone, Step, Tensor
 class FakeEngine:
     runner = offload_files = None
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: OffloadReporter) -> None:
         self.report = report
         self.encoded_images: dict[bytes, np.ndarray] = {}
         self.may_encode = threading.Event()
@@ -115,7 +115,7 @@ class FakeEngine:
 
 
 class FakeBackend(Backend):
-    def engine(self, report: Report) -> Engine:
+    def engine(self, report: OffloadReporter) -> Engine:
         return FakeEngine(report)
 
     def describe(self, path: Path, variant: object = None) -> ModelDescription:

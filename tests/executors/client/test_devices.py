@@ -15,15 +15,14 @@ from pxd.cluster.records import Device, device_labels
 from pxd.executors.backends import Backend
 from pxd.executors.client import devices, executor_choice
 from pxd.executors.client.devices import (
-    device_environment,
-    environment_of,
+    load_cached_devices,
     measure_devices,
+    query_free_memory,
     store_speeds,
-    stored_devices,
-    with_free_memory,
 )
 from pxd.executors.client.executor_choice import installed_kinds
-from pxd.executors.client.unusable_gpu import REQUIRED
+from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
+from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
 from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
 from pxd.memory_budget import GPU_MARGIN, assign_memory_offers
@@ -54,7 +53,7 @@ class Box:
         if size == 0:
             raise ExecutorDied("no kernel image")
         if size is None or kind == "mlx":
-            if environment[REQUIRED]:
+            if environment[GPU_REQUIRED_VAR]:
                 raise GpuUnusable(f"{kind} found no GPU")
             return Device(memory=64 * GIB, tflops=len(kind), bandwidth=1, executors=(kind,))
         return Device(
@@ -200,7 +199,7 @@ async def test_a_gpu_of_any_maker_offers_what_ggml_finds_free(
         monkeypatch.setenv(name, value)
     card.take(3 << 10)
     stored = replace(RADEON, gpu=0, executors=("llama.cpp",))
-    [radeon] = assign_memory_offers(box.settings(), await with_free_memory([stored]))
+    [radeon] = assign_memory_offers(box.settings(), await query_free_memory([stored]))
     assert radeon.offer == 13 * GIB - GPU_MARGIN
 
 
@@ -260,13 +259,13 @@ async def test_a_gpu_that_fails_is_left_out_until_the_next_start(box: Box) -> No
     box.gpus = {"0": 24, "1": 0, "2": 8}
     assert await box.offers() == {"cuda:0": 24, "cuda:2": 8, "cpu": 48}
     assert box.warnings[0].startswith("GPU 1 is not used: no kernel image")
-    assert not stored_devices(box.settings())
+    assert not load_cached_devices(box.settings())
 
 
 async def test_corrected_speeds_are_stored_but_not_offers(box: Box) -> None:
     first, *others = await measure_devices(box.settings())
     store_speeds(box.settings(), (replace(first, bandwidth=777.0, offer=5),))
-    assert stored_devices(box.settings()) == (replace(first, bandwidth=777.0), *others)
+    assert load_cached_devices(box.settings()) == (replace(first, bandwidth=777.0), *others)
 
 
 async def test_an_unusable_gpu_is_said_and_tried_again(box: Box) -> None:
@@ -276,7 +275,7 @@ async def test_an_unusable_gpu_is_said_and_tried_again(box: Box) -> None:
     [warning] = box.warnings
     assert "models run on the CPU" in warning
     assert "no kernel image" in warning
-    assert not stored_devices(box.settings())
+    assert not load_cached_devices(box.settings())
 
 
 async def test_a_card_without_a_driver_is_said(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -307,18 +306,18 @@ async def test_a_gpu_that_is_gone_is_said_until_the_user_accepts_it(
 
 async def test_other_gpus_are_measured_again(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
     found = await measure_devices(box.settings())
-    assert stored_devices(box.settings(memory=3)) == found
-    assert not stored_devices(box.settings(devices="cuda:0"))
+    assert load_cached_devices(box.settings(memory=3)) == found
+    assert not load_cached_devices(box.settings(devices="cuda:0"))
     with monkeypatch.context() as patch:
         patch.setenv("CUDA_VISIBLE_DEVICES", "1")
-        assert not stored_devices(box.settings())
+        assert not load_cached_devices(box.settings())
     with monkeypatch.context() as patch:
         patch.setattr(hardware, "vulkan_drivers", lambda: ["new_icd.json"])
-        assert not stored_devices(box.settings())
+        assert not load_cached_devices(box.settings())
     box.driver, before = "590.10", box.driver
-    assert not stored_devices(box.settings())
+    assert not load_cached_devices(box.settings())
     box.driver, box.gpus["2"] = before, 8
-    assert not stored_devices(box.settings())
+    assert not load_cached_devices(box.settings())
 
 
 @pytest.mark.parametrize(
@@ -341,8 +340,13 @@ async def test_executors_see_only_gpus_that_the_user_has_listed(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     found = await measure_devices(box.settings())
-    names = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GGML_VK_VISIBLE_DEVICES", REQUIRED)
-    assert [[*map(environment_of(device).get, names)] for device in found] == [
+    names = (
+        "CUDA_VISIBLE_DEVICES",
+        "HIP_VISIBLE_DEVICES",
+        "GGML_VK_VISIBLE_DEVICES",
+        GPU_REQUIRED_VAR,
+    )
+    assert [[*map(environment_for_device(device).get, names)] for device in found] == [
         [each, each, "", ""] if each == "-1" else [each, each, each, "1"] for each in seen
     ]
 
@@ -353,7 +357,7 @@ def test_an_executor_that_finds_no_gpu_does_not_take_the_cpu(
 ) -> None:
     if sys.platform == "darwin" or hardware.gpu_maker():
         pytest.skip("this machine has a GPU")
-    monkeypatch.setenv(REQUIRED, device_environment(0)[REQUIRED])
+    monkeypatch.setenv(GPU_REQUIRED_VAR, device_environment(0)[GPU_REQUIRED_VAR])
     spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=1)
     with pytest.raises(GpuUnusable, match="found no GPU"):
         Backend(kind).engine().load(spec, lambda _: None)

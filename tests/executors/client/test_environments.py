@@ -10,12 +10,12 @@ import pytest
 import pxd
 from pxd.cluster.records import Device
 from pxd.executors.client.environments import (
+    describe_versions,
     is_in_this_environment,
     is_installed,
-    python_for,
-    releases,
+    resolve_worker_python,
 )
-from pxd.executors.client.executor_choice import software, with_preferred
+from pxd.executors.client.executor_choice import add_preferred_executor, software_fingerprint
 from pxd.executors.protocol import ExecutorError
 from pxd.process import child_process
 from pxd.settings import Settings
@@ -47,27 +47,27 @@ def prefix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_workers_get_the_libraries_of_their_own_environment(prefix: Path) -> None:
-    python, variables = python_for("sglang")
+    python, variables = resolve_worker_python("sglang")
     command = [python, "-P", "-c", "import torch; print(torch.__version__)"]
     assert subprocess.check_output(command, env=variables, text=True) == "99\n"
     assert variables["PATH"].split(os.pathsep)[0] == str(prefix / "bin")
-    assert releases("sglang").endswith(" sglang 1 torch 99")
-    assert python_for("torch")[0] == sys.executable
+    assert describe_versions("sglang").endswith(" sglang 1 torch 99")
+    assert resolve_worker_python("torch")[0] == sys.executable
     install(prefix, "pxd", "0.0.1")
     with pytest.raises(ExecutorError, match="pxd update"):
-        python_for("sglang")
+        resolve_worker_python("sglang")
 
 
 def test_auto_adds_it_on_nvidia_once_it_is_complete(prefix: Path) -> None:
     gpu, settings = Device(kind="cuda", executors=("torch",)), Settings(data_dir=prefix, name="a")
-    both = with_preferred("auto", gpu)
+    both = add_preferred_executor("auto", gpu)
     assert both.executors == ("sglang", "torch")
-    assert with_preferred("torch", gpu) == gpu
+    assert add_preferred_executor("torch", gpu) == gpu
     for other in (Device(kind=kind, executors=("torch",)) for kind in ("cpu", "rocm")):
-        assert with_preferred("auto", other) == other
-    before = software(settings, [both])
+        assert add_preferred_executor("auto", other) == other
+    before = software_fingerprint(settings, [both])
     install(prefix, "sglang", "2")
-    assert software(settings, [both]) != before
+    assert software_fingerprint(settings, [both]) != before
     (prefix / ".pxd-installed").unlink()
     assert not is_installed("sglang")
-    assert with_preferred("auto", gpu) == gpu
+    assert add_preferred_executor("auto", gpu) == gpu

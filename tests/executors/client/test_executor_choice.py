@@ -8,7 +8,11 @@ import pytest
 from pxd.cluster.records import Device
 from pxd.doctor import executor_check
 from pxd.executors.client import executor_choice
-from pxd.executors.client.executor_choice import best_device, choose_executor, installed_kinds
+from pxd.executors.client.executor_choice import (
+    choose_executor,
+    installed_kinds,
+    measure_best_executor,
+)
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 
 
@@ -24,7 +28,7 @@ async def best(*found: Device | Exception) -> Device:
         return one
 
     with patch.object(executor_choice, "measure_device", measure):
-        return await best_device([str(number) for number in range(len(found))], 1.0)
+        return await measure_best_executor([str(number) for number in range(len(found))], 1.0)
 
 
 async def test_a_gpu_goes_before_a_cpu_and_the_faster_before_the_slower() -> None:

@@ -66,11 +66,11 @@ async def test_a_process_is_ready_for_the_next_stage_when_one_has_ended(
     model: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(ready_executors, "REPLACED_S", 0)
+    monkeypatch.setattr(ready_executors, "RESPAWN_DELAY_S", 0)
     with trio.fail_after(DEADLINE_S):
         async with executors.open(model, 0, "mlx"):
             pass
-        while executors._ready is None:
+        while executors._spare is None:
             await trio.lowlevel.checkpoint()
         async with executors.open(model, 0, "mlx") as executor:
             assert opened[1:] == [executor]
@@ -119,7 +119,7 @@ async def test_a_model_is_described_again_when_its_files_or_the_libraries_have_c
         second = await executors.describe(model)
         assert second.context != first.context
         async with executors.open(model, 0, "mlx"):
-            monkeypatch.setattr(ready_executors, "releases", lambda _: "pxd 99")
+            monkeypatch.setattr(ready_executors, "describe_versions", lambda _: "pxd 99")
             assert (await executors.describe(model)).context != second.context
 
 
@@ -189,7 +189,7 @@ async def test_with_limited_memory_no_process_is_kept_beside_a_stage(
 async def test_nobody_needs_it(
     executors: ReadyExecutors, opened: list[WorkerExecutor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ready_executors, "READY_S", 0.01)
+    monkeypatch.setattr(ready_executors, "SPARE_LIFETIME_S", 0.01)
     with trio.fail_after(DEADLINE_S):
         await executors.prepare()
         assert await opened[0].wait_died() == "it was stopped"

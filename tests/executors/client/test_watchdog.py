@@ -3,47 +3,47 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.executors.client.watchdog import FACTOR, MAX_S, MIN_S, StepWatchdog
+from pxd.executors.client.watchdog import MAX_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR, StepWatchdog
 
 steps = st.lists(st.tuples(st.integers(0, 1 << 20), st.floats(0, 1000)), max_size=30)
 
 
 def test_before_anything_is_known_it_is_long() -> None:
-    assert StepWatchdog().limit(1) == MAX_S
-    assert StepWatchdog().limit(4096) == MAX_S
+    assert StepWatchdog().timeout_s(1) == MAX_TIMEOUT_S
+    assert StepWatchdog().timeout_s(4096) == MAX_TIMEOUT_S
 
 
 def test_it_grows_with_the_step() -> None:
     watchdog = StepWatchdog()
     watchdog.record(1, 0.05)
-    assert watchdog.limit(1) == MIN_S
-    assert watchdog.limit(40) == 0.05 * 32 * FACTOR
-    assert watchdog.limit(4096) == MAX_S
+    assert watchdog.timeout_s(1) == MIN_TIMEOUT_S
+    assert watchdog.timeout_s(40) == 0.05 * 32 * TIMEOUT_FACTOR
+    assert watchdog.timeout_s(4096) == MAX_TIMEOUT_S
 
 
 def test_a_duration_of_the_same_size_counts_more_than_one_of_another() -> None:
     watchdog = StepWatchdog()
     watchdog.record(1, 0.05)
     watchdog.record(2048, 4.0)
-    assert watchdog.limit(2048) == 4.0 * FACTOR
-    assert watchdog.limit(4096) == 8.0 * FACTOR
-    assert watchdog.limit(1) == MIN_S
+    assert watchdog.timeout_s(2048) == 4.0 * TIMEOUT_FACTOR
+    assert watchdog.timeout_s(4096) == 8.0 * TIMEOUT_FACTOR
+    assert watchdog.timeout_s(1) == MIN_TIMEOUT_S
 
 
 def test_it_learns_at_once_that_steps_take_longer_and_forgets_it_slowly() -> None:
     watchdog = StepWatchdog()
     watchdog.record(1, 0.01)
     watchdog.record(1, 5.0)
-    assert watchdog.limit(1) == 100.0
+    assert watchdog.timeout_s(1) == 100.0
     for _ in range(1000):
         watchdog.record(1, 0.01)
-    assert watchdog.limit(1) == MIN_S
+    assert watchdog.timeout_s(1) == MIN_TIMEOUT_S
 
 
 def test_a_step_without_rows_says_nothing() -> None:
     watchdog = StepWatchdog()
     watchdog.record(0, 0.0001)
-    assert watchdog.limit(1) == MAX_S
+    assert watchdog.timeout_s(1) == MAX_TIMEOUT_S
 
 
 @given(steps, st.integers(0, 1 << 20))
@@ -53,11 +53,11 @@ def test_no_step_as_usual_is_ever_taken_for_a_hang(
     watchdog = StepWatchdog()
     for size, seconds in known:
         watchdog.record(size, seconds)
-    limit = watchdog.limit(positions)
-    assert MIN_S <= limit <= MAX_S
+    limit = watchdog.timeout_s(positions)
+    assert MIN_TIMEOUT_S <= limit <= MAX_TIMEOUT_S
     latest = {size.bit_length(): seconds for size, seconds in known if size}
     usual = latest.get(max(1, positions).bit_length(), 0.0)
-    assert limit >= min(usual * FACTOR, MAX_S)
+    assert limit >= min(usual * TIMEOUT_FACTOR, MAX_TIMEOUT_S)
 
 
 @given(steps, st.integers(1, 1 << 20), st.integers(1, 1 << 20))
@@ -70,4 +70,4 @@ def test_without_durations_of_its_size_a_larger_step_may_take_longer(
         if size.bit_length() not in sizes and size.bit_length() < min(sizes):
             watchdog.record(size, seconds)
     small, large = sorted((one, other))
-    assert watchdog.limit(small) <= watchdog.limit(large)
+    assert watchdog.timeout_s(small) <= watchdog.timeout_s(large)

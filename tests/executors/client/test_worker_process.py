@@ -96,7 +96,7 @@ async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPat
             ]:
                 with pytest.raises(ExecutorError, match=message):
                     await encode(3, action, values)
-            monkeypatch.setattr("pxd.executors.client.worker_process.image_limit", lambda _: 0.1)
+            monkeypatch.setattr("pxd.executors.client.pending_calls.image_timeout_s", lambda _: 0.1)
             with pytest.raises(ExecutorDied, match="vision encoder took more than"):
                 await encode(3, "hang", np.ones(1))
 

@@ -31,7 +31,7 @@ def test_checks_between_steps_find_nothing_and_change_nothing(kind: str, model: 
         HealthCheck(one, start) for one, (start, _) in zip(pipeline.engines, ranges, strict=True)
     ]
     pipeline.engines[1].skip_to(2)
-    checks[1].begin_at(2)
+    checks[1].set_first_layer(2)
     tokens = list(range(10, 30))
     expected = pipeline.generate(tokens, 3, request=0)
     pipeline.prefill(0, tokens)

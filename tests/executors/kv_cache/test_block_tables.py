@@ -16,7 +16,7 @@ def new_request(request: int, hits: Sequence[int] = (), cached: int | None = Non
 
 def begun(tables: BlockTables, request: int, blocks: Sequence[int], length: int) -> None:
     tables.open([new_request(request)], [NewBlocks(request, tuple(blocks))])
-    tables.written(request, 0, length)
+    tables.mark_written(request, 0, length)
 
 
 def test_a_table_is_what_was_allocated_in_order() -> None:
@@ -24,11 +24,11 @@ def test_a_table_is_what_was_allocated_in_order() -> None:
     tables.open([new_request(1)], [NewBlocks(1, (5, 2)), NewBlocks(9, (3,))])
     tables.open([], [NewBlocks(1, (7,))])
     assert list(tables.table(1)) == [5, 2, 7]
-    tables.written(1, 0, BLOCK_TOKENS + 1)
-    assert (tables.used, tables.kept) == (3, 0)
+    tables.mark_written(1, 0, BLOCK_TOKENS + 1)
+    assert (tables.num_used, tables.num_cached) == (3, 0)
     tables.release([1, 4])
     # Nothing has been written to the third.
-    assert (tables.used, tables.kept) == (0, 2)
+    assert (tables.num_used, tables.num_cached) == (0, 2)
 
 
 def test_hits_are_copied_unless_they_stay_at_their_index() -> None:
@@ -81,7 +81,7 @@ def test_what_was_given_away_or_lost_is_no_hit() -> None:
 def test_what_is_rolled_back_is_no_hit_any_more() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4], BLOCK_TOKENS)
-    tables.written(1, BLOCK_TOKENS - 4, BLOCK_TOKENS - 2)
+    tables.mark_written(1, BLOCK_TOKENS - 4, BLOCK_TOKENS - 2)
     with pytest.raises(TableError, match="block 4"):
         tables.check([new_request(3, [4])], [NewBlocks(3, (0,))], {})
 

@@ -59,4 +59,4 @@ def test_a_file_in_the_place_of_another_is_damaged(tmp_path: Path, other: str) -
     shutil.copy(source, target)
     with pytest.raises(OSError, match="does not hold"):
         files.read(0)
-    assert (files.damaged, [*files.contents()]) == (1, [1])
+    assert (files.num_damaged, [*files.contents()]) == (1, [1])

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from pxd.executors.kv_cache.state_checkpoints import Replay
 from pxd.executors.protocol import StepRejected
+from pxd.executors.worker.draft_rollback import Replay
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
@@ -176,5 +176,5 @@ def test_a_prefix_without_its_state_is_rejected(pipeline: ScheduledPipeline, fau
 def test_a_replay_takes_its_own_tokens_out_of_the_inputs() -> None:
     rows = (Row(1, 0, 1, 0), Row(2, 7, 3, 3))
     step = Step(pipeline="p", session=0, step=0, rows=rows, tensor=Tensor("f16", (4, 1)))
-    replay = Replay.of(step, b"aabbccdd", 2, None)
-    assert replay.up_to(2, 9) == (Row(2, 7, 2, 0), Tensor("f16", (2, 1)), b"bbcc")
+    replay = Replay.from_step(step, b"aabbccdd", 2, None)
+    assert replay.build_inputs(2, 9) == (Row(2, 7, 2, 0), Tensor("f16", (2, 1)), b"bbcc")

@@ -24,7 +24,10 @@ pytestmark = pytest.mark.slow
 
 def held_by_torch(engine: Any) -> int:
     cache = engine.runner.kv_cache
-    states = *cache.states.values(), *(replay.snapshot for replay in engine._replays.values())
+    states = (
+        *cache.states.values(),
+        *(replay.snapshot for replay in engine._draft_rollback.replays.values()),
+    )
     groups = cache.keys, cache.values, *(layer for state in states for layer in state.values())
     storages = [tensor.untyped_storage() for tensors in groups for tensor in tensors.values()]
     for_health_checks = cache.spec.block_bytes

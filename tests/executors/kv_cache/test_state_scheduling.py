@@ -177,7 +177,7 @@ def test_a_snapshot_for_draft_tokens_counts_as_a_state(tmp_path: Path, states: i
     forward = engine.runner.forward
 
     def counted(batch: ForwardBatch) -> ForwardOutput:
-        held.append((len(engine._requests), len(engine._replays)))
+        held.append((len(engine._requests), len(engine._draft_rollback.replays)))
         return forward(batch)
 
     engine.runner.forward = counted

@@ -10,8 +10,8 @@ pytest.importorskip("llama_cpp")
 from pxd.executors.llama_cpp import allocator
 from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.model import LlamaModel, simulate
-from pxd.executors.llama_cpp.sizes import GPU_BATCH, context_bytes
-from pxd.executors.loading.stage_memory import RESERVE
+from pxd.executors.llama_cpp.sizes import GPU_BATCH, simulate_context_bytes
+from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import NoMemory
 from pxd.weights.gguf import read_header
 from tests.executors.llama_cpp.tiny import tiny_gguf
@@ -37,7 +37,7 @@ def card(tmp_path: Path) -> Iterator[SimulatedCard]:
 
 def load(card: SimulatedCard, free_mib: int, min_context: int = 0) -> ScheduledPipeline:
     """Load a model whose plan has the whole card, while `free_mib` are free beside the reserve."""
-    card.take(CARD_MIB - (RESERVE >> 20) - free_mib)
+    card.take(CARD_MIB - (MEMORY_RESERVE_BYTES >> 20) - free_mib)
     root = card.directory.parent
     file = tiny_gguf("gemma4", LAYERS, root / "model", {"context_length": CONTEXT})
     return ScheduledPipeline.load(
@@ -71,7 +71,7 @@ def test_a_simulation_needs_no_memory_and_says_what_a_context_takes(
     LlamaContext(model, size, ContextOptions()).close()
     allocated = sum(event.size for event in card.new_events() if event.name == "alloc")
     card.take(CARD_MIB)
-    simulated = context_bytes(simulate(read_header(file)), size, ContextOptions())
+    simulated = simulate_context_bytes(simulate(read_header(file)), size, ContextOptions())
     assert simulated == pytest.approx(allocated, rel=0.02)
 
 

@@ -14,8 +14,8 @@ from pxd.cluster.records import Device
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.llama_cpp import library
-from pxd.executors.llama_cpp.library import logged
-from pxd.executors.llama_cpp.model import _load, weight_bytes
+from pxd.executors.llama_cpp.library import capture_log
+from pxd.executors.llama_cpp.model import _load, estimate_weight_bytes
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.weights.gguf import read_header
 from pxd.wire import ModelVariant
@@ -48,7 +48,7 @@ def test_only_the_routed_experts_of_a_stages_first_layers_go_to_the_host(
     file, moved = tiny_gguf("qwen35moe", 16, tmp_path), set()
 
     def load(source: Any, params: Any) -> Any:
-        with logged() as messages:
+        with capture_log() as messages:
             pointer = _load(source, params)
         moved.update(line.split()[1] for line in messages.lines if "overridden to" in line)
         return pointer
@@ -59,7 +59,9 @@ def test_only_the_routed_experts_of_a_stages_first_layers_go_to_the_host(
     parts = ("up", "gate", "down")
     assert moved == {f"blk.{n}.ffn_{part}_exps.weight" for n in (0, 1) for part in parts}
     header = read_header(file)
-    saved = weight_bytes(header, 0, on_gpu=True) - weight_bytes(header, 2, on_gpu=True)
+    saved = estimate_weight_bytes(header, 0, on_gpu=True) - estimate_weight_bytes(
+        header, 2, on_gpu=True
+    )
     assert saved == sum(header.tensors[name].nbytes for name in moved)
 
 
@@ -94,7 +96,7 @@ def test_the_free_memory_of_an_integrated_gpu(
 ) -> None:
     gpu_total = psutil.virtual_memory().total + beyond_ram
     monkeypatch.setattr(library, "find_gpus", lambda: [1])
-    monkeypatch.setattr(library, "has_own_memory", lambda: False)
+    monkeypatch.setattr(library, "has_dedicated_vram", lambda: False)
     monkeypatch.setattr(library, "device_memory", lambda _: (gpu_free, gpu_total))
-    monkeypatch.setattr(library, "host_memory", lambda: 20)
+    monkeypatch.setattr(library, "available_host_memory", lambda: 20)
     assert library.free_memory() == expected

@@ -14,7 +14,7 @@ pytest.importorskip("llama_cpp")
 from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.executors.llama_cpp.describe import describe
 from pxd.executors.llama_cpp.library import llama
-from pxd.executors.worker.mtp import MAX_PASS, MtpDrafter
+from pxd.executors.worker.mtp import MAX_MTP_BATCH, MtpDrafter
 from pxd.models.describe import describe_files
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import merged_cost
@@ -25,7 +25,7 @@ from tests.executors.scheduled import GREEDY, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 
 LAYERS, WHOLE, SPLIT = 12, (0, 12), (0, 4, 8, 12)
-PROMPT = np.random.default_rng(0).integers(0, 256, 2 * MAX_PASS - 20).tolist()
+PROMPT = np.random.default_rng(0).integers(0, 256, 2 * MAX_MTP_BATCH - 20).tolist()
 SEEDED = SamplingParams(temperature=1.5, seed=7)
 OWN_ENDS = dict.fromkeys(("nextn.embed_tokens", "nextn.shared_head_head"), (WIDTH, VOCAB_SIZE))
 
@@ -93,7 +93,7 @@ def test_drafts_are_those_of_a_plain_loop(
     drafts, draft = {}, MtpDrafter.draft
 
     def greedily(self: MtpDrafter, token: int, count: int, params: SamplingParams) -> Drafts:
-        drafts[self._end + 1] = draft(self, token, count, GREEDY).tokens
+        drafts[self._next_position + 1] = draft(self, token, count, GREEDY).tokens
         return draft(self, token, count, params)
 
     monkeypatch.setattr(MtpDrafter, "draft", greedily)

@@ -178,11 +178,11 @@ def test_proofs_are_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     directory = linked_directory(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
     backend = Backend("llama.cpp")
     spec = LoadSpec(path=str(directory), start=1, end=2)
-    with findings.remembering({}) as outcomes:
+    with findings.cache_trial_results({}) as outcomes:
         backend.describe(directory)
         load_runner(spec, lambda _: None)
     monkeypatch.delattr("os.fork")
-    with findings.remembering(outcomes):
+    with findings.cache_trial_results(outcomes):
         assert backend.describe(directory, ModelVariant(kv_bits=8)).splits == (1, 2)
         load_runner(spec, lambda _: None)
 

@@ -6,7 +6,12 @@ import msgspec
 import pytest
 
 from pxd.executors.backends import Backend
-from pxd.executors.loading.stage_memory import RESERVE, check_fits, kv_cache_budget, stage_bytes
+from pxd.executors.loading.stage_memory import (
+    MEMORY_RESERVE_BYTES,
+    check_weights_fit,
+    kv_cache_budget,
+    stage_weight_bytes,
+)
 from pxd.executors.mlx import loader
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
 from pxd.models.describe import describe_files
@@ -20,28 +25,28 @@ GIB = 1 << 30
 def test_stages_take_their_layers_and_ends(tmp_path: Path, tied: bool) -> None:
     """Layers of 128, 256 and 384 bytes, a matrix of 160 at each end, a norm of 16."""
     checkpoint = describe_files(write_model(tmp_path, model_shapes(tied=tied)))
-    assert stage_bytes(checkpoint, 1, 2) == 256
-    assert stage_bytes(checkpoint, 0, 2) == 128 + 256 + 160
-    assert stage_bytes(checkpoint, 2, 3) == 384 + 160 + 16
-    assert stage_bytes(checkpoint, 0, 3) == 768 + 16 + (160 if tied else 320)
+    assert stage_weight_bytes(checkpoint, 1, 2) == 256
+    assert stage_weight_bytes(checkpoint, 0, 2) == 128 + 256 + 160
+    assert stage_weight_bytes(checkpoint, 2, 3) == 384 + 160 + 16
+    assert stage_weight_bytes(checkpoint, 0, 3) == 768 + 16 + (160 if tied else 320)
 
 
 def test_weights_have_to_fit_beside_a_reserve() -> None:
-    check_fits(3 * GIB, 3 * GIB + RESERVE, "")
+    check_weights_fit(3 * GIB, 3 * GIB + MEMORY_RESERVE_BYTES, "")
     with pytest.raises(ExecutorError, match=r"take 3\.00 GiB.*only 2\.00 GiB.*; do this"):
-        check_fits(3 * GIB, 2 * GIB + RESERVE, "do this")
+        check_weights_fit(3 * GIB, 2 * GIB + MEMORY_RESERVE_BYTES, "do this")
     with pytest.raises(ExecutorError, match=r"only 0\.00 GiB"):
-        check_fits(3 * GIB, 0, "")
+        check_weights_fit(3 * GIB, 0, "")
 
 
 def test_kv_gets_what_is_planned_or_what_is_there(caplog: pytest.LogCaptureFixture) -> None:
     assert kv_cache_budget(2 * GIB, 9 * GIB, 100, "") == 2 * GIB
     assert not caplog.records
-    assert kv_cache_budget(2 * GIB, GIB + RESERVE, 100, "") == GIB
+    assert kv_cache_budget(2 * GIB, GIB + MEMORY_RESERVE_BYTES, 100, "") == GIB
     assert "1.00 GiB are free for KV caches, less than the 2.00 GiB planned" in caplog.text
     assert kv_cache_budget(0, 0, 100, "") == 0
     assert kv_cache_budget(50, GIB, 100, "") == 50
-    for free in (-GIB, 0, RESERVE + 99):
+    for free in (-GIB, 0, MEMORY_RESERVE_BYTES + 99):
         with pytest.raises(ExecutorError, match=r"no memory for KV caches.*; do this"):
             kv_cache_budget(2 * GIB, free, 100, "do this")
 
@@ -56,13 +61,13 @@ def test_the_engine_computes_what_it_takes_and_keeps_to_what_is_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     plenty = load_demo(1 << 26)
-    computed = stage_bytes(describe_files(DEMO_DIRECTORY), 0, 3)
+    computed = stage_weight_bytes(describe_files(DEMO_DIRECTORY), 0, 3)
 
-    monkeypatch.setattr(loader, "free_memory", lambda: RESERVE + computed - 1)
+    monkeypatch.setattr(loader, "free_memory", lambda: MEMORY_RESERVE_BYTES + computed - 1)
     with pytest.raises(ExecutorError, match="--memory, or add a node"):
         load_demo(1 << 26)
 
-    monkeypatch.setattr(loader, "free_memory", lambda: RESERVE + (1 << 25))
+    monkeypatch.setattr(loader, "free_memory", lambda: MEMORY_RESERVE_BYTES + (1 << 25))
     less = load_demo(1 << 26)
     half = plenty.capabilities.kv_tokens // 128 * 64
     assert less.clipped

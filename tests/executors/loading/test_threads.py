@@ -9,15 +9,15 @@ import time
 import pytest
 
 from pxd.executors.loading import threads
-from pxd.executors.loading.threads import MAX_WAITING, ThreadCount, waited_for_cores
+from pxd.executors.loading.threads import MAX_WAIT_RATIO, ThreadCount, read_run_queue_wait_s
 
-BUSY, CALM = 2 * MAX_WAITING, MAX_WAITING / 2
+BUSY, CALM = 2 * MAX_WAIT_RATIO, MAX_WAIT_RATIO / 2
 
 
 def counts(max_threads: int, *windows: float) -> list[int]:
     count, found = ThreadCount(max_threads), []
     for seconds, waited in enumerate(itertools.accumulate(windows), 1):
-        count.learn(waited, seconds)
+        count.adjust(waited, seconds)
         found.append(count.num_threads)
     return found
 
@@ -39,11 +39,11 @@ def test_threads_are_fewer_while_others_disturb_them(
 
 def test_short_steps_are_judged_together(monkeypatch: pytest.MonkeyPatch) -> None:
     count = ThreadCount(2)
-    count.learn(0, 0)
-    monkeypatch.setattr(threads, "waited_for_cores", lambda: BUSY)
+    count.adjust(0, 0)
+    monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: BUSY)
     for step, wanted in enumerate([2, 2, 2, 1], 1):
         monkeypatch.setattr(time, "process_time", lambda step=step: step * threads.WINDOW_S / 2)
-        with threads.adapted(count, lambda _: None):
+        with threads.adaptive_threads(count, lambda _: None):
             pass
         assert count.num_threads == wanted
 
@@ -53,13 +53,13 @@ def test_a_health_check_on_a_busy_machine_does_not_slow_the_next_step(
 ) -> None:
     count, used = ThreadCount(8), list[int]()
     count.num_threads = 8
-    monkeypatch.setattr(threads, "waited_for_cores", lambda: 10 * BUSY)
+    monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: 10 * BUSY)
     monkeypatch.setattr(time, "process_time", lambda: 10.0)
     with count.fixed():
         for _ in range(2):
-            with threads.adapted(count, used.append):
+            with threads.adaptive_threads(count, used.append):
                 pass
-    with threads.adapted(count, used.append):
+    with threads.adaptive_threads(count, used.append):
         pass
     assert used == [4, 4, 8]
 
@@ -70,8 +70,8 @@ def test_waiting_for_a_core_that_another_program_has_is_noticed() -> None:
     os.sched_setaffinity(0, {min(cores)})
     with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as other:
         try:
-            before, end = waited_for_cores(), time.thread_time() + 5
-            while waited_for_cores() < before + 0.05:
+            before, end = read_run_queue_wait_s(), time.thread_time() + 5
+            while read_run_queue_wait_s() < before + 0.05:
                 assert time.thread_time() < end
         finally:
             other.kill()

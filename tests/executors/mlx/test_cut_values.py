@@ -16,7 +16,7 @@ from pxd.executors.mlx.split.cut_values import (
     unpack,
 )
 from pxd.executors.protocol import StepRejected
-from pxd.executors.worker.step_checks import FRAME_BYTES, check_output
+from pxd.executors.worker.step_checks import FRAME_BYTES, check_output_size
 from pxd.wire import Row, Step, Tensor
 
 USES = (ValueUse(1, (1,)),)
@@ -104,7 +104,7 @@ def test_steps_whose_output_fits_into_no_frame_are_to_be_smaller() -> None:
         rows=(Row(1, 0, 1024, 0), Row(2, 9, 1024, 1)),
         tensor=Tensor("i32", (2048,)),
     )
-    check_output(step, FRAME_BYTES // 2048)
+    check_output_size(step, FRAME_BYTES // 2048)
     with pytest.raises(StepRejected, match="256 MiB that fit into one frame") as caught:
-        check_output(step, FRAME_BYTES // 2048 + 1)
+        check_output_size(step, FRAME_BYTES // 2048 + 1)
     assert (caught.value.code, caught.value.requests) == ("out-of-memory", (1, 2))

@@ -52,7 +52,7 @@ def test_a_long_prompt_is_taken_in_pieces(
     model: Path, cuts: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = Pipeline.load(model, LAYERS, cuts).generate(PROMPT, 8)
-    monkeypatch.setattr(protocol, "DEFAULT_SCRATCH", 1)
+    monkeypatch.setattr(protocol, "DEFAULT_SCRATCH_BYTES", 1)
     monkeypatch.setattr(passes, "MIN_CHUNK_TOKENS", 4)
     pieces: list[int] = []
 

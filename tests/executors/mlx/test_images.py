@@ -90,7 +90,7 @@ def test_little_memory_and_samples_inside_an_image_change_no_logits(
     )
     for row in (Row(1, 0, 1, 0), Row(1, 1, total - 1, total - first)):
         body = np.array(prompt.tokens[row.position :][: row.count], "<i4").tobytes()
-        images = BatchImages.of([row], [prompt.spans], encoded)
+        images = BatchImages.from_rows([row], [prompt.spans], encoded)
         batch = ForwardBatch.build([row], [()], Tensor("i32", (row.count,)), body, images=images)
         logits = runner.forward(batch).values
     wanted = reference_logits(load_reference(path), prompt)[first:]

@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 
 from pxd.executors.protocol import SampleResult, TokenWithLogprobs
 from pxd.executors.sampling.array_ops import ArrayOps
-from pxd.executors.sampling.host_sampling import sample_from_few
+from pxd.executors.sampling.host_sampling import try_sample_on_host
 from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.executors.sampling.sampler import Sampler, gumbel_noise
 from pxd.executors.worker.step_errors import NotFinite
@@ -73,7 +73,9 @@ def test_the_usual_settings_need_only_a_few_candidates(
         logits[[*rng.integers(vocab_size, size=70), -1]] += 10
         if position % 4 == 0:
             logits[9:] = -np.inf  # as a grammar does
-        assert sample_from_few(logits, state, position) == reference.sample(logits, state, position)
+        assert try_sample_on_host(logits, state, position) == reference.sample(
+            logits, state, position
+        )
         [largest], _ = NumpyOps().topk(logits[None], 84)
         assert largest.tolist() == np.sort(logits)[::-1][:84].tolist()
 

@@ -86,7 +86,7 @@ def test_the_tokens_of_images_are_extended_and_keep_their_embeddings() -> None:
     rows = [Row(0, 9, 1, 1), Row(1, 7, 1, 1), Row(2, 1, 3, 0)]
     span = ImageSpan(2, 6, bytes(32), rows=2, columns=3)
     encoded = {span.digest: np.arange(6, dtype=np.float32).reshape(1, 6, 1)}
-    images = BatchImages.of(rows, [[span]] * 3, encoded)
+    images = BatchImages.from_rows(rows, [[span]] * 3, encoded)
     extend, decode = split_batch(ForwardBatch.build(rows, [[0], [1], [2]], images=images))
     assert (decode.requests, decode.rope_positions.tolist()) == ([0], [[6]] * 3)
     assert extend.rope_positions.tolist() == [[2, 1, 2, 2], [3, 1, 2, 2], [4, 1, 2, 3]]

@@ -46,7 +46,7 @@ def test_logits_are_those_of_transformers(
     path = make_torch_model(architecture, tmp_path / architecture)
     assert describe(path).splits == (1, 2, 3, 4, 5)
     # Only the first chunk attends to all its keys at once.
-    monkeypatch.setattr(protocol, "DEFAULT_SCRATCH", 1)
+    monkeypatch.setattr(protocol, "DEFAULT_SCRATCH_BYTES", 1)
     monkeypatch.setattr(split_attention, "MIN_KEYS", 20)
     own = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
     pipeline = Pipeline.load(path, LAYERS, [1, 4], kinds=["torch"])
@@ -137,7 +137,7 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
     with monkeypatch.context() as patch:
         patch.setattr(validation, "TOLERANCE", 0.0)
         load(path)
-        patch.setattr(validate, "MAX_ROUNDING", 0.0)
+        patch.setattr(validate, "MAX_ROUNDING_ERROR", 0.0)
         with pytest.raises(ExecutorError, match="differs from its own code"):
             load(path)
     known = attention.AttentionParams

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pxd.executors.loading.stage_memory import RESERVE
+from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.describe import describe_files
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
@@ -220,7 +220,7 @@ def test_what_weights_take_dequantised_is_what_has_to_fit(
     path = save_changed(base, as_fp8, FP8, tmp_path / "m")
     of_files = sum(describe(path).layer_bytes)
     # Values of 32 bits instead of 8.
-    monkeypatch.setattr(loader, "free_memory", lambda _: 3 * of_files + RESERVE)
+    monkeypatch.setattr(loader, "free_memory", lambda _: 3 * of_files + MEMORY_RESERVE_BYTES)
     with pytest.raises(ExecutorError, match="these layers take"):
         load(path)
 

@@ -4,16 +4,16 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 
-from pxd.executors.loading.model_files import describe_with, open_files, refuse_kv_bits
+from pxd.executors.loading.model_files import build_description, kv_bits_error, open_files
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
     if variant.kv_bits != 16:
-        raise refuse_kv_bits("the toy keeps float32")
+        raise kv_bits_error("the toy keeps float32")
     checkpoint, hf = open_files(path, variant), read_config(path)
-    return describe_with(
+    return build_description(
         checkpoint,
         hidden_size=hf.hidden_size,
         context=hf.max_position_embeddings,

@@ -117,8 +117,8 @@ def load_shard(spec: LoadSpec, progress: Progress) -> ToyShard:
 
 
 class _ToyBackend(Backend):
-    def _load(self, part: str) -> Any:
-        return load_shard if part == "loader:load_runner" else super()._load(part)
+    def _import_from(self, module: str, name: str) -> Any:
+        return load_shard if name == "load_runner" else super()._import_from(module, name)
 
 
 if __name__ == "__main__":

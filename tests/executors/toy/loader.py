@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from pxd.executors.loading.model_files import check_tensors, read_files
+from pxd.executors.loading.model_files import check_tensors, open_stage_files
 from pxd.executors.loading.stage_memory import cache_capacity
 from pxd.executors.protocol import LoadSpec, Progress
 from pxd.hardware import memory_available
@@ -15,7 +15,7 @@ from tests.executors.toy.tensors import from_wire
 
 
 def load_runner(spec: LoadSpec, progress: Progress) -> ToyRunner:
-    checkpoint, path, layers = read_files(spec), Path(spec.path), range(spec.start, spec.end)
+    checkpoint, path, layers = open_stage_files(spec), Path(spec.path), range(spec.start, spec.end)
     hf = read_config(path)
     shapes, weights = shapes_of(hf, layers), {}
     for file in checkpoint.files_for(spec.start, spec.end):

@@ -12,7 +12,7 @@ from pxd.cluster.records import FastPath
 from pxd.executors.mlx import runner
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker import async_decode
-from pxd.executors.worker.async_decode import FAST_PATH, SWITCH
+from pxd.executors.worker.async_decode import FAST_PATH, FORCE_ENV_VAR
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler_config import StepLimits
@@ -74,7 +74,7 @@ def test_a_whole_model_has_started_the_next_token_when_it_waits(
     whole: ScheduledPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert FastPath(FAST_PATH) in whole.infos[0].fast_paths
-    monkeypatch.setattr(async_decode, "MAX_PAUSE", 0)
+    monkeypatch.setattr(async_decode, "MAX_PAUSE_STEPS", 0)
     pipeline = Pipeline(whole.engines)
     for samplings in ([GREEDY], [USUAL], [GREEDY, USUAL, NUCLEUS]):
         [wait] = waits_of_decodes(pipeline, samplings)
@@ -124,7 +124,7 @@ def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
 def test_the_output_is_that_of_plain_decoding_to_the_last_bit(
     whole: ScheduledPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(async_decode, "MAX_PAUSE", 0)
+    monkeypatch.setattr(async_decode, "MAX_PAUSE_STEPS", 0)
     started = []
     right = Sampler.device_tokens
 
@@ -135,7 +135,7 @@ def test_the_output_is_that_of_plain_decoding_to_the_last_bit(
     monkeypatch.setattr(Sampler, "device_tokens", sometimes_wrong)
     found = eventful_run(whole)
     assert len(started) > 20
-    monkeypatch.setattr(whole.engines[0], "_async", None)
+    monkeypatch.setattr(whole.engines[0], "_async_decoder", None)
     assert found == eventful_run(whole)
     assert {each.request for each in found} == {1, 2, 3, 4}
 
@@ -153,7 +153,7 @@ def test_it_is_off_on_a_cpu_and_if_it_fails_validation(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert FAST_PATH not in [each.name for each in Pipeline.load(path, LAYERS).infos[0].fast_paths]
-    monkeypatch.setenv(SWITCH, "on")
+    monkeypatch.setenv(FORCE_ENV_VAR, "on")
     monkeypatch.setattr(runner, "undo_token", lambda _: lambda: None)
     pipeline = Pipeline.load(path, LAYERS)
     *_, outcome = pipeline.infos[0].fast_paths

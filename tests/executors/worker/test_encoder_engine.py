@@ -12,7 +12,7 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError, StepRejected
-from pxd.executors.worker.encoder_engine import batches
+from pxd.executors.worker.encoder_engine import group_by_length
 from pxd.wire import EncoderPass, Generate
 from tests.executors.worker.encoder_runs import TEXTS, load, run
 
@@ -124,4 +124,4 @@ def test_only_whole_texts_within_the_positions_are_run(tmp_path: Path) -> None:
 
 
 def test_batches_stay_within_their_tokens_and_pad_little() -> None:
-    assert batches([10, 100, 9, 90, 80, 300], 200) == [[5], [1, 3], [4], [0, 2]]
+    assert group_by_length([10, 100, 9, 90, 80, 300], 200) == [[5], [1, 3], [4], [0, 2]]

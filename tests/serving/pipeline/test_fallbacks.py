@@ -11,10 +11,10 @@ from trio.testing import MockClock
 
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import Device, FastPath, NodeRecord
-from pxd.executors.client.fallbacks import WITHIN_S, ExecutorFailure, Fallbacks
+from pxd.executors.client.fallbacks import REPEAT_WINDOW_S, ExecutorFailure, Fallbacks
 from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
 from pxd.executors.worker.messages import Suspects
-from pxd.executors.worker.step_errors import code_of
+from pxd.executors.worker.step_errors import classify_step_error
 from pxd.models.catalog import other_files
 from pxd.serving.requests.generation import GenerationFailed
 from pxd.views.fallbacks import left_out
@@ -116,11 +116,13 @@ def test_rare_failures_do_not_count_and_others_last_until_the_weights_change() -
     plan = ServingCluster("a").make_plan("a")
     [model], fallbacks = plan.models, Fallbacks(["op-offload"])
     first, crash = fallbacks.select(model, GPU), ExecutorFailure("crash", "bang", (GRAPHS,))
-    outcomes = [fallbacks.failed(model, first, crash, n * WITHIN_S) for n in (0, 2, 2.5)]
+    outcomes = [
+        fallbacks.record_failure(model, first, crash, n * REPEAT_WINDOW_S) for n in (0, 2, 2.5)
+    ]
     assert outcomes == ["retry", "retry", "fall-back"]
-    fallbacks.planned(replace(plan, models=()))
-    fallbacks.planned(plan)
-    assert fallbacks.select(model, GPU).code == ("sglang", GRAPHS, "op-offload")
+    fallbacks.apply_plan(replace(plan, models=()))
+    fallbacks.apply_plan(plan)
+    assert fallbacks.select(model, GPU).code_path_key == ("sglang", GRAPHS, "op-offload")
     other = replace(model, spec=replace(model.spec, revision=Revision("other weights")))
     assert fallbacks.select(other, GPU) == first
 
@@ -148,6 +150,6 @@ async def test_a_lack_of_space_does_not_count_against_fast_paths(
         node = await serve(cluster, "", [])
         [stage] = node.stages._stages.values()
         for _ in range(2):
-            stage.supervisor.step_failed(code_of(error), str(error))
+            stage.supervisor.step_failed(classify_step_error(error), str(error))
             await trio.sleep(5)
         assert ways(node) == LADDER[:expected_ways]

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from pxd.cluster.plans import PipelinePlan, Plan, StagePlan
 from pxd.executors.kv_cache.budget import CacheBudget
 from pxd.executors.kv_cache.paged import PagedKVCache
-from pxd.executors.loading.stage_memory import RESERVE
+from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import CacheSize, CacheTarget, ExecutorError, LoadSpec, StageInfo
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
@@ -32,7 +32,7 @@ class Pool(PagedKVCache):
         pass
 
     def free_memory(self) -> int:
-        return RESERVE + self.free_tokens
+        return MEMORY_RESERVE_BYTES + self.free_tokens
 
 
 class Budgeted(ArithmeticExecutor):

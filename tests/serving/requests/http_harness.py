@@ -24,7 +24,7 @@ from pxd.api.http.server import serve
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
-from pxd.executors.sampling.structured_output import GrammarMask, mask_server
+from pxd.executors.sampling.structured_output import GrammarMask, start_mask_server
 from pxd.process.fork_server import ForkServer
 from pxd.scheduler.sampling import SamplingState, sample
 from pxd.wire import Buffer, Logprobs, Nack, NewRequest, Sampled, Step
@@ -121,7 +121,7 @@ class ScriptedExecutor(ArithmeticExecutor):
 
 def masks_for(vocabulary: Vocabulary) -> Future[ForkServer]:
     server: Future[ForkServer] = Future()
-    server.set_result(mask_server(vocabulary))
+    server.set_result(start_mask_server(vocabulary))
     return server
 
 

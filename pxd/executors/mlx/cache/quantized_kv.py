@@ -11,7 +11,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from pxd.executors.loading.model_files import check_kv_dims, refuse_kv_bits
+from pxd.executors.loading.model_files import check_kv_dims, kv_bits_error
 from pxd.executors.mlx.cache.state import get_kv_caches, infer_cache_layout
 from pxd.executors.mlx.stage import Caches, MlxStage
 
@@ -20,7 +20,7 @@ def quantize_kv(stage: MlxStage, dtype: mx.Dtype) -> None:
     """Make a stage keep the KV of later requests in 8 bits. Raises `ExecutorError`."""
     layout = infer_cache_layout(stage, dtype)
     if layout is None:
-        raise refuse_kv_bits("mlx-lm keeps this model's KV in caches of another kind")
+        raise kv_bits_error("mlx-lm keeps this model's KV in caches of another kind")
     num_caches = len(get_kv_caches(stage.get_layer_caches(stage.make_caches())))
     kv_specs = layout.kv[: 2 * num_caches]  # keys and values of each
     head_dims = [array.shape[3] for array in kv_specs]
@@ -33,7 +33,7 @@ def quantize_kv(stage: MlxStage, dtype: mx.Dtype) -> None:
     try:
         infer_cache_layout(stage, dtype)  # a dry run with packed KV
     except (IndexError, TypeError, ValueError) as error:
-        raise refuse_kv_bits("mlx-lm's code for this model reads its caches directly") from error
+        raise kv_bits_error("mlx-lm's code for this model reads its caches directly") from error
 
 
 def _forward_with_quantized_kv(

@@ -18,8 +18,8 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import infer_quant_config
 
 from pxd.executors.batch_images import ImageEmbeddings
-from pxd.executors.loading.config_errors import UNREADABLE
-from pxd.executors.loading.model_files import listed
+from pxd.executors.loading.config_errors import CONFIG_PARSE_ERRORS
+from pxd.executors.loading.model_files import format_names
 from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 from pxd.executors.mlx.extra_models.vlm import import_vlm
 from pxd.executors.mlx.hooks import add_hook
@@ -59,7 +59,7 @@ class MlxVisionEncoder:
             self._model, self._blocks = self._vision_models.build_vision_model(
                 config, self._embed_tokens
             )
-        except UNREADABLE as error:
+        except CONFIG_PARSE_ERRORS as error:
             raise ModelRefused(
                 f"mlx-vlm cannot build its vision encoder: {error!r:.300}"
             ) from error
@@ -81,15 +81,15 @@ class MlxVisionEncoder:
         }
         names = [*map(_strip_prefixes, self.weights)]
         if lacking := [name for name in names if name.rpartition(".")[0] not in stored]:
-            raise ModelRefused(f"its vision encoder lacks {listed(lacking)}")
+            raise ModelRefused(f"its vision encoder lacks {format_names(lacking)}")
 
     def assign(self, directory: Path, model_files: ModelFiles) -> None:
         """Assign the encoder's weights without reading them. Raises `ExecutorError`."""
         if absent := _find_missing_tensors(model_files):
-            raise ModelRefused(f"this node's copy of it lacks {listed(absent)}")
+            raise ModelRefused(f"this node's copy of it lacks {format_names(absent)}")
         try:
             _assign_weights(self._model, _read_weights(directory, model_files, self._config))
-        except UNREADABLE as error:
+        except CONFIG_PARSE_ERRORS as error:
             raise ModelRefused(f"its vision encoder cannot be read: {error!r:.300}") from error
 
     def load(self, scratch_bytes: int) -> None:
@@ -225,7 +225,7 @@ def _assign_weights(model: nn.Module, stored: Weights) -> None:
     for problem, names in problems.items():
         if names:
             raise ModelRefused(
-                f"its vision encoder {problem} {listed([*map(_strip_prefixes, names)])}"
+                f"its vision encoder {problem} {format_names([*map(_strip_prefixes, names)])}"
             )
     model.load_weights([*matched.items()])
 

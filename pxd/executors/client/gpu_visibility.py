@@ -1,0 +1,59 @@
+"""Restricts a worker process to one device, with CUDA_VISIBLE_DEVICES and its equivalents."""
+
+import os
+
+from pxd import hardware
+from pxd.cluster.records import Device
+from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
+
+_VISIBLE_DEVICES_VARS = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
+"""ROCm reads the first of these that is set, CUDA only the last."""
+_VULKAN_DEVICES_VAR = "GGML_VK_VISIBLE_DEVICES"
+
+
+def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, str]:
+    """Return the environment variables that restrict a process to one GPU, or to none.
+
+    `gpu` counts among those that the daemon sees. If it is `required`, the process fails rather
+    than fall back to the CPU.
+    """
+    allowed = read_allowed_gpus()
+    if gpu is None:
+        visible = ""
+    elif allowed is None:
+        visible = str(gpu)
+    else:
+        visible = allowed[gpu] if gpu < len(allowed) else ""
+    # ROCm treats an empty variable as unset.
+    return dict.fromkeys(_VISIBLE_DEVICES_VARS, visible or "-1") | {
+        _VULKAN_DEVICES_VAR: visible,
+        "GGML_METAL_DEVICES": "0" if gpu is None else "1",
+        GPU_REQUIRED_VAR: "1" if gpu is not None and required else "",
+    }
+
+
+def environment_for_device(device: Device) -> dict[str, str]:
+    """Return the environment variables for the executors on a measured device."""
+    if device.kind == "metal":
+        return device_environment(0, required=False)
+    return device_environment(device.gpu)
+
+
+def read_allowed_gpus() -> list[str] | None:
+    """Return the GPU numbers or UUIDs that the user has allowed; None if all are allowed."""
+    hip, cuda = map(os.environ.get, _VISIBLE_DEVICES_VARS)
+    non_nvidia = hip or os.environ.get(_VULKAN_DEVICES_VAR)
+    # The variables of ROCm and Vulkan count only if the GPUs' maker is not NVIDIA.
+    value = non_nvidia if non_nvidia and hardware.find_gpus()[0] != "NVIDIA" else cuda
+    if value is None:
+        return None
+    entries = [entry.strip() for entry in value.split(",")]
+    # Drivers ignore all entries from the first invalid one on.
+    for index, entry in enumerate(entries):
+        if not entry or entry.startswith("-"):
+            return entries[:index]
+    return entries
+
+
+def are_all_gpus_hidden() -> bool:
+    return read_allowed_gpus() == []
