@@ -7,7 +7,7 @@ from pxd.cluster.plans import Plan
 
 
 def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
-    """Return the bytes of weights, KV cache and buffers on each device, by `offer_id`.
+    """Return the bytes of weights, KV cache and buffers on each device, by device id.
 
     This follows from the plan, and is not measured. Spare memory that a KV cache may grow into does
     not count, because the cache gives it back when another model needs it.
@@ -23,7 +23,9 @@ def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
             for stage in pipeline.stages:
                 # llama.cpp allocates its whole `context` at load, which may exceed the reservation.
                 if stage.context and stage.start < stage.end <= sizes.model.layers:
-                    allocated = min(stage.kv_bytes, sizes.kv(stage.start, stage.end, stage.context))
+                    allocated = min(
+                        stage.kv_bytes, sizes.kv_bytes(stage.start, stage.end, stage.context)
+                    )
                     used_bytes[stage.device_id] += max(
                         0, allocated - reserved_kv_bytes(sizes, stage)
                     )
