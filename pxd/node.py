@@ -45,7 +45,7 @@ from pxd.page.routes import page_routes
 from pxd.process import log_output
 from pxd.process.notify import notify_systemd, publish_daemon_address
 from pxd.serving.cluster import Cluster, StateFile
-from pxd.serving.context import ContextWatcher
+from pxd.serving.context_watcher import ContextWatcher
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.device_speeds import correct_devices
 from pxd.serving.keep_awake import keep_awake
@@ -79,13 +79,12 @@ from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.hints import hints, turned_away
 from pxd.serving.status.link_probe import LinkProber
 from pxd.serving.status.local_models import list_unused_local_models
+from pxd.serving.status.planner_inputs import Planning, planning
 from pxd.serving.status.recommendations import better_files, recommend
 from pxd.serving.status.search import search_models
 from pxd.serving.status.view import (
-    Planning,
     model_views,
     node_views,
-    planning,
     unplanned_views,
     with_offline_reasons,
     with_speeds,
@@ -412,7 +411,7 @@ class Node:
             model_names = (asked,)
         recommended_model = await self._recommend_model() if model_names == (DEMO_MODEL,) else ""
         sharing = self.sharing.status()
-        shared_url = next(iter(sharing.urls), "") if sharing.shared else ""
+        shared_url = sharing.urls[0] if sharing.shared and sharing.urls else ""
         return Started(
             self._http_url,
             model_names,
@@ -428,7 +427,10 @@ class Node:
         record = msgspec.structs.replace(member.record, devices=member.record.devices[:1])
         alone = {record.id: msgspec.structs.replace(member, record=record)}
         models = await trio.to_thread.run_sync(recommend, alone)
-        return next((model.name for model in models if not model.missing and not model.encoder), "")
+        for model in models:
+            if not model.missing and not model.encoder:
+                return model.name
+        return ""
 
     def invite(self) -> identity.InvitationStatus:
         return self.network.invite(self.ticket)

@@ -11,7 +11,7 @@ from pxd.cluster.bans import BanTable
 from pxd.cluster.model_settings import SettingsTable
 from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.transport.noise import peer_id_of
-from pxd.serving.operations.access_control import (
+from pxd.serving.operations.access_files import (
     read_api_keys,
     read_bans,
     read_model_settings,

@@ -64,6 +64,8 @@ class Limits(msgspec.Struct, frozen=True):
     body: int = 256 << 20
 
 
+# --- Basic types ---
+
 Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNT)]
 Seed = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 TokenId = Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)]
@@ -138,6 +140,8 @@ class ModelVariant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 DEFAULT_VARIANT = ModelVariant()
 
 
+# --- Tensor parallelism ---
+
 MAX_RANKS = 8
 """The max ranks of a group. The planner forms up to four; `--tp` may ask for more."""
 Shares = Annotated[
@@ -204,6 +208,8 @@ class LinkSpec(msgspec.Struct, frozen=True):
     """For MLX's ring, the previous and the next rank, each with a further socket."""
 
 
+# --- Model options ---
+
 MAX_REPLICAS = 1024
 
 
@@ -230,6 +236,9 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_d
         """Return the variant for a model's native context. The plan decides on its `vision`."""
         scaled = self.context if self.context > own_context else 0
         return ModelVariant(scaled_context=scaled, kv_bits=self.kv_bits)
+
+
+# --- Request parameters ---
 
 
 class Generate(msgspec.Struct, frozen=True, tag="generate"):
@@ -321,6 +330,8 @@ class History(msgspec.Struct, frozen=True, omit_defaults=True):
     prompt: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
     output: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_CONTEXT)] = ()
 
+
+# --- Steps: from the head through the stages ---
 
 MAX_DRAFT_TOKENS = 31
 """The max draft tokens of a row."""
@@ -537,6 +548,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
         return [*loading, *(block for save in self.saves for block in save.blocks)]
 
 
+# --- Results: from the stages to the head ---
+
 Logprob = Annotated[float, msgspec.Meta(ge=MIN_LOGPROB, le=0)]
 
 
@@ -691,6 +704,8 @@ class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
 ToHead = Sampled | CopyDone | OffloadedBlocks | Nack
 """What stages send to the head of their pipeline."""
 
+# --- Between the head and the ingress ---
+
 Finish = Literal["stop", "length"]
 
 
@@ -730,6 +745,9 @@ class Cancel(msgspec.Struct, frozen=True, tag="cancel", kw_only=True):
     request: Identifier
 
 
+# --- Bulk transfers ---
+
+
 class Filler(msgspec.Struct, frozen=True, tag="filler", kw_only=True):
     """A meaningless body in round `round` of a bandwidth measurement.
 
@@ -756,6 +774,8 @@ class Weights(SizedHeader, frozen=True, tag="weights", kw_only=True):
     number: Count
     size: Annotated[int, msgspec.Meta(ge=1, le=MAX_WEIGHTS_BYTES)]
 
+
+# --- Encoding and decoding ---
 
 Frame = Step | ToHead | Output | Cancel | Filler | Weights
 """Everything that travels on a data channel."""

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from pxd.planning.context import can_hold_model
 from pxd.planning.result import PlanInputs
-from pxd.serving.status.view import Planning
+from pxd.serving.status.planner_inputs import Planning
 from scripts.benchmarks.errors import BenchError
 from scripts.benchmarks.nodes import PXD, Cluster, Node
 

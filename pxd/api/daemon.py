@@ -14,7 +14,7 @@ from pxd.serving.operations.operations import Operations
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.status.event_log import EventLog
-from pxd.serving.status.view import Planning
+from pxd.serving.status.planner_inputs import Planning
 from pxd.settings import Settings
 from pxd.views.status_types import (
     ClusterStatus,

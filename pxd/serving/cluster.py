@@ -7,10 +7,10 @@ and `Cluster.save` what this node keeps on disk across restarts.
 """
 
 import contextlib
+import operator
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from operator import is_not
 from typing import Unpack
 
 import msgspec
@@ -159,9 +159,11 @@ class Cluster:
     def _planned_statuses(self) -> dict[str, ModelStatus]:
         """Return the planned models' statuses, cached until the plan or a member changes."""
         members = self.members
-        inputs = [self.plan, *(part for m in members.values() for part in (m.record, m.state))]
+        inputs: list[object] = [self.plan]
+        for member in members.values():
+            inputs += (member.record, member.state)
         # Plans and records are immutable, so comparing by identity finds every change.
-        if len(inputs) != len(self._status_inputs) or any(map(is_not, inputs, self._status_inputs)):
+        if not _are_same_objects(inputs, self._status_inputs):
             models = self.plan.models if self.plan else ()
             self._statuses = {model.name: model_status(model, members) for model in models}
             self._status_inputs = inputs
@@ -287,3 +289,7 @@ class Cluster:
                 with contextlib.suppress(OSError):  # the node's record says so
                     await self.save()
             await trio.sleep(SAVE_AGAIN_S)
+
+
+def _are_same_objects(first: Sequence[object], second: Sequence[object]) -> bool:
+    return len(first) == len(second) and all(map(operator.is_, first, second))

@@ -6,7 +6,6 @@ while as it is resized, or because it is *clipped*: the machine has less free me
 offered.
 """
 
-import logging
 from typing import NamedTuple
 
 import msgspec
@@ -17,11 +16,8 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.allocated_context import context_limit
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.serving.cluster import Cluster
 from pxd.serving.context_price import could_hold
 from pxd.views.shortage import in_gib
-
-log = logging.getLogger("pxd.serving.context")
 
 
 class ContextLimits(msgspec.Struct, frozen=True):
@@ -49,11 +45,12 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
         if not statuses[pipeline].has_failed
     }
     # Prefer pipelines that have all their nodes, and among them those that are not retiring.
-    present = [pipeline for pipeline in capacities if not statuses[pipeline].is_lost] or [
-        *capacities
-    ]
-    staying = [pipeline for pipeline in present if pipeline in model.pipelines] or present
-    planned = max((capacities[pipeline].planned for pipeline in staying), default=0)
+    candidates = list(capacities)
+    if intact := [pipeline for pipeline in candidates if not statuses[pipeline].is_lost]:
+        candidates = intact
+    if staying := [pipeline for pipeline in candidates if pipeline in model.pipelines]:
+        candidates = staying
+    planned = max((capacities[pipeline].planned for pipeline in candidates), default=0)
     if planned and not _clipped_nodes(model, members, planned):
         # A long request can wait for a plan that gives the model its `full_context`.
         planned = max(planned, min(model.full_context, model.max_context))
@@ -66,7 +63,8 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
 
 def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Capacity:
     """Return a pipeline's KV capacity, which is that of its smallest stage."""
-    now = eventual = model.max_context
+    now = model.max_context
+    eventual = model.max_context
     for stage, planned in iter_kv_capacities(model, pipeline):
         member = members.get(stage.node)
         report = stage_report(member.record, pipeline.id, stage.device) if member else None
@@ -77,9 +75,12 @@ def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Ca
             and allocated > 0
             and (report.kv_bytes, report.context) == (stage.kv_bytes, stage.context)
         )
-        # A `stage.context` or an `allocated` of 0 sets no limit.
-        eventual = min(eventual, allocated if follows_plan else planned, stage.context or eventual)
-        now = min(now, eventual, allocated or eventual)
+        eventual = min(eventual, allocated if follows_plan else planned)
+        if stage.context:
+            eventual = min(eventual, stage.context)
+        now = min(now, eventual)
+        if allocated:
+            now = min(now, allocated)
     return _Capacity(now, eventual)
 
 
@@ -112,7 +113,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     agent_note = f" Coding agents need {AGENT_CONTEXT:,}." if is_short(model, tokens) else ""
     if clipped := _clipped_nodes(model, members, tokens):
         why = (
-            f"Too little memory is free on {clipped}, "
+            f"Too little memory is free on {', '.join(clipped)}, "
             f"so the context is {tokens:,} tokens{earlier_note}."
         )
         return f"{why}{agent_note} Close other programs there, or offer less with `--memory`."
@@ -177,11 +178,8 @@ def _explain_memory_limit(
     )
 
 
-def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
-    """Return the nodes whose KV caches hold only `tokens`, though the plan gives them more.
-
-    The result is their names, joined with commas; empty if there are none.
-    """
+def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> list[str]:
+    """Name the nodes whose KV caches hold only `tokens`, though the plan gives them more."""
     names = set()
     for pipeline in model.pipelines:
         for stage, planned in iter_kv_capacities(model, pipeline):
@@ -191,44 +189,4 @@ def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> str:
             report = stage_report(member.record, pipeline.id, stage.device)
             if report and report.capabilities.kv_tokens == tokens < planned:
                 names.add(member.record.name)
-    return ", ".join(sorted(names))
-
-
-class ContextWatcher:
-    """Logs each change of a served model's context."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._latest: dict[str, tuple[object, int]] = {}
-        """By model: its (fingerprint, options), and the context that it last had."""
-        self.longest: dict[str, int] = {}
-        """The longest context that each model has had with its present files and options."""
-
-    async def run(self) -> None:
-        while True:
-            changed = self._cluster.changed.event
-            self._check()
-            await changed.wait()
-
-    def _check(self) -> None:
-        plan = self._cluster.plan
-        members = self._cluster.members
-        models = plan.models if plan else ()
-        for name in self._latest.keys() - {model.name for model in models}:
-            del self._latest[name], self.longest[name]
-        for model in models:
-            if not any(
-                pipeline_status(pipeline, members).is_loaded for pipeline in model.all_pipelines
-            ):
-                continue
-            tokens = context_limits(model, members).advertised
-            key = model.spec.fingerprint, model.options
-            old_key, previous_tokens = self._latest.get(model.name, (None, 0))
-            self._latest[model.name] = key, tokens
-            longest_so_far = self.longest[model.name] if key == old_key else 0
-            self.longest[model.name] = max(tokens, longest_so_far)
-            if tokens != previous_tokens:
-                level = logging.WARNING if is_short(model, tokens) else logging.INFO
-                was = f", no longer {previous_tokens}" if previous_tokens else ""
-                why = f". {explain_context(model, plan, members)}".removesuffix(". ")
-                log.log(level, "%s has a context of %d tokens%s%s", model.name, tokens, was, why)
+    return sorted(names)

@@ -6,6 +6,7 @@ which the model was planned; without it there is nothing to compare.
 """
 
 from functools import lru_cache
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,6 +28,11 @@ from pxd.planning.result import PlanInputs
 from pxd.planning.shortage import find_shortage
 from pxd.planning.speed import PREFILL_CHUNK
 from pxd.views.status_types import ContextPrice
+
+
+class _StepTimes(NamedTuple):
+    decode_s: float
+    prefill_chunk_s: float
 
 
 def context_price(
@@ -81,13 +87,12 @@ def _price(inputs: PlanInputs, tokens: int, before: int) -> ContextPrice | None:
     old_times = _step_seconds(inputs, before, depth=before / 2)
     if new_times is None or old_times is None:
         return None
-    new_token_s, new_chunk_s = new_times
-    old_token_s, old_chunk_s = old_times
-    # How many times longer decode and prefill would take.
-    return ContextPrice(round(new_token_s / old_token_s, 2), round(new_chunk_s / old_chunk_s, 2))
+    decode_slowdown = new_times.decode_s / old_times.decode_s
+    prefill_slowdown = new_times.prefill_chunk_s / old_times.prefill_chunk_s
+    return ContextPrice(round(decode_slowdown, 2), round(prefill_slowdown, 2))
 
 
-def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> tuple[float, float] | None:
+def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> _StepTimes | None:
     """Plan for `context`, and return the seconds of a decode step and of a prefill chunk.
 
     Both attend to `depth` tokens. Returns None if the model does not fit.
@@ -104,6 +109,8 @@ def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> tuple[float
     prefill_s_by_stage = problem.stage_seconds(
         problem.prefill_times(PREFILL_CHUNK, depth), pipeline.order, pipeline.ends
     )
-    return float(decode_s_by_stage.sum()) + sum(problem.hop_seconds(pipeline.order)), float(
-        prefill_s_by_stage.sum()
+    network_s = sum(problem.hop_seconds(pipeline.order))
+    return _StepTimes(
+        decode_s=float(decode_s_by_stage.sum()) + network_s,
+        prefill_chunk_s=float(prefill_s_by_stage.sum()),
     )

@@ -82,14 +82,10 @@ class Describer:
     async def _ask(self, query: SpecQuery, scope: trio.CancelScope) -> None:
         """Ask until a node has described or refused the model. Try again after `RETRY_S`, or as
         soon as other nodes could answer or have the files."""
-
-        def circumstances() -> object:
-            return self._nodes_with(query.software), self._models.holders(query.model)
-
         with scope:
             at_last_try: object = None
             while True:
-                at_this_try = circumstances()
+                at_this_try = self._snapshot_candidates(query)
                 spec = await self._ask_any(query, is_first_try=at_this_try != at_last_try)
                 at_last_try = at_this_try
                 # Do not store an answer if `keep_asking` has dropped the query meanwhile.
@@ -100,8 +96,12 @@ class Describer:
                     if _is_final(spec):
                         return
                 with trio.move_on_after(RETRY_S if spec else UNREACHABLE_S):
-                    while circumstances() == at_this_try:
+                    while self._snapshot_candidates(query) == at_this_try:
                         await self._cluster.changed.event.wait()
+
+    def _snapshot_candidates(self, query: SpecQuery) -> object:
+        """Return a value that changes when other nodes can answer, or have the model's files."""
+        return self._nodes_with(query.software), self._models.holders(query.model)
 
     def _nodes_with(self, software: str) -> list[str]:
         """Return the ids of the alive nodes that have this software, this node first."""

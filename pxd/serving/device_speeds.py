@@ -30,15 +30,7 @@ def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
     Tensor-parallel stages are ignored: a group's speeds say nothing about one device.
     """
     layers = slice(report.start + report.skipped, report.end)
-    # A decode step reads all weights once, except for the experts that the token does not use.
-    idle_expert_bytes = sum(
-        (experts.total - experts.active) * experts.bytes_each
-        for experts in cost.experts[layers]
-        if experts
-    )
-    bytes_per_step = sum(cost.layer_bytes[layers]) - idle_expert_bytes
-    if report.end == cost.layers:
-        bytes_per_step += cost.lm_head_bytes
+    bytes_per_step = _count_bytes_read_per_token(cost, layers)
     if bytes_per_step < MIN_BYTES or report.shard is not None:
         return device
     flops = sum(cost.layer_flops[layers])
@@ -51,6 +43,19 @@ def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
     if tflops > MIN_RISE * device.tflops:
         device = replace(device, tflops=round(tflops, 4))
     return device
+
+
+def _count_bytes_read_per_token(cost: ModelCost, layers: slice) -> int:
+    # A decode step reads all weights once, except for the experts that the token does not use.
+    idle_expert_bytes = sum(
+        (experts.total - experts.active) * experts.bytes_each
+        for experts in cost.experts[layers]
+        if experts
+    )
+    bytes_per_step = sum(cost.layer_bytes[layers]) - idle_expert_bytes
+    if layers.stop == cost.layers:
+        bytes_per_step += cost.lm_head_bytes
+    return bytes_per_step
 
 
 async def correct_devices(cluster: Cluster, store: Callable[[tuple[Device, ...]], None]) -> None:

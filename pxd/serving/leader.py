@@ -27,7 +27,8 @@ log = logging.getLogger("pxd.serving.planner")
 
 POLL_S = 0.1
 """How often to check whether a burst of changes is over."""
-QUIET_S, MAX_BURST_S = 1.0, 4.0
+QUIET_S = 1.0
+MAX_BURST_S = 4.0
 """A burst is over after `QUIET_S` without a change, and at the latest after `MAX_BURST_S`."""
 INTERRUPTED_S = 0.3
 """The longest wait if a model is interrupted while another node is suspected, which may have died
@@ -45,8 +46,9 @@ class Leader:
         self._describer = Describer(network, cluster, models)
         self._memory = ReconcilerState()
         """The state that `reconcile` carries from one call to the next."""
-        self._planned_for: tuple[object, object] = None, None
-        """The `_topology` and the `_demand` of the last decision."""
+        # The snapshots that the last decision was based on.
+        self._planned_topology: object = None
+        self._planned_demand: object = None
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -70,7 +72,8 @@ class Leader:
         now = trio.current_time()
         if not cluster.leads:
             return now
-        self._planned_for = self._topology(), self._demand()
+        self._planned_topology = self._topology()
+        self._planned_demand = self._demand()
         snapshot = Snapshot(
             leader=cluster.me,
             term=cluster.leads,
@@ -83,8 +86,7 @@ class Leader:
             specs=dict(self._describer.specs),
         )
         decision = await trio.to_thread.run_sync(reconcile, snapshot, self._memory, now)
-        # `leads` is this node's term as the leader, or 0. If it or the plan has changed while the
-        # thread ran, the decision is stale.
+        # The decision is stale if the leadership or the plan has changed while the thread ran.
         if (cluster.leads, cluster.plan) != (snapshot.term, snapshot.plan):
             return now
         self._memory = decision.state
@@ -113,10 +115,9 @@ class Leader:
                 deadline = min(deadline, now + INTERRUPTED_S if has_suspect else now)
             if now >= min(quiet_since + QUIET_S, deadline):
                 return
-            planned_topology, planned_demand = self._planned_for
             # Without a change of topology there is no burst to wait out.
-            if topology == planned_topology and (
-                now >= wake_at or self._demand() != planned_demand
+            if topology == self._planned_topology and (
+                now >= wake_at or self._demand() != self._planned_demand
             ):
                 if self._describer.awaits_answers:
                     await trio.sleep(POLL_S)  # Cached descriptions come together: plan them once.

@@ -51,21 +51,11 @@ async def follow_memory(cluster: Cluster) -> None:
         await trio.sleep(CHECK_S)
         resident = await trio.to_thread.run_sync(_resident)
         record = cluster.record
-        models = cluster.plan.models if cluster.plan else ()
         stages = [stage for stage in record.stages if stage.state != "failed"]
         if any(stage.state != "ready" for stage in stages):
             continue  # What they hold changes too quickly.
-        # A stage that has failed holds nothing, perhaps because the offer was too high.
-        failed_models = {stage.model for stage in record.stages if stage.state == "failed"}
-        reservations = bytes_reserved_by_models(
-            [model for model in models if model.name not in failed_models]
-        )
         devices = record.devices
-        max_reservation = max(
-            reservations[make_device_id(record.id, index)] for index in range(len(devices))
-        )
-        # The offer is split evenly, so each device's part must cover the largest reservation.
-        reserved = max_reservation * len(devices) + record.reserved
+        reserved = _count_reserved_bytes(cluster)
         # Metal's buffers may count as neither resident nor available.
         weights = sum(
             _weight_bytes(cluster, stage.model, stage.start, stage.end) for stage in stages
@@ -78,6 +68,23 @@ async def follow_memory(cluster: Cluster) -> None:
             log.info("this machine now offers %.1f GiB to models", offer / (1 << 30))
             per_device = cdiv(offer, len(devices))
             cluster.update(devices=tuple(replace(device, offer=per_device) for device in devices))
+
+
+def _count_reserved_bytes(cluster: Cluster) -> int:
+    """Return the smallest offer that covers what the plan has placed on this node."""
+    record = cluster.record
+    models = cluster.plan.models if cluster.plan else ()
+    # A stage that has failed holds nothing, perhaps because the offer was too high.
+    failed_models = {stage.model for stage in record.stages if stage.state == "failed"}
+    reservations = bytes_reserved_by_models(
+        [model for model in models if model.name not in failed_models]
+    )
+    devices = record.devices
+    max_reservation = max(
+        reservations[make_device_id(record.id, index)] for index in range(len(devices))
+    )
+    # The offer is split evenly, so each device's part must cover the largest reservation.
+    return max_reservation * len(devices) + record.reserved
 
 
 def _weight_bytes(cluster: Cluster, name: str, start: int, end: int) -> int:

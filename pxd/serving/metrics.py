@@ -119,8 +119,8 @@ class RequestTimes:
         self._first_token_at = self._last_token_at = self._finished_at = began
         self._num_output_tokens = self._num_first_tokens = self._num_cached_tokens = 0
         self._is_prompt_counted = False
-        self._finish = ""
-        """The finish reason; empty while the output is incomplete."""
+        self._finish: Finish | None = None
+        """The finish reason; None while the output is incomplete."""
 
     def add(self, tokens: int, finish: Finish | None, cached: int, now: float) -> None:
         """Note a piece of the output. `cached` tokens of the prompt needed no computing."""
@@ -144,7 +144,7 @@ class RequestTimes:
             metrics.generation_tokens.labels(model).inc(tokens)
             self._num_output_tokens += tokens
             self._last_token_at = now
-        self._finish = finish or ""
+        self._finish = finish
         self._finished_at = now
 
     def end(self, name: str, pipeline: str, recoveries: int, *, failed: bool) -> None:
@@ -158,9 +158,6 @@ class RequestTimes:
             metrics.prompt_lengths.labels(model).observe(self._num_prompt_tokens)
             metrics.generation_lengths.labels(model).observe(self._num_output_tokens)
         if metrics.log_requests:
-            # The tokens of the first piece arrived before the timed interval, so they do not count.
-            num_decoded = self._num_output_tokens - self._num_first_tokens
-            seconds = self._last_token_at - self._first_token_at
             log.info(
                 "request %s of %s: %s, %d tokens in, %d cached, %d out, TTFT %s, %s, "
                 "pipeline %s, recoveries: %d",
@@ -170,12 +167,21 @@ class RequestTimes:
                 self._num_prompt_tokens,
                 self._num_cached_tokens,
                 self._num_output_tokens,
-                f"{self._first_token_at - self._began:.3f} s"
-                if self._num_output_tokens
-                else "unknown",
-                f"{num_decoded / seconds:.1f} tokens/s"
-                if num_decoded and seconds
-                else "speed unknown",
+                self._format_ttft(),
+                self._format_decode_speed(),
                 pipeline,
                 recoveries,
             )
+
+    def _format_ttft(self) -> str:
+        if not self._num_output_tokens:
+            return "unknown"
+        return f"{self._first_token_at - self._began:.3f} s"
+
+    def _format_decode_speed(self) -> str:
+        # The tokens of the first piece arrived before the timed interval, so they do not count.
+        num_decoded = self._num_output_tokens - self._num_first_tokens
+        seconds = self._last_token_at - self._first_token_at
+        if not num_decoded or not seconds:
+            return "speed unknown"
+        return f"{num_decoded / seconds:.1f} tokens/s"

@@ -20,7 +20,7 @@ from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, Progress, ProgressEst
 from pxd.views.status_types import AddedView
 
 UNWATCHED_S = 10.0
-"""A wait about which nobody has asked for so long may have ended and begun again."""
+"""An estimator is dropped after this long without a query, as its readings may be outdated."""
 _HEALTHY_STAGE_STATES = {"planned", "loading", "testing", "ready"}
 
 
@@ -71,12 +71,13 @@ class ModelProgress:
         phase = self._phase(name)
         if phase is None:
             return None
-        estimator = (
-            self._estimators[name][0] if name in self._estimators else ProgressEstimator(now)
-        )
+        if name in self._estimators:
+            estimator, _ = self._estimators[name]
+        else:
+            estimator = ProgressEstimator(now)
         self._estimators[name] = estimator, now
-        # Leave out the owner in "owner/model".
-        label = f"{phase.verb} {clean(name.rpartition('/')[2])}"
+        name_without_owner = name.split("/")[-1]
+        label = f"{phase.verb} {clean(name_without_owner)}"
         return estimator.update(now, label, phase.done, amount=phase.amount, step=phase.step)
 
     def _phase(self, name: str) -> _Phase | None:
@@ -94,9 +95,8 @@ class ModelProgress:
         if model and status:
             for pipeline in model.pipelines:
                 pipeline_status = status.pipelines[pipeline.id]
-                if {
-                    *pipeline_status.states
-                } <= _HEALTHY_STAGE_STATES and pipeline_status.is_starting:
+                is_healthy = _HEALTHY_STAGE_STATES.issuperset(pipeline_status.states)
+                if is_healthy and pipeline_status.is_starting:
                     loads.append(self._load_phase(name, pipeline))
         if loads:
             # One pipeline is enough to serve, so show the one that is furthest along.

@@ -39,7 +39,8 @@ log = logging.getLogger("pxd.serving.selftest")
 
 AGAIN_S = 10.0
 TIMEOUT_S = 300.0
-IDLE_S, MAX_DELAY_S = 5.0, 1800.0
+IDLE_S = 5.0
+MAX_DELAY_S = 1800.0
 """A serving pipeline is tested after `IDLE_S` without requests, or after `MAX_DELAY_S`."""
 LIKELIEST = 10
 """A prediction is right if the expected token is among this many top tokens."""
@@ -69,18 +70,24 @@ async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
     tokens after each prompt."""
     if not probes.sentences and not probes.answers:
         return ""  # An encoder writes nothing. Its executor has tried it when it loaded.
-    # A model that fails on plain sentences gets a second chance with chat answers.
-    for group in (probes.sentences, probes.answers):
-        predictions = await likeliest([probe.before for probe in group])
-        num_right = sum(
-            1 for probe, top in zip(group, predictions, strict=True) if probe.token in dict(top)
-        )
-        if num_right >= MIN_RIGHT * len(group):
-            if group is not probes.sentences:
-                return ""  # Chat-only models may rightly be very sure of these answers.
-            min_logprob_span = min(_logprob_span(top) for top in predictions)
-            return TOO_SURE if min_logprob_span > SURE else ""
+    predictions = await likeliest([probe.before for probe in probes.sentences])
+    if _is_accurate(predictions, [probe.token for probe in probes.sentences]):
+        min_logprob_span = min(_logprob_span(top) for top in predictions)
+        return TOO_SURE if min_logprob_span > SURE else ""
+
+    # A chat-only model may fail on plain sentences, so it gets a second chance with chat answers.
+    # Its confidence is not checked, as it may rightly be very sure of these.
+    predictions = await likeliest([probe.before for probe in probes.answers])
+    if _is_accurate(predictions, [probe.token for probe in probes.answers]):
+        return ""
     return LIKE_NOISE
+
+
+def _is_accurate(predictions: Sequence[Likeliest], expected_tokens: Sequence[int]) -> bool:
+    num_correct = sum(
+        1 for token, top in zip(expected_tokens, predictions, strict=True) if token in dict(top)
+    )
+    return num_correct >= MIN_RIGHT * len(expected_tokens)
 
 
 def _logprob_span(top: Likeliest) -> float:
@@ -135,7 +142,8 @@ class SelfTest:
         if stored := await self._results.get(key, SelfTestResult):
             self._stages.publish_test(pipeline_id, passed=True, warning=stored.warning)
             if not stored.warning:
-                return  # The cause of a warning may be gone, on any of the nodes.
+                return
+            # Test again, because the cause of the warning may have been fixed.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._let_clients_in, pipeline_id)
             self._stages.publish_testing(pipeline_id, is_running=True)
@@ -255,7 +263,7 @@ class SelfTest:
         try:
             for attempt, prompt in zip(attempts, prompts, strict=True):
                 # The test is about this pipeline, so it must not fail over to another.
-                attempt.stays = True
+                attempt.can_fail_over = False
                 submission = Submission(
                     pipeline=pipeline.id,
                     request=attempt.name,

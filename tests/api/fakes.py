@@ -41,9 +41,9 @@ from pxd.serving.requests.generation import (
     TokenLogprobs,
     UnknownModel,
 )
-from pxd.serving.requests.model_loader import ModelLease
+from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
-from pxd.serving.status.view import Planning
+from pxd.serving.status.planner_inputs import Planning
 from pxd.settings import Settings
 from pxd.views.operation_types import (
     Confirmations,

@@ -14,7 +14,8 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as LeaderLoop
-from pxd.serving.status.view import model_views, planning
+from pxd.serving.status.planner_inputs import planning
+from pxd.serving.status.view import model_views
 from tests.control.leader import Leader, Models, description, nodes
 from tests.scheduler.configs import with_capabilities
 from tests.serving.views import view

@@ -25,7 +25,8 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_redundant
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ReplanInputs
-from pxd.serving.status.view import model_views, node_views, planning, with_speeds
+from pxd.serving.status.planner_inputs import planning
+from pxd.serving.status.view import model_views, node_views, with_speeds
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
 from pxd.views.status import Overview

@@ -46,7 +46,8 @@ from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Hello, KeyProof, ProofFailed, ProofTranscript, Role
 from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.yamux import StreamClosed
-from pxd.serving.operations.access_control import AccessState, read_bans
+from pxd.serving.operations.access_control import AccessState
+from pxd.serving.operations.access_files import read_bans
 from pxd.serving.requests.generation import Message
 from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS, max_count

@@ -24,7 +24,7 @@ from pxd.serving.requests.generation import (
     RequestError,
 )
 from pxd.serving.requests.inputs.embedding import task_asked
-from pxd.serving.requests.model_loader import ModelLease
+from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import RequestStream
 

@@ -20,7 +20,7 @@ from pxd.models.file_choice import choose_files, with_kv_bits
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_json, parse_cluster
 from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost
-from pxd.serving.status.view import Planning
+from pxd.serving.status.planner_inputs import Planning
 from pxd.views.causes import NO_ENCODER, explain
 from pxd.views.formats import gib, unique_names
 from pxd.views.plan_report import PlanQuery

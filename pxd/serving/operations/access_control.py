@@ -17,8 +17,7 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import trio
@@ -33,6 +32,7 @@ from pxd.cluster.model_spec import Revision
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
+from pxd.serving.operations.access_files import write_api_keys, write_bans, write_model_settings
 from pxd.serving.operations.find_node import resolve
 from pxd.settings import DataFiles
 from pxd.views.operation_types import (
@@ -43,7 +43,7 @@ from pxd.views.operation_types import (
     not_stored,
     nothing_changed,
 )
-from pxd.wire import DECODE_ERRORS, MAX_COUNT, Count
+from pxd.wire import MAX_COUNT, Count
 
 log = logging.getLogger("pxd.serving.access")
 
@@ -540,45 +540,3 @@ async def _store_first(write: Callable[[], None]) -> None:
         await trio.to_thread.run_sync(write)
     except OSError as error:
         raise AccessError("storage", nothing_changed(error)) from error
-
-
-def read_bans(path: Path) -> BanTable:
-    """Read the stored bans. Raises `IdentityError` if damaged, rather than let banned nodes in."""
-    return BanTable(_read(path, BanList, "nodes are banned"))
-
-
-def write_bans(path: Path, bans: BanTable) -> None:
-    identity.write_private(path, msgspec.json.format(msgspec.json.encode(bans.entries)))
-
-
-def read_api_keys(path: Path) -> ApiKeyTable:
-    """Read the stored API keys. Raises `IdentityError` if damaged, rather than forget that some
-    were revoked."""
-    return ApiKeyTable().merge(_read(path, ApiKeyList, "API keys are valid"))
-
-
-def write_api_keys(path: Path, keys: ApiKeyTable) -> None:
-    identity.write_private(path, msgspec.json.format(msgspec.json.encode(keys.entries)))
-
-
-def read_model_settings(path: Path) -> SettingsTable:
-    """Read the stored model settings. Raises `IdentityError` if damaged."""
-    stored = _read(path, SettingsTable, "settings the models have")
-    return SettingsTable().merge(stored or SettingsTable())
-
-
-def write_model_settings(path: Path, table: SettingsTable) -> None:
-    identity.write_private(path, msgspec.json.format(msgspec.json.encode(table)))
-
-
-def _read(path: Path, kind: Any, which: str) -> Any:
-    """Decode a JSON file as `kind`; () if it is missing. `which` completes the error message."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=kind)
-    except FileNotFoundError:
-        return ()
-    except DECODE_ERRORS as error:
-        raise IdentityError(
-            f"{path} is damaged ({error}); delete it, and this node will learn from the other "
-            f"nodes which {which}"
-        ) from error

@@ -7,6 +7,7 @@ given, and calls `_serve` on the target node, which may be the same one.
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -47,6 +48,16 @@ class DrainDone(msgspec.Struct, frozen=True):
 
 
 DRAIN: Method[Drain, DrainDone] = Method("node.drain", Drain, DrainDone)
+
+
+class _DrainState(NamedTuple):
+    drained: bool
+    force: bool = False
+    until: float = 0.0
+    """As in `DrainDone`."""
+
+
+_IN_SERVICE = _DrainState(drained=False)
 
 
 class Drains:
@@ -99,10 +110,10 @@ class Drains:
             async with self._changing:
                 if 0 < self._cluster.record.drained_until <= self._cluster.now():
                     log.info("this node is back in service: its drain has expired")
-                    await self._apply(drained=False, force=False, until=0.0)
+                    await self._apply(_IN_SERVICE)
                     # If this fails, the record says so, and the stored drain is over, too.
                     with suppress(OSError):
-                        await self._save(drained=False, force=False, until=0.0)
+                        await self._save(_IN_SERVICE)
             await trio.sleep(CHECK_S)
 
     async def _serve(self, peer: str, request: Drain) -> DrainDone:
@@ -110,12 +121,13 @@ class Drains:
         drained = request.drained
         force = drained and request.force
         until = self._cluster.now() + request.seconds if drained and request.seconds else 0.0
+        new_state = _DrainState(drained, force, until)
         async with self._changing:
             record = self._cluster.record
-            before = record.drained, record.drain_forced, record.drained_until
+            old_state = _DrainState(record.drained, record.drain_forced, record.drained_until)
             # Resuming also applies to a node that gave up a model or a fast path by itself.
             gave_up = record.quarantined != () or self._stages.fallbacks.has_active_fallbacks
-            changed = before != (drained, force, until) or (not drained and gave_up)
+            changed = old_state != new_state or (not drained and gave_up)
             if changed:
                 if not self._rate_limit.take(trio.current_time()):
                     raise CallFailed(
@@ -126,19 +138,23 @@ class Drains:
                     state += " by force"
                 log.warning("this node is %s (requested by %s)", state, self._cluster.name_of(peer))
             try:
-                await self._save(drained=drained, force=force, until=until)
+                await self._save(new_state)
             except OSError as error:
                 log.error("cannot store whether this node is drained: %s", error)
                 raise CallFailed("storage", "it cannot write to its disk") from error
-            await self._apply(drained=drained, force=force, until=until)
+            await self._apply(new_state)
         if not drained:
             self._stages.reset_failures()
         return DrainDone(changed, until)
 
-    async def _save(self, *, drained: bool, force: bool, until: float) -> None:
-        await self._cluster.save(drained=drained, drain_forced=force, drained_until=until)
+    async def _save(self, state: _DrainState) -> None:
+        await self._cluster.save(
+            drained=state.drained, drain_forced=state.force, drained_until=state.until
+        )
 
-    async def _apply(self, *, drained: bool, force: bool, until: float) -> None:
-        self._cluster.update(drained=drained, drain_forced=force, drained_until=until)
+    async def _apply(self, state: _DrainState) -> None:
+        self._cluster.update(
+            drained=state.drained, drain_forced=state.force, drained_until=state.until
+        )
         self._stages.reconcile_again()
-        await self._keep_executor_ready(not drained)
+        await self._keep_executor_ready(not state.drained)

@@ -4,7 +4,7 @@ The node's record says that it is leaving. The leader, by then another node, mak
 it, in which its pipelines retire like those of a drained node; see `pxd.control.rollout`.
 
 The node waits, in this order, for other nodes to take over, for its own clients' requests, and for
-its KV cache to reach the disk. Each `_pending_*` function returns a text that completes "waiting
+its KV cache to reach the disk. Each `_describe_*` function returns a text that completes "waiting
 for ...", or an empty one if there is nothing to wait for.
 """
 
@@ -100,9 +100,9 @@ class GracefulShutdown:
                 pending = handing_over(cluster.me, cluster.plan, cluster.members)
                 if not pending:
                     self._clients.refuse()
-                    pending = _pending_requests(self._clients.count) or _pending_offload(
-                        cluster.record
-                    )
+                    pending = _pending_requests(self._clients.count)
+                if not pending:
+                    pending = _pending_offload(cluster.record)
                 self._report_waiting(pending)
                 if not pending:
                     break

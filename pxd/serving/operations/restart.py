@@ -90,15 +90,17 @@ async def _dry_run_start() -> list[str]:
                 capture_stderr=True,
             )
         except subprocess.CalledProcessError as error:
-            last_line = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            last_line = _get_last_line(error.stderr.decode(errors="replace").strip())
             reason = last_line.removeprefix("pxd: ")[:500] or f"exit code {error.returncode}"
         except OSError as error:
             reason = str(error)
         else:
             # The last line lists the saved options that the command line overrides.
-            output = process.stdout.decode(errors="replace").rstrip("\n")
-            last_line = output.rpartition("\n")[2]
-            return last_line.split()
+            return _get_last_line(process.stdout.decode(errors="replace")).split()
     raise CallFailed(
         "cannot-start", f"it is still running, because it would fail to start again: {reason}"
     )
+
+
+def _get_last_line(text: str) -> str:
+    return text.rstrip("\n").split("\n")[-1]

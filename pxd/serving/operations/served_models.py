@@ -89,14 +89,8 @@ class ServedModels:
             self._settled.set()
             self._publish_preparing()
             name = known_name(self._cluster, asked)
-            # Only a plain name is pinned at once. Other models need their revision settled first.
-            is_plain = "/" not in asked and not _is_copied(asked)
-            if (
-                name is not None
-                and is_plain
-                and not looks_like_gguf(asked)
-                and not entry_called(asked)
-            ):
+            # Other models are left to `_pin_startup_model`, which first determines their revision.
+            if name is not None and _is_plain_name(asked):
                 self._cluster.update(choice=self._choice_with_startup_model(name, asked))
                 self._forget_startup_model()
                 return
@@ -332,6 +326,13 @@ class ServedModels:
                     await trio.sleep(SAVE_AGAIN_S)
                     continue
                 await event.wait()
+
+
+def _is_plain_name(asked: str) -> bool:
+    """Whether this is just a name, rather than a path, a Hugging Face id or a catalog entry."""
+    if "/" in asked or _is_copied(asked):
+        return False
+    return not looks_like_gguf(asked) and not entry_called(asked)
 
 
 def _is_copied(asked: str) -> bool:

@@ -1,7 +1,6 @@
 """Quarantines a model on a node for a while when it keeps failing there. Times are in seconds.
 
-The node publishes its quarantines, and the leader then plans those models on other nodes. Each
-method that is named for an event (`failed`, `refused`, `planned`) records that event.
+The node publishes its quarantines, and the leader then plans those models on other nodes.
 """
 
 import math
@@ -60,7 +59,8 @@ class CrashLoopBackoff:
             return
         history.failures.append(now)
         history.lacks_files = lacks_files
-        if len(history.failures) < threshold or now - history.failures[-threshold] > WITHIN_S:
+        num_recent = sum(1 for failed_at in history.failures if now - failed_at <= WITHIN_S)
+        if num_recent < threshold:
             return
         if now - history.until > RESET_AFTER_S:
             history.num_pauses = 0

@@ -5,6 +5,8 @@ The pipeline's head knows only whole stages, so it must get one report for all r
 ends one copy, and `OffloadedBlocks` lists what a rank has on disk.
 """
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from pxd.wire import MAX_COPY_BLOCKS, CopyDone, OffloadedBlocks
@@ -12,39 +14,56 @@ from pxd.wire import MAX_COPY_BLOCKS, CopyDone, OffloadedBlocks
 OffloadReport = CopyDone | OffloadedBlocks
 
 MAX_INCOMPLETE = 256
-"""Reports of sessions that have ended may never be complete."""
+"""Limits the reports that wait for a rank. Those of an ended session may never be complete."""
+
+
+class _ReportKey(NamedTuple):
+    session: int
+    copy_id: int | None
+    """None for `OffloadedBlocks`, which is sent once per session."""
+
+
+class _PartialReport(NamedTuple):
+    ranks: set[int]
+    merged: OffloadReport
 
 
 class GroupOffload:
-    """Merges the ranks' reports. A copy or an offloaded block counts only if all ranks have it."""
+    """Collects a report from each rank, and merges them."""
 
-    def __init__(self, ranks: int) -> None:
-        self._num_ranks = ranks
-        self._incomplete: dict[tuple[int, int | None], tuple[set[int], OffloadReport]] = {}
-        """By session and copy id: the ranks that have reported, and their merged report."""
+    def __init__(self, num_ranks: int) -> None:
+        self._num_ranks = num_ranks
+        self._incomplete: dict[_ReportKey, _PartialReport] = {}
 
     def add(self, rank: int, report: OffloadReport) -> OffloadReport | None:
         """Merge one rank's report. Return the group's report once all ranks have sent theirs."""
-        # `OffloadedBlocks` belongs to no copy, so its session alone identifies it.
         copy_id = report.event if isinstance(report, CopyDone) else None
-        key = report.session, copy_id
-        reported_ranks, earlier = self._incomplete.pop(key, (set(), None))
-        reported_ranks.add(rank)
-        if isinstance(report, CopyDone) and isinstance(earlier, CopyDone):
-            failed = sorted({*earlier.failed, *report.failed})
-            report = replace(report, failed=tuple(failed[:MAX_COPY_BLOCKS]))
-        elif isinstance(report, OffloadedBlocks) and isinstance(earlier, OffloadedBlocks):
-            earlier_blocks = earlier.blocks
-            common = {
-                slot: block
-                for slot, block in report.blocks.items()
-                if earlier_blocks.get(slot) == block
-            }
-            report = replace(report, blocks=common)
+        key = _ReportKey(report.session, copy_id)
+        reported_ranks = {rank}
+        earlier = self._incomplete.pop(key, None)
+        if earlier is not None:
+            reported_ranks |= earlier.ranks
+            report = _merge_reports(earlier.merged, report)
         if len(reported_ranks) == self._num_ranks:
             return report
-        self._incomplete[key] = reported_ranks, report
+
+        self._incomplete[key] = _PartialReport(reported_ranks, report)
         if len(self._incomplete) > MAX_INCOMPLETE:
-            # Drop the entry that has gone longest without a report.
-            del self._incomplete[next(iter(self._incomplete))]
+            oldest_key = next(iter(self._incomplete))
+            del self._incomplete[oldest_key]
         return None
+
+
+def _merge_reports(earlier: OffloadReport, report: OffloadReport) -> OffloadReport:
+    """Merge two reports of one kind. A block counts as copied or stored only if both say so."""
+    if isinstance(report, CopyDone):
+        assert isinstance(earlier, CopyDone)
+        failed_slots = sorted({*earlier.failed, *report.failed})
+        return replace(report, failed=tuple(failed_slots[:MAX_COPY_BLOCKS]))
+    assert isinstance(earlier, OffloadedBlocks)
+    common_blocks = {
+        slot: block_hash
+        for slot, block_hash in report.blocks.items()
+        if earlier.blocks.get(slot) == block_hash
+    }
+    return replace(report, blocks=common_blocks)

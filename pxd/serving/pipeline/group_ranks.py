@@ -23,8 +23,8 @@ A *rank* holds a shard of every layer of the stage. The *collective* implements 
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
-from typing import Annotated, NamedTuple
+from contextlib import ExitStack
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -35,20 +35,26 @@ from pxd.cluster.records import StageReport
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.worker.messages import Following, GroupEvent, JoinGroup
-from pxd.p2p.group_link import LINK_ID_BYTES, OpenLink, new_link_id, open_link
-from pxd.p2p.network import CallFailed, Method, Network, NetworkError
+from pxd.p2p.group_link import OpenLink, new_link_id, open_link
+from pxd.p2p.network import CallFailed, Network, NetworkError
 from pxd.serving.cluster import ChangeSignal
+from pxd.serving.pipeline.group_messages import (
+    LEAVE,
+    LINK,
+    OFFLOAD,
+    BreakCause,
+    LinkRequest,
+    RankLeaves,
+    RankOffload,
+)
 from pxd.serving.pipeline.group_offload import GroupOffload, OffloadReport
 from pxd.serving.pipeline.link_watch import is_cut, start_probes
 from pxd.serving.pipeline.stage import Stage
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.wire import (
     MAX_REASON,
-    DeviceIndex,
-    Identifier,
     LinkSpec,
     NackCode,
-    Reason,
     Step,
 )
 
@@ -60,7 +66,8 @@ JOIN_TIMEOUT_S = {"tls": 120.0, "nccl": 120.0, "ring": 30.0, "jaccl": 30.0}
 LEAVE_TIMEOUT_S = 30.0
 """An executor notices a closed link at its next all-reduce."""
 WATCH_EVERY_S = 0.5
-SUSPECTED_POLLS = STOPPED_POLLS = 4
+SUSPECTED_POLLS = 4
+STOPPED_POLLS = 4
 """For how many polls a node may be suspected, or the executor suspended. Most suspicions are
 refuted sooner, and a break costs the prefix cache. Counting polls instead of seconds leaves out the
 time in which this daemon was suspended too."""
@@ -70,45 +77,6 @@ RETRY_S = (0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 FAILED_AFTER_S = 15.0
 """A group counts as failed if all ranks have loaded, but linking fails for this long."""
 WAITING = "waiting for the other ranks of its group"
-
-LinkId = Annotated[bytes, msgspec.Meta(min_length=LINK_ID_BYTES, max_length=LINK_ID_BYTES)]
-
-
-class BreakCause(msgspec.Struct, frozen=True):
-    """Why a link ended."""
-
-    why: Reason
-    has_failed: bool = False
-    """Whether an executor failed. A request may have caused that, as with any executor's death."""
-
-
-class LinkRequest(msgspec.Struct, frozen=True):
-    """Rank 0 asks the rank on `device` to open a link."""
-
-    pipeline: Identifier
-    device: DeviceIndex
-    link_id: LinkId
-
-
-class RankLeaves(msgspec.Struct, frozen=True):
-    """Tells rank 0, which is on `device`, that the sender is about to close a link."""
-
-    pipeline: Identifier
-    device: DeviceIndex
-    link_id: LinkId
-    cause: BreakCause
-
-
-class RankOffload(msgspec.Struct, frozen=True):
-    """Carries a rank's report on KV offloading to rank 0, which is on `device`."""
-
-    device: DeviceIndex
-    report: OffloadReport
-
-
-LINK: Method[LinkRequest, None] = Method("group.link", LinkRequest, type(None), limit=512)
-LEAVE: Method[RankLeaves, None] = Method("group.leave", RankLeaves, type(None), limit=16384)
-OFFLOAD: Method[RankOffload, None] = Method("group.offload", RankOffload, type(None))
 
 
 def serve_group_calls(network: Network, stages: Mapping[tuple[str, int], Stage]) -> None:
@@ -223,7 +191,8 @@ class _Rank(Stage, ABC):
                     self._link = _Link(link_id, nursery.cancel_scope)
                     nursery.start_soon(self._watch_members)
                     try:
-                        link = exit_stack.enter_context(closing(await self._open_link(link_id)))
+                        link = await self._open_link(link_id)
+                        exit_stack.callback(link.close)
                         nursery.start_soon(self._watch_sockets, link)
                         await self._join_group(executor, link)
                     except (NetworkError, ExecutorError, ExecutorDied) as error:
@@ -382,7 +351,7 @@ class FirstRank(_Rank):
             self._has_joined = False
             self._was_linked = False
             why = self._find_executor_mismatch()
-            if not why:
+            if why is None:
                 why = await self._run_link(executor, new_link_id())
 
             plan_changed = self.assignment.pipeline is not pipeline
@@ -438,8 +407,8 @@ class FirstRank(_Rank):
             await self._host.cluster.changed.event.wait()
         return waited
 
-    def _find_executor_mismatch(self) -> str:
-        """Return an error message if a rank runs another kind of executor; otherwise empty.
+    def _find_executor_mismatch(self) -> str | None:
+        """Return an error message if a rank runs another kind of executor.
 
         Each kind shards a layer differently, so the all-reduces would give wrong sums.
         """
@@ -447,7 +416,7 @@ class FirstRank(_Rank):
         for rank, report in enumerate(self._other_reports(), 1):
             if report is not None and report.executor != executor:
                 return f"{self._name_of(rank)} runs {report.executor}, not {executor}"
-        return ""
+        return None
 
     async def _before_link(self, link_id: bytes) -> None:
         """Invite the other ranks to open the link."""
@@ -460,7 +429,8 @@ class FirstRank(_Rank):
 
     def _after_link(self) -> None:
         log.info("the group of %s is linked", self.assignment)
-        self._is_linked = self._was_linked = True
+        self._is_linked = True
+        self._was_linked = True
         self._offload = GroupOffload(len(self.group.ranks))
         self.reporter.set(state="ready", reason="")
 

@@ -86,21 +86,9 @@ MIN_TOKENS = 1 << 10
 class _ActiveRequest:
     """Where a request's tokens go, and how much of the head's quota it uses."""
 
-    __slots__ = (
-        "index",
-        "ingress",
-        "prefilled",
-        "request",
-        "source",
-        "tenant",
-        "tokens",
-        "waits_since",
-    )
-
     def __init__(self, ingress: str, submission: Submission, now: float) -> None:
         self.ingress = ingress
         self.request = submission.request
-        """The request's name at its ingress."""
         self.tenant = submission.tenant
         self.source = submission.tenant or ingress
         """Whose share of the quota the request uses."""
@@ -112,7 +100,6 @@ class _ActiveRequest:
         """The number of prefilled tokens in the last heartbeat."""
         num_tokens = len(submission.tokens) + len(scored_tokens(submission.task))
         self.tokens = max(num_tokens, MIN_TOKENS)
-        """What the request takes from the quota."""
 
 
 class Head:
@@ -372,10 +359,12 @@ class Head:
         request_deadline = self._scheduler.next_deadline if self._scheduler else math.inf
         # Poll a few times per deadline, so that a stuck step is noticed without any event.
         next_check = trio.current_time() + STEP_DEADLINE_S / 4
-        timers = [self._restores_until or 0.0]
-        if not self._clients:
-            timers.append(self._pacer.pause_at)
-        return min(request_deadline, next_check, *(timer for timer in timers if timer > began))
+        wake_at = min(request_deadline, next_check)
+        if self._restores_until is not None and self._restores_until > began:
+            wake_at = min(wake_at, self._restores_until)
+        if not self._clients and self._pacer.pause_at > began:
+            wake_at = min(wake_at, self._pacer.pause_at)
+        return wake_at
 
     def _check_deadlines(self) -> None:
         """End requests that have passed their deadline, and a session that makes no progress."""
@@ -438,9 +427,9 @@ class Head:
 
     def _check_submission(self, ingress: str, submission: Submission) -> None:
         """Run the checks that need neither the quota nor the scheduler. Raises `CallFailed`."""
-        if submission.images and not (
-            self._pipeline_status and self._pipeline_status.capabilities.takes_images
-        ):
+        status = self._pipeline_status
+        supports_images = status is not None and status.capabilities.takes_images
+        if submission.images and not supports_images:
             raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
         if (ingress, submission.request) in self._request_ids:
             raise CallFailed("duplicate", "the head already has a request with this ID")
@@ -476,9 +465,8 @@ class Head:
         if self._pacer.is_leaving:
             self._wake.set()
         # Do not wait for the self-test, which needs a session itself.
-        self._pipeline_status = state = pipeline_status(
-            self.pipeline, members, require_self_test=False
-        )
+        state = pipeline_status(self.pipeline, members, require_self_test=False)
+        self._pipeline_status = state
         if state.is_ready and self._scheduler is None:
             self._open_session(state)
         elif not state.is_ready and self._scheduler is not None:
@@ -524,12 +512,7 @@ class Head:
             root=self.pipeline.id.encode(),
         )
         self._scheduler = Scheduler(config)
-        now = trio.current_time()
-        pressure = self._scheduler.pressure
-        recent_deaths = [died_at for died_at in self._death_times if now - died_at < CAUTION_S]
-        # Shrink twice per death, because the ingress gives up on a request at its second death.
-        for _ in range(2 * len(recent_deaths)):
-            pressure.shrink(pressure.max_tokens, running=1)
+        self._shrink_steps_after_crashes(self._scheduler)
         self._scheduler.announce_session()
         # Random, so that it also differs from the sessions before a restart of this node.
         self._session_id = secrets.randbits(47)
@@ -542,6 +525,15 @@ class Head:
             state.capabilities.kv_tokens,
             state.capabilities.offload_slots,
         )
+
+    def _shrink_steps_after_crashes(self, scheduler: Scheduler) -> None:
+        """Lower the token budget if executors died recently, likely from lack of memory."""
+        now = trio.current_time()
+        pressure = scheduler.pressure
+        recent_deaths = [died_at for died_at in self._death_times if now - died_at < CAUTION_S]
+        # Shrink twice per death, because the ingress gives up on a request at its second death.
+        for _ in range(2 * len(recent_deaths)):
+            pressure.shrink(pressure.max_tokens, running=1)
 
     def close_session(self, failure: Failure) -> None:
         """Give every request back to its ingress, which may submit it again elsewhere."""

@@ -59,11 +59,11 @@ class HeadHost:
     async def run(self) -> None:
         """Send heartbeats to ingresses, until cancelled."""
         while True:
-            # Every tick reports prefills that have advanced. The last one reports all requests.
-            for ticks_left in reversed(range(PROGRESS_PER_HEARTBEAT)):
+            for tick in range(1, PROGRESS_PER_HEARTBEAT + 1):
                 await trio.sleep(HEARTBEAT_S / PROGRESS_PER_HEARTBEAT)
+                is_heartbeat_due = tick == PROGRESS_PER_HEARTBEAT
                 for head in list(self._heads.values()):
-                    head.heartbeat(only_advances=ticks_left > 0)
+                    head.heartbeat(only_advances=not is_heartbeat_due)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan: keep the heads that it still needs, close others, start new ones."""

@@ -1,12 +1,12 @@
-"""Notices within seconds that the link between two ranks is cut, even if their daemons still reach
-each other.
+"""Detects within seconds that the TCP connection between two tensor-parallel ranks is broken.
 
-Silence proves nothing, as an executor may compute for minutes. But its kernel acknowledges data and
-keepalive probes meanwhile. `TCP_USER_TIMEOUT` would not do: it also ends a connection whose
-receiver has no room left.
+A read timeout would not work, because a rank may compute for minutes without sending anything. Its
+kernel still acknowledges data and keepalive probes, so this module counts the unacknowledged ones.
+`TCP_USER_TIMEOUT` is unsuitable too: it also fires when the receiver's buffer is merely full.
 """
 
 import socket
+import struct
 import sys
 from contextlib import suppress
 
@@ -17,8 +17,8 @@ PROBES = 4
 """After this many unanswered probes or retransmissions, the link counts as cut."""
 _RXT_CONNDROPTIME = 0x80
 """From netinet/tcp.h of macOS: the seconds of retransmissions after which a connection ends."""
-_UNANSWERED = slice(2, 4)
-"""tcpi_retransmits and tcpi_probes in Linux' tcp_info. An acknowledgement resets them."""
+_TCP_INFO_PREFIX = struct.Struct("BBBB")
+"""The first fields of Linux's `struct tcp_info`: state, ca_state, retransmits and probes."""
 
 
 def start_probes(connection: socket.socket) -> None:
@@ -35,8 +35,10 @@ def is_cut(connection: socket.socket) -> bool:
     """Whether the other end is closed or no longer answers. It takes no data from the executor."""
     try:
         if sys.platform == "linux" and connection.family != socket.AF_UNIX:
-            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _UNANSWERED.stop)
-            if max(info[_UNANSWERED]) >= PROBES:
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_PREFIX.size)
+            # An acknowledgment resets both counters.
+            _, _, num_retransmits, num_probes = _TCP_INFO_PREFIX.unpack(info)
+            if max(num_retransmits, num_probes) >= PROBES:
                 return True
         connection.getpeername()  # This fails after a reset, even while there is data to read.
         # An empty read means EOF. An open connection without data raises `BlockingIOError`.

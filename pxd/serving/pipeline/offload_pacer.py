@@ -49,7 +49,9 @@ class OffloadPacer:
         byte_budget.charge(now, num_slots_written * scheduler.config.capabilities.slot_bytes)
         if not byte_budget.has(now):
             return "nothing"
-        return "all" if self.is_stopped or self.is_leaving or now >= self.pause_at else "evicted"
+        is_ending = self.is_stopped or self.is_leaving
+        is_idle = now >= self.pause_at
+        return "all" if is_ending or is_idle else "evicted"
 
     def report(self, scheduler: Scheduler | None) -> None:
         """Publish whether blocks have yet to be written, if that has changed."""

@@ -50,7 +50,7 @@ class Outbox:
             )
         elif len(waiting) >= MAX_WAITING:
             # The ingress notices the missing tokens and submits the request again.
-            del waiting[next(iter(waiting))]
+            _pop_oldest(waiting)
         waiting[output.request] = output
 
     def forget(self, ingress: str) -> None:
@@ -62,7 +62,7 @@ class Outbox:
         """Send all waiting outputs, the oldest request first."""
         has_warned = False
         while waiting:
-            output = waiting.pop(next(iter(waiting)))
+            output = _pop_oldest(waiting)
             if len(output.logprobs) > MAX_SCORES:
                 output, rest = _split_output(output)
                 waiting[output.request] = rest
@@ -79,6 +79,10 @@ class Outbox:
                     await trio.sleep(SEND_AGAIN_S)
         if self._waiting.get(ingress) is waiting:
             del self._waiting[ingress]
+
+
+def _pop_oldest(outputs: dict[str, Output]) -> Output:
+    return outputs.pop(next(iter(outputs)))
 
 
 def _split_output(output: Output) -> tuple[Output, Output]:

@@ -23,11 +23,12 @@ class Slowdown:
         stage that is loaded now. `now` is in seconds.
         """
         slow = {stage for stage, factor in factors.items() if factor}
+        # Used only if no stage is slow now: one that was slow and is still loaded has recovered.
+        has_recovered = any(stage in factors for stage in self._slow_stages)
         if slow:
             self._factor = max(factors.values())
             self._until = now + SLOW_FOR_S
-        elif self._slow_stages & factors.keys() or now >= self._until:
-            # The slow stage has recovered, or was removed long ago.
+        elif has_recovered or now >= self._until:
             self._factor = 0.0
         self._slow_stages = slow
         return self._factor

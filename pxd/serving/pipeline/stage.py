@@ -12,11 +12,12 @@ import contextlib
 import logging
 import math
 from collections import deque
+from typing import NamedTuple
 
 import msgspec
 import trio
 
-from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -44,6 +45,22 @@ _Result = tuple[Step, Sampled | Nack | tuple[Step, Buffer] | ExecutorError]
 """A step with its result: sampled tokens, the next stage's step and hidden states, or a failure."""
 
 
+class _Neighbors(NamedTuple):
+    upstream_node: str | None
+    next_stage: StagePlan | None
+
+
+def _find_neighbors(assignment: Assignment) -> _Neighbors:
+    if not assignment.leads:
+        # In a tensor-parallel group, only rank 0 exchanges steps with other stages.
+        return _Neighbors(upstream_node=None, next_stage=None)
+    stages = assignment.pipeline.stages
+    index = assignment.index
+    upstream_node = stages[index - 1].node if index > 0 else assignment.pipeline.head
+    next_stage = stages[index + 1] if index + 1 < len(stages) else None
+    return _Neighbors(upstream_node, next_stage)
+
+
 class Stage:
     """Runs the steps of one stage, as the `Workload` of its `supervisor`.
 
@@ -68,17 +85,16 @@ class Stage:
     def assignment(self) -> Assignment:
         return self.supervisor.assignment
 
+    @property
+    def sender(self) -> str | None:
+        """The only node whose steps this stage accepts. For the first stage, that is this node."""
+        return self._neighbors.upstream_node
+
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Serve this pipeline from now on, with the layers already loaded."""
         self.supervisor.bind(model, pipeline)
         assignment = self.assignment
-        stages = pipeline.stages
-        index = assignment.index
-        # In a tensor-parallel group, only rank 0 leads. Other ranks have no sender or next stage.
-        leads = assignment.leads
-        self.sender = stages[max(index - 1, 0)].node if leads else None
-        """The only node whose steps this stage accepts. For the first stage, that is this node."""
-        self._next_stage = stages[index + 1] if leads and index + 1 < len(stages) else None
+        self._neighbors = _find_neighbors(assignment)
         # A model that resumes after an outage takes requests at once, and is tested meanwhile.
         untested = self._host.requires_self_test and assignment.is_first and not model.resumes
         self.reporter.bind(pipeline.id, untested=untested)
@@ -153,8 +169,9 @@ class Stage:
             if step.pipeline != self.assignment.pipeline.id:
                 await self._nack(step, "unknown-pipeline", "this stage serves another pipeline now")
             elif isinstance(result, Nack):
-                is_fault = result.code in STEP_FAULTS
-                reason = self.supervisor.with_advice(result.reason) if is_fault else result.reason
+                reason = result.reason
+                if result.code in STEP_FAULTS:
+                    reason = self.supervisor.failure_handler.append_advice(reason)
                 await self._nack(step, result.code, reason, result.requests)
             elif isinstance(result, ExecutorError):
                 await self._nack(step, "executor-failed", str(result))
@@ -164,7 +181,7 @@ class Stage:
                 await self._send_to_next_stage(step, *result)
 
     async def _send_to_next_stage(self, step: Step, next_step: Step, hidden_states: Buffer) -> None:
-        receiver = self._next_stage or self.assignment.pipeline.stages[0]
+        receiver = self._neighbors.next_stage or self.assignment.pipeline.stages[0]
         next_step = msgspec.structs.replace(next_step, device=receiver.device)
         try:
             await self._host.network.send(receiver.node, next_step, hidden_states)
@@ -182,7 +199,8 @@ class Stage:
         # Every stage reports failed steps and finished copies to the head.
         step = self._latest_step
         pipeline = self.assignment.pipeline
-        next_node = self._next_stage.node if self._next_stage else None
+        next_stage = self._neighbors.next_stage
+        next_node = next_stage.node if next_stage else None
         receivers = pipeline.head, next_node
         if peer in receivers and step is not None and step.pipeline == pipeline.id:
             name = self._host.cluster.name_of(peer)

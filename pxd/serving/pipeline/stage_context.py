@@ -28,6 +28,7 @@ from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
 from pxd.settings import Settings, parse_fast_paths
 from pxd.units import format_layer_range
 from pxd.wire import (
+    MAX_REASON,
     CollectiveKind,
     Nack,
     NackCode,
@@ -42,6 +43,8 @@ WeightsKey = tuple[str, str, int, int]
 LoadedKey = tuple[int, int, WeightsKey, Shard | None, CollectiveKind]
 """What an executor has loaded: device, `host_layers`, weights and, in a group, shard and
 collective. A stage can move to another pipeline without a reload if this stays the same."""
+ExecutorConfig = tuple[str, ...]
+"""Identifies a kind of executor and its optional optimizations."""
 OpenExecutor = Callable[[Path, int, str], AbstractAsyncContextManager[WorkerExecutor]]
 """Opens an executor, given the model's directory, a device index and the kind of executor."""
 
@@ -118,11 +121,11 @@ class StageContext(ABC):
         self.fallbacks = Fallbacks(
             parse_fast_paths(settings.disable), speculates=settings.speculate != "off"
         )
-        self.baselines: dict[tuple[LoadedKey, tuple[str, ...]], ProbeResult | None] = {}
-        """The baselines of stages that have failed a health check, by what they had loaded and
-        by their executor and fast paths (`Selection.code_path_key`). A baseline is the result of a
-        test computation at load. It is kept because a new process on a faulty device would agree
-        with itself."""
+        self.baselines: dict[tuple[LoadedKey, ExecutorConfig], ProbeResult | None] = {}
+        """For stages that have failed a health check: what the test computation gave at load.
+
+        A restarted executor must reproduce this. Its own baseline would prove nothing, because a
+        faulty device may agree with itself."""
 
     @abstractmethod
     def report_changed(self) -> None:
@@ -145,7 +148,7 @@ class StageContext(ABC):
             session=step.session,
             step=step.step,
             code=code,
-            reason=f"{self.settings.name}: {reason}"[:2000],
+            reason=f"{self.settings.name}: {reason}"[:MAX_REASON],
             requests=requests,
         )
         try:

@@ -23,6 +23,7 @@ from pxd.serving.pipeline.stage import Stage
 from pxd.serving.pipeline.stage_context import Assignment, OpenExecutor, StageContext
 from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.settings import DEFAULT_KV_OFFLOAD, Settings
+from pxd.units import GIB
 from pxd.wire import Buffer, Frame, Step
 
 log = logging.getLogger("pxd.serving.stage")
@@ -33,6 +34,9 @@ BUSY_S = 5.0
 OFFLOADS_PER_DAY = 8
 """How many times a day a node's heads may fill its space for KV offloading, or the default space if
 that is larger. By default that is 64 GiB a day; a small SSD endures 150 TB of writes."""
+
+StageKey = tuple[str, int]
+"""A pipeline id and a device index."""
 
 
 class StageHost(StageContext):
@@ -52,13 +56,11 @@ class StageHost(StageContext):
         settings: Settings,
     ) -> None:
         super().__init__(network, cluster, models, tokenizers, open_executor, settings)
-        # `DEFAULT_KV_OFFLOAD` is in GiB.
-        bytes_per_day = OFFLOADS_PER_DAY * max(settings.kv_offload_bytes, DEFAULT_KV_OFFLOAD << 30)
+        bytes_per_day = OFFLOADS_PER_DAY * max(settings.kv_offload_bytes, DEFAULT_KV_OFFLOAD * GIB)
         self.offload_budget = TokenBucket(bytes_per_day / (24 * 3600), bytes_per_day)
         """The bytes that the pipelines which begin here may write on each of their stages."""
         self._slowdown = Slowdown()
-        self._stages: dict[tuple[str, int], Stage] = {}
-        """By pipeline and device."""
+        self._stages: dict[StageKey, Stage] = {}
         self._plan: Plan | None = None
         self._reconciled_plan: Plan | None = None
         """The last plan that `run` has carried out. `_progressed` announces each one."""
@@ -82,25 +84,24 @@ class StageHost(StageContext):
 
     def publish_test(self, pipeline: str, *, passed: bool, warning: str) -> None:
         """Report the test result of a pipeline that begins here."""
-        for stage in self._first_stage(pipeline):
+        if stage := self._find_first_stage(pipeline):
             stage.reporter.publish_test(passed=passed, warning=warning)
 
     def publish_testing(self, pipeline: str, *, is_running: bool) -> None:
         """Report `StageReport.testing` of a pipeline that begins here."""
-        for stage in self._first_stage(pipeline):
+        if stage := self._find_first_stage(pipeline):
             stage.reporter.set(testing=is_running)
 
     def publish_offloading(self, pipeline: str, *, is_pending: bool) -> None:
         """Report `StageReport.offloading` of a pipeline that begins here."""
-        for stage in self._first_stage(pipeline):
+        if stage := self._find_first_stage(pipeline):
             stage.reporter.set(offloading=is_pending)
 
-    def _first_stage(self, pipeline: str) -> list[Stage]:
-        """Return a list with the pipeline's first stage; empty if that is not set up here."""
-        stages = (
-            stage for (pipeline_id, _), stage in self._stages.items() if pipeline_id == pipeline
-        )
-        return [stage for stage in stages if stage.assignment.is_first]
+    def _find_first_stage(self, pipeline: str) -> Stage | None:
+        for (pipeline_id, _), stage in self._stages.items():
+            if pipeline_id == pipeline and stage.assignment.is_first:
+                return stage
+        return None
 
     async def files_damaged(self, model: str) -> None:
         """Load the stages of a model again, as their weights may be wrong."""
@@ -181,9 +182,9 @@ class StageHost(StageContext):
         while self._reconciled_plan is not self.cluster.plan:
             await self._progressed.event.wait()
         for stage in list(self._stages.values()):
-            await stage.supervisor.within_budget.wait()
+            await stage.supervisor.kv_resizer.within_budget.wait()
 
-    def _assignments(self, plan: Plan) -> dict[tuple[str, int], Assignment]:
+    def _assignments(self, plan: Plan) -> dict[StageKey, Assignment]:
         """Return what the plan has this node run, by pipeline id and device."""
         if self.cluster.record.drain_forced:
             # This does not wait for a new plan: the leader may be busy or out of reach.
@@ -231,7 +232,7 @@ class StageHost(StageContext):
             nursery.start_soon(stage.run)
         self.report_changed()
 
-    def _reassign_stages(self, wanted: Mapping[tuple[str, int], Assignment]) -> list[Stage]:
+    def _reassign_stages(self, wanted: Mapping[StageKey, Assignment]) -> list[Stage]:
         """Move stages to new pipelines that need the same layers. Remove and return unused ones."""
         unused = []
         for key, stage in list(self._stages.items()):
@@ -240,13 +241,13 @@ class StageHost(StageContext):
         for key, assignment in wanted.items():
             if key in self._stages:
                 continue
-            matches = (stage for stage in unused if stage.assignment.loaded == assignment.loaded)
-            reusable = next(matches, None)
-            if reusable is not None:
-                unused.remove(reusable)
-                # Insert it first, because `bind` publishes the reports of all stages.
-                self._stages[key] = reusable
-                reusable.bind(assignment.model, assignment.pipeline)
+            for stage in unused:
+                if stage.assignment.loaded == assignment.loaded:
+                    unused.remove(stage)
+                    # Insert it first, because `bind` publishes the reports of all stages.
+                    self._stages[key] = stage
+                    stage.bind(assignment.model, assignment.pipeline)
+                    break
         return unused
 
     def _create_stage(self, assignment: Assignment) -> Stage:
@@ -259,7 +260,7 @@ class StageHost(StageContext):
     async def _wait_for_shrinking(self) -> None:
         with trio.move_on_after(SHRINK_TIMEOUT_S) as scope:
             for stage in self._stages.values():
-                await stage.supervisor.within_budget.wait()
+                await stage.supervisor.kv_resizer.within_budget.wait()
         if scope.cancelled_caught:
             log.warning("a KV cache has not shrunk in %g s; continuing anyway", SHRINK_TIMEOUT_S)
 

@@ -14,7 +14,8 @@ import trio
 
 from pxd.cluster.records import KvUsage, LoadStep, StageReport
 from pxd.serving.pipeline.stage_context import Assignment
-from pxd.serving.pipeline.timings import HeadMetrics, StageTimings
+from pxd.serving.pipeline.stage_timings import StageTimings
+from pxd.serving.pipeline.timings import HeadMetrics
 from pxd.wire import (
     MAX_REASON,
     NackCode,

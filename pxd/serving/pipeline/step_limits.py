@@ -34,8 +34,9 @@ class ActiveTenants:
         self._requests[tenant] += 1
 
     def ended(self, tenant: str, now: float) -> None:
-        # Subtracting a `Counter` also removes the entry when it reaches 0.
-        self._requests -= Counter([tenant])
+        self._requests[tenant] -= 1
+        if self._requests[tenant] <= 0:
+            del self._requests[tenant]
         self._last_ended[tenant] = now
 
     def count(self, now: float) -> int:
@@ -73,13 +74,7 @@ def step_limits(
     work = timings.work_within(prefill_s / num_stages) or FIRST_PREFILL
     if prefill_tokens and not shared:
         # No decode and no other tenant is waiting, so use the chunk size that is fastest.
-        chunk_tokens = timings.chunk_sizer.choose_chunk_size(
-            prefill_tokens, position, timings.token.value
-        )
-        # The scheduler runs at least a block, however slow the pipeline is.
-        work = max(work, max(chunk_tokens, BLOCK_TOKENS) * token_work_at(position))
-        if prefill_tokens * token_work_at(position) <= 1.5 * work:
-            work *= 2  # Finish in one step, or a rest of under half a step would cost a whole one.
+        work = _raise_budget_to_best_chunk(work, timings, prefill_tokens, position)
     return StepLimits(
         work_budget=work,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
@@ -89,3 +84,20 @@ def step_limits(
         speculation=timings.speculation,
         stores=stores,
     )
+
+
+def _raise_budget_to_best_chunk(
+    work: float, timings: PipelineTimings, prefill_tokens: int, position: int
+) -> float:
+    """Return a budget of at least `work` that prefills the rest of a prompt most quickly."""
+    work_per_token = token_work_at(position)
+    chunk_tokens = timings.chunk_sizer.choose_chunk_size(
+        prefill_tokens, position, timings.token.value
+    )
+    # The scheduler runs at least a block, however slow the pipeline is.
+    work = max(work, max(chunk_tokens, BLOCK_TOKENS) * work_per_token)
+    remaining_work = prefill_tokens * work_per_token
+    if remaining_work <= 1.5 * work:
+        # Finish the prompt now, rather than spend a whole step on a small remainder.
+        return 2 * work
+    return work

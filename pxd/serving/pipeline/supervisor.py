@@ -1,27 +1,19 @@
-"""Keeps the executor process of one stage loaded.
+"""Keeps the executor process of one pipeline stage loaded and healthy.
 
 `Supervisor.run` repeats one cycle, each time with a new process: fetch the files, load the layers,
-and serve. While it serves, background tasks size the KV cache and watch memory and files, and
-health checks run between steps. A cycle ends in one of three ways:
+and serve. Between steps, health checks repeat a test computation and compare the result with the
+baseline from the load. A cycle ends in one of three ways:
 
-- A *reload* was asked for. Nothing has failed, and the next cycle begins at once.
-- The executor failed, and a *fallback* may help: another executor, or fewer fast paths. The next
-  cycle begins at once, with that fallback (`pxd.executors.client.fallbacks`).
-- Any other failure leads to a *restart* after a pause. Repeated ones quarantine the model on this
-  node (`crash_loop.py`).
+- Somebody calls `reload`. Nothing has failed, and the next cycle begins at once.
+- The executor fails, and `FailureHandler` finds a fallback, such as turning off an optimization.
+  The next cycle begins at once.
+- After any other failure, the next cycle begins after a backoff.
 
 Invariants:
 
 - `executor` is set only while the layers are loaded and validated.
-- `Workload.abort_steps` is called between any two cycles, so the head learns of all lost steps.
-- `within_budget` is set whenever there is no process. Other stages wait for it before they load.
-
-Terms:
-- A *fast path* is an optional optimization of an executor. A `Selection` names the executor to use,
-  and the fast paths to leave out.
-- A *baseline* is the result of a test computation at load. A *health check* repeats it.
-- `ValidationResults` are the stored results of a load's validations, including the baseline.
-- The *head* schedules the pipeline. Its *session* is the lifetime of the KV cache's contents.
+- `Workload.abort_steps` is called between any two cycles, so the scheduler learns of lost steps.
+- `kv_resizer.within_budget` is set whenever there is no process, as other stages wait for it.
 """
 
 import contextlib
@@ -35,47 +27,35 @@ from typing import Protocol
 import msgspec
 import trio
 
-from pxd.cluster.pipeline_status import head_report, pipeline_status
-from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import (
     FETCH_SHARE,
-    MAX_REJECTED_CUTS,
     Device,
-    FailureCause,
     LoadStep,
-    RejectedCut,
 )
 from pxd.executors.checks.health_check import matches_baseline
-from pxd.executors.client.fallbacks import ExecutorFailure, Outcome, Selection
+from pxd.executors.client.fallbacks import ExecutorFailure, Selection
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
-    CacheTarget,
     ExecutorDied,
     ExecutorError,
-    GpuUnusable,
     LoadSpec,
-    ModelRefused,
-    NoMemory,
     StageInfo,
-    StageRejected,
     ValidationResults,
 )
 from pxd.executors.worker.messages import Checked
-from pxd.models.catalog import other_files
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.store.integrity import WeightStamps
-from pxd.planning.model import make_device_id
-from pxd.planning.working_memory import working_bytes_on
 from pxd.scheduler.capabilities import Capabilities
-from pxd.serving.lost_gpus import mark_lost, mark_working
+from pxd.serving.lost_gpus import mark_working
 from pxd.serving.model_manager.check_results import key_of
 from pxd.serving.model_manager.threads import in_thread
-from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
-from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
+from pxd.serving.pipeline.failure_handler import FailureHandler, LoadAttempt
+from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer
+from pxd.serving.pipeline.memory_budget import MemoryLimits, get_kv_cache_target, get_memory_limits
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
-from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
+from pxd.serving.pipeline.stage_report import StageReporter
 from pxd.wire import (
     MAX_REASON,
     NackCode,
@@ -95,14 +75,9 @@ CHECK_EVERY_S = 60.0
 """The time between two health checks of a stage that is in use."""
 CHECK_AFTER_FAILURE_S = 1.0
 """The time between two health checks of a stage whose steps fail."""
-SHRINK_POLL_S = 0.1
-OFFLOAD_WAIT_S = 10.0
-"""How long the rebuild of a KV cache waits for the head to write recent conversations to disk."""
 WATCH_FILES_S = 1.0
 STEP_FAULTS = ("executor-failed", "not-finite")
 """The codes of failed steps that may point to a faulty device or fast path."""
-MAX_DETAIL = 1500
-"""A failure's reason is cut to this many characters, so that advice fits after it."""
 
 
 class Workload(Protocol):
@@ -115,24 +90,35 @@ class Workload(Protocol):
         """Fail the steps of an executor that ended. If `corrupt`, earlier results may be wrong."""
 
 
-class _Attempt(msgspec.Struct):
-    """One load of a stage. How far it got decides what is blamed for a failure."""
+class _HealthCheckTimer:
+    """Says when the next health check is due. A stage that is not used is not checked."""
 
-    selection: Selection
-    process: WorkerExecutor | None = None
-    """None until the process has started."""
-    info: StageInfo | None = None
-    """None until the layers are loaded."""
-    step_error: str = ""
-    """Why a step has failed since the last health check; empty if none has."""
+    def __init__(self) -> None:
+        self._last_finished_at: float | None = None
+        """None while a check runs."""
+        self._interval_s = math.inf
 
     @property
-    def active_fast_paths(self) -> tuple[str, ...]:
-        """The names of the fast paths that the executor uses."""
-        if self.info is None:
-            return ()
-        # A path has a `reason` only if it is disabled.
-        return tuple(path.name for path in self.info.fast_paths if not path.reason)
+    def is_due(self) -> bool:
+        if self._last_finished_at is None:
+            return False
+        return trio.current_time() >= self._last_finished_at + self._interval_s
+
+    def request_check(self, interval_s: float) -> None:
+        """Make the next check due at most `interval_s` after the last one."""
+        self._interval_s = min(self._interval_s, interval_s)
+
+    def on_check_started(self) -> None:
+        self._last_finished_at = None
+        self._interval_s = math.inf
+
+    def on_check_finished(self) -> None:
+        self._last_finished_at = trio.current_time()
+
+    def reset(self) -> None:
+        """Start over after a load, which counts as a check."""
+        self._last_finished_at = trio.current_time()
+        self._interval_s = math.inf
 
 
 class Supervisor:
@@ -144,33 +130,29 @@ class Supervisor:
         self.assignment = assignment
         self.executor: WorkerExecutor | None = None
         """None unless the layers are loaded."""
-        self.within_budget = trio.Event()
-        """Set unless the KV cache may still hold more than the plan's `kv_bytes`."""
-        self.within_budget.set()
-        self.fault = ""
-        """Why the executor has failed a health check; empty if it has not."""
+        self.fault: str | None = None
+        """Why the executor has failed a health check, if it has."""
         self.replied_at = 0.0
         """When the executor last finished a command, and so began the next."""
         self.used_at = -math.inf
         """When the executor last got a step with tokens."""
-        self._attempt: _Attempt | None = None
+        self._attempt: LoadAttempt | None = None
         """The current load; None while the files are being fetched."""
         self._serving_scope = trio.CancelScope()
         """Cancel it to end the cycle, after setting either `fault` or `_reload_reason`."""
-        self._reload_reason = ""
-        """Completes the sentence "it is reloading ..."; empty unless a reload is under way."""
+        self._reload_reason: str | None = None
+        """Completes the sentence "it is reloading ..."; None unless a reload is under way."""
         self._may_be_corrupt = False
         """Whether results may have been wrong. The next load then repeats all checks."""
         self._step_arrived = trio.Event()
         """Wakes `_watch_files`."""
-        self._budget_changed = trio.Event()
-        """Wakes the task that resizes or rebuilds the KV cache."""
-        self._memory_report_is_stale = False
-        self._checked_at = math.inf
-        """When the last health check ended; infinite while one runs."""
-        self._check_interval_s = math.inf
-        """How long after that the next one is due; infinite until the stage is used again."""
+        self._health_check_timer = _HealthCheckTimer()
         self._num_hangs = 0
+        self.kv_resizer = KvCacheResizer(host, reporter, self)
+
+    @property
+    def failure_handler(self) -> FailureHandler:
+        return FailureHandler(self._host, self.assignment)
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Serve this pipeline from now on, with the layers already loaded."""
@@ -183,17 +165,16 @@ class Supervisor:
                 with contextlib.suppress(ExecutorDied):
                     self.executor.skip_to(self.assignment.stage.start + skipped)
         # The next step would free the old session too, but a spare may get none for a long time.
-        self._end_session()
+        self.end_session()
 
     def resize(self, stage: StagePlan) -> None:
         """Adopt a new plan's `kv_bytes`. The KV cache is resized in the background."""
         before = self.assignment.stage
-        if stage.kv_bytes < before.kv_bytes and self.executor and self.within_budget.is_set():
-            # A trio event cannot be cleared. Replace it only if set, or its waiters would hang.
-            self.within_budget = trio.Event()
+        if stage.kv_bytes < before.kv_bytes and self.executor:
+            self.kv_resizer.mark_over_budget()
         if stage != before:
             self.assignment = msgspec.structs.replace(self.assignment, stage=stage)
-            self._budget_changed.set()
+            self.kv_resizer.notify_budget_changed()
 
     def reload(self, why: str, *, corrupt: bool = False) -> None:
         """Load the layers into a new process, without counting a failure.
@@ -208,11 +189,11 @@ class Supervisor:
 
     def step_begins(self, *, has_tokens: bool) -> None:
         """Record a step. Call this before submitting it, so that a due health check runs first."""
-        self._memory_report_is_stale = True
+        self.kv_resizer.is_usage_stale = True
         if has_tokens:
             self.used_at = trio.current_time()
             self._step_arrived.set()
-            self._check_interval_s = min(self._check_interval_s, CHECK_EVERY_S)
+            self._health_check_timer.request_check(CHECK_EVERY_S)
             self._check_health_if_due()
 
     def step_failed(self, code: NackCode, reason: str) -> None:
@@ -220,7 +201,7 @@ class Supervisor:
         self._reporter.step_failed(code)
         if code in STEP_FAULTS and self._attempt is not None:
             # A health check shows whether the device has failed, or only such steps do.
-            self._check_interval_s = CHECK_AFTER_FAILURE_S
+            self._health_check_timer.request_check(CHECK_AFTER_FAILURE_S)
             self._attempt.step_error = reason or code
 
     def follow_fallbacks(self, why: str) -> None:
@@ -230,17 +211,6 @@ class Supervisor:
         if self._attempt.selection.code_path_key != self._select_executor().code_path_key:
             self.reload(why)
 
-    def with_advice(self, reason: str) -> str:
-        """Return a failure's reason, with advice for the user if no fallback is left."""
-        if not self._host.fallbacks.is_exhausted(self.assignment.model, trio.current_time()):
-            return reason
-        return f"{reason[:MAX_DETAIL]}; {self._advice}"
-
-    @property
-    def _advice(self) -> str:
-        model = self.assignment.model
-        return other_files(model.name, self._host.cluster.record, is_gguf=model.spec.cost.gguf)
-
     def poll(self) -> None:
         """Report whether kernels compile, and start a due health check. Call this every second."""
         process = self._attempt.process if self._attempt else None
@@ -248,13 +218,14 @@ class Supervisor:
         self._check_health_if_due()
 
     def _check_health_if_due(self) -> None:
-        if self.executor and trio.current_time() >= self._checked_at + self._check_interval_s:
-            self._checked_at = self._check_interval_s = math.inf
+        if self.executor and self._health_check_timer.is_due:
+            self._health_check_timer.on_check_started()
             with contextlib.suppress(ExecutorDied):
                 self.executor.check(self._on_health_check)
 
     def _on_health_check(self, result: Checked) -> None:
-        self._checked_at = self.replied_at = trio.current_time()
+        self._health_check_timer.on_check_finished()
+        self.replied_at = trio.current_time()
         if result.damaged_blocks:
             reason = f"{result.damaged_blocks} damaged block(s) of its offloaded KV were dropped"
             self._host.cluster.faults.add(self.assignment.model.name, "kv-file", reason)
@@ -266,8 +237,8 @@ class Supervisor:
         if attempt and attempt.step_error:
             # The device is healthy, so a fast path or the executor may have caused the failure.
             failure = ExecutorFailure("steps", attempt.step_error, attempt.active_fast_paths)
-            attempt.step_error = ""
-            if self._try_fallback(attempt, failure) != "retry":
+            attempt.step_error = None
+            if self.failure_handler.try_fallback(attempt, failure) != "retry":
                 self.follow_fallbacks("because its steps keep failing")
 
     async def run(self, workload: Workload) -> None:
@@ -287,24 +258,27 @@ class Supervisor:
 
             died = isinstance(error, ExecutorDied)
             reason = f"its engine died: {error}" if died and not self.fault else str(error)
-            outcome, reason = self._handle_failure(error, reason)
-            corrupt = bool(self.fault)
-            self.fault = ""
+            failed_health_check = self.fault is not None
+            outcome, reason = self.failure_handler.handle(
+                self._attempt, error, reason, failed_health_check=failed_health_check
+            )
+            self.fault = None
             if outcome == "fall-back":
                 # Unlike a restart, this does not count against the requests that were running.
                 self._reload_reason = "with a fallback"
                 self._reporter.set(
                     state="loading", progress=0.0, reason="", capabilities=Capabilities()
                 )
-                await workload.abort_steps("not-ready", reason, corrupt=corrupt)
+                await workload.abort_steps("not-ready", reason, corrupt=failed_health_check)
                 continue
 
             was_stable = trio.current_time() - began > STABLE_AFTER_S
             num_failures = 1 if was_stable else num_failures + 1
-            pause = BACKOFF_S[min(num_failures, len(BACKOFF_S)) - 1] if died else RETRY_FAILED_S
+            backoff_s = BACKOFF_S[min(num_failures, len(BACKOFF_S)) - 1]
+            pause = backoff_s if died else RETRY_FAILED_S
             log.error("stage %s: %s; restarting in %g s", self.assignment, reason, pause)
             self._report_failure(reason, died=died)
-            await workload.abort_steps("executor-died", reason, corrupt=corrupt)
+            await workload.abort_steps("executor-died", reason, corrupt=failed_health_check)
             await trio.sleep(pause)
             if not died:
                 self._reporter.set(state="loading", progress=0.0, reason="")
@@ -323,108 +297,6 @@ class Supervisor:
             reason=reason[:MAX_REASON],
         )
 
-    def _handle_failure(self, error: Exception, reason: str) -> tuple[Outcome, str]:
-        """Apply the first remedy that suits a failure.
-
-        In order: have the layers split elsewhere, take a fallback, give up the GPU, or count the
-        failure towards a quarantine.
-
-        Returns:
-            The outcome, and the `reason`, with advice for the user if there is any.
-        """
-        model = self.assignment.model
-        now = trio.current_time()
-        backoff = self._host.backoff
-        if self.fault:
-            self._host.cluster.faults.add(model.name, "health-check", reason)
-        outcome: Outcome = "retry"
-        if isinstance(error, StageRejected) and self._report_rejected_cut():
-            return outcome, reason
-
-        if self._attempt:
-            failure = self._diagnose(self._attempt, error)
-            if failure is not None:
-                outcome = self._try_fallback(self._attempt, failure)
-        if outcome == "fall-back":
-            return outcome, reason
-
-        if isinstance(error, GpuUnusable):
-            # A quarantine would keep the model from this node's other devices too.
-            mark_lost(self._host.cluster, self.assignment.stage.device, reason)
-            return outcome, reason
-
-        if isinstance(error, ModelRefused):
-            backoff.refused(model, now, reason)
-        elif self.fault:
-            backoff.failed_check(model.name, now, reason)
-        else:
-            # Fewer failed loads are enough, as each may take minutes.
-            limit = FAILURES if isinstance(error, ExecutorDied) else FAILED_LOADS
-            backoff.failed(
-                model.name, now, reason, limit, lacks_files=isinstance(error, ModelError)
-            )
-        other_files_may_help = outcome == "exhausted" and not isinstance(error, NoMemory)
-        if other_files_may_help:
-            backoff.advise(model.name, self._advice)
-            return outcome, self.with_advice(reason)
-        backoff.advise(model.name, "")
-        return outcome, reason
-
-    def _report_rejected_cut(self) -> bool:
-        """Ask the leader not to split the model at this stage's boundary.
-
-        Return false if that cannot help: the stage has all layers, or too many cuts were rejected.
-        """
-        model = self.assignment.model
-        stage = self.assignment.stage
-        # A cut is a layer boundary between two stages. Blame the stage's end or, for the last
-        # stage, its start. That is 0 only if the stage has the whole model.
-        layer = stage.end if stage.end < model.layers else stage.start
-        cut = RejectedCut(model.spec.files_digest, layer)
-        rejected = {*self._host.cluster.record.rejected_cuts, cut}
-        if cut.layer == 0 or len(rejected) > MAX_REJECTED_CUTS:
-            return False
-        self._host.cluster.update(rejected_cuts=tuple(sorted(rejected)))
-        return True
-
-    def _diagnose(self, attempt: _Attempt, error: Exception) -> ExecutorFailure | None:
-        """Return a failure's cause and the fast paths to suspect; None if no fallback can help."""
-        if isinstance(error, ModelError):
-            return None
-        process = attempt.process
-        detail = str(error) or type(error).__name__
-        # How the process ended matters only if it died. After other failures, pxd has killed it.
-        if process and isinstance(error, ExecutorDied) and not self.fault:
-            if process.was_killed:
-                return None
-            detail = process.ending
-
-        if process and attempt.info:
-            # The executor failed while it served.
-            if self.fault:
-                return ExecutorFailure("health-check", detail, attempt.active_fast_paths)
-            cause: FailureCause = "hang" if process.hung else "crash"
-            return ExecutorFailure(cause, detail, attempt.active_fast_paths)
-
-        # The executor failed while it loaded.
-        if process is None or self.fault or isinstance(error, NoMemory | GpuUnusable):
-            return ExecutorFailure("load", detail)
-        # A trial is the validation of a fast path during the load.
-        suspects = process.suspects
-        return ExecutorFailure("trial" if suspects.by_trial else "load", detail, suspects.paths)
-
-    def _try_fallback(self, attempt: _Attempt, failure: ExecutorFailure) -> Outcome:
-        """Report a failure to `Fallbacks`, which decides how to load the model next time."""
-        model = self.assignment.model
-        now = trio.current_time()
-        outcome = self._host.fallbacks.record_failure(model, attempt.selection, failure, now)
-        if outcome == "fall-back":
-            without = ", ".join(failure.suspects) or attempt.selection.executor
-            log.warning(
-                "stage %s continues without %s: %s", self.assignment, without, failure.detail
-            )
-        return outcome
-
     @property
     def _files(self) -> tuple[str, str, int, int]:
         """The arguments that name the stage's files for `ModelSource`. Variants share files."""
@@ -437,7 +309,7 @@ class Supervisor:
         model_dir = await self._fetch_files()
         weights = await self._host.models.weight_stamps(model_dir)
         selection = self._select_executor()
-        attempt = self._attempt = _Attempt(selection)
+        attempt = self._attempt = LoadAttempt(selection)
         if selection.executor != self._reporter.report.executor:
             self._reporter.reset_speeds()
         self._reporter.set(executor=selection.executor, fast_paths=selection.passed_over)
@@ -456,7 +328,7 @@ class Supervisor:
                     if executor.hung:
                         self._num_hangs += 1
         finally:
-            self.within_budget.set()
+            self.kv_resizer.within_budget.set()
 
         self._reporter.set(state="loading", progress=0.0, capabilities=Capabilities())
         why = f"it is reloading {self._reload_reason}"
@@ -490,56 +362,6 @@ class Supervisor:
         device = devices[index] if index < len(devices) else Device()
         return self._host.fallbacks.select(self.assignment.model, device)
 
-    def _memory_limits(self) -> tuple[int, int]:
-        """Return `LoadSpec.working_bytes` and `memory_limit`; zeros if the plan does not tell."""
-        record = self._host.cluster.record
-        basis = self.assignment.model.basis
-        index = self.assignment.stage.device
-        if basis is None or index >= len(record.devices):
-            return 0, 0
-        device = record.devices[index]
-        cost = basis.inputs.model
-        usable = (
-            device.offer - record.reserved_bytes_on(index) - device.overhead_for_format(cost.gguf)
-        )
-        return working_bytes_on(cost, device.kind), max(0, usable)
-
-    def _cache_target(self, stage: StagePlan) -> CacheTarget:
-        """Return what the current plan asks of the stage's KV cache."""
-        plan = self._host.cluster.plan
-        model = self.assignment.model
-        if plan:
-            # Options may change while the assignment stays.
-            model = plan.model(model.name) or model
-        num_stages = max(1, len(self._host.cluster.record.stages))
-        return CacheTarget(
-            kv_bytes=stage.kv_bytes,
-            context=stage.context,
-            min_context=stage.context if model.options.context else 0,
-            host_bytes=self._spare_host_bytes() // num_stages,
-        )
-
-    def _spare_host_bytes(self) -> int:
-        """Return the host memory that this node may use beyond what the plan has reserved."""
-        plan = self._host.cluster.plan
-        record = self._host.cluster.record
-        host_ids = [
-            make_device_id(record.id, index)
-            for index, device in enumerate(record.devices)
-            if not device.has_own_memory
-        ]
-        # Plans account for host memory only on devices that use it. With discrete GPUs alone, it is
-        # what their offers leave of `--memory`.
-        if host_ids:
-            unplanned = usable_bytes([record]) - bytes_reserved_by_models(
-                plan.models if plan else ()
-            )
-            return sum(unplanned[host_id] for host_id in host_ids)
-        limit_gib = self._host.settings.memory
-        if limit_gib is None:
-            return sys.maxsize
-        return max(0, int(limit_gib * 2**30) - sum(gpu.offer for gpu in record.devices))
-
     def _findings_key(self, selection: Selection, weights: WeightStamps, working_bytes: int) -> str:
         """Return the cache key of the stage's `ValidationResults`. It covers all that they depend
         on."""
@@ -557,40 +379,16 @@ class Supervisor:
         The load reuses the `ValidationResults` of an earlier one, to skip validations. If those
         turn out to be stale, this returns None, and the stage is reloaded without them.
         """
-        settings = self._host.settings
-        working_bytes, memory_limit = self._memory_limits()
+        limits = get_memory_limits(self._host, self.assignment)
         model = self.assignment.model
         stage = self.assignment.stage
         findings_store = self._host.models.check_results
-        key = self._findings_key(selection, weights, working_bytes)
+        key = self._findings_key(selection, weights, limits.working_bytes)
         stored_findings = ValidationResults()
         if not self._may_be_corrupt:
             stored_findings = await findings_store.get(key, ValidationResults) or stored_findings
 
-        target = self._cache_target(stage)
-        spec = LoadSpec(
-            path=str(model_dir),
-            start=stage.start,
-            end=stage.end,
-            fingerprint=model.spec.fingerprint,
-            variant=model.variant,
-            kv_bytes=target.kv_bytes,
-            context=target.context,
-            min_context=target.min_context,
-            host_bytes=target.host_bytes,
-            has_mtp_memory=model.spec.cost.mtp_bytes > 0,
-            host_layers=stage.host_layers,
-            working_bytes=working_bytes,
-            memory_limit=memory_limit,
-            offload_bytes=settings.kv_offload_bytes,
-            offload_directory=str(settings.files.kv_offload),
-            offload_owner=(model.name, stage.device),
-            shard=self.assignment.shard,
-            collective=stage.collective,
-            findings=stored_findings,
-            left_out=selection.left_out,
-            is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
-        )
+        spec = self._build_load_spec(model, stage, model_dir, selection, limits, stored_findings)
         info = await executor.load(
             spec, lambda done: self._report_progress("load", FETCH_SHARE + done * (1 - FETCH_SHARE))
         )
@@ -609,10 +407,9 @@ class Supervisor:
             await findings_store.put(key, info.findings)
 
         self.executor = executor
-        self._reload_reason = ""
+        self._reload_reason = None
         self._may_be_corrupt = False
-        self._checked_at = trio.current_time()
-        self._check_interval_s = math.inf
+        self._health_check_timer.reset()
         if skipped := self.assignment.skipped:
             executor.skip_to(stage.start + skipped)
         log.info("stage %s is ready (executor pid %d)", self.assignment, executor.pid)
@@ -628,6 +425,41 @@ class Supervisor:
             kv_held=0,
         )
         return info
+
+    def _build_load_spec(
+        self,
+        model: ModelPlan,
+        stage: StagePlan,
+        model_dir: Path,
+        selection: Selection,
+        limits: MemoryLimits,
+        stored_findings: ValidationResults,
+    ) -> LoadSpec:
+        settings = self._host.settings
+        target = get_kv_cache_target(self._host, self.assignment.model, stage)
+        return LoadSpec(
+            path=str(model_dir),
+            start=stage.start,
+            end=stage.end,
+            fingerprint=model.spec.fingerprint,
+            variant=model.variant,
+            kv_bytes=target.kv_bytes,
+            context=target.context,
+            min_context=target.min_context,
+            host_bytes=target.host_bytes,
+            has_mtp_memory=model.spec.cost.mtp_bytes > 0,
+            host_layers=stage.host_layers,
+            working_bytes=limits.working_bytes,
+            memory_limit=limits.total_bytes,
+            offload_bytes=settings.kv_offload_bytes,
+            offload_directory=str(settings.files.kv_offload),
+            offload_owner=(model.name, stage.device),
+            shard=self.assignment.shard,
+            collective=stage.collective,
+            findings=stored_findings,
+            left_out=selection.left_out,
+            is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
+        )
 
     async def _check_files_unchanged(self, model: ModelPlan, model_dir: Path) -> None:
         """Raise `ModelError` if the files were replaced during the load, which may mix layers."""
@@ -655,20 +487,15 @@ class Supervisor:
         weights: WeightStamps,
     ) -> None:
         """Serve until `reload`. Raises `ExecutorDied` after a death or a failed health check."""
+        exit_reason = "it was stopped"
         async with trio.open_nursery() as nursery:
             self._serving_scope = nursery.cancel_scope
             workload.start(nursery, executor)
-            nursery.start_soon(self._watch_memory, executor)
+            nursery.start_soon(self.kv_resizer.report_usage, executor)
             if weights.are_mapped:
                 nursery.start_soon(self._watch_files, weights)
-            can_resize = info.allocated_bytes is None
-            if can_resize:
-                nursery.start_soon(self._resize_as_needed, executor, info.clipped)
-            else:
-                nursery.start_soon(self._rebuild_as_needed, executor, info)
-            # If `_serving_scope` is cancelled, `death` stays unbound. It is not read then, because
-            # `fault` or `_reload_reason` is set.
-            death = await executor.wait_died()
+            nursery.start_soon(self.kv_resizer.run, executor, info)
+            exit_reason = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.fault:
             self._host.baselines[self.assignment.loaded, selection.code_path_key] = (
@@ -676,117 +503,7 @@ class Supervisor:
             )
             raise ExecutorDied(FAILED_CHECK + self.fault)
         if not self._reload_reason:
-            raise ExecutorDied(death)
-
-    async def _resize_as_needed(self, executor: WorkerExecutor, clipped: bool) -> None:
-        """Resize the KV cache whenever the plan changes its budget.
-
-        A resize is repeated while the cache is `clipped` (below its budget, for lack of free
-        memory) or `shrinking` (above its budget, as the head may still use the blocks).
-        """
-        kv_bytes = self._reporter.report.kv_bytes
-        shrinking = False
-        while True:
-            # `kv_bytes` is the budget that the executor was last given. If it is current, wait.
-            if kv_bytes == self.assignment.stage.kv_bytes:
-                if shrinking:
-                    pause = SHRINK_POLL_S
-                else:
-                    pause = MEASURED_EVERY_S if clipped else math.inf
-                    self.within_budget.set()
-                self._budget_changed = trio.Event()
-                with trio.move_on_after(pause):
-                    await self._budget_changed.wait()
-            pipeline = self.assignment.pipeline
-            members = self._host.cluster.members
-            if (
-                shrinking
-                and not pipeline_status(pipeline, members, require_self_test=False).is_ready
-            ):
-                # The session is over, so no step will say that the memory is no longer used.
-                self._end_session()
-            kv_bytes = self.assignment.stage.kv_bytes
-            try:
-                size = await executor.resize(kv_bytes)
-            except ExecutorDied:
-                return  # `_serve` notices it too.
-            except ExecutorError as error:
-                log.warning("stage %s is reloading: %s", self.assignment, error)
-                self.reload("with a smaller KV cache")
-                return
-            self.replied_at = trio.current_time()
-            self._memory_report_is_stale = True
-            clipped = size.clipped
-            shrinking = size.shrinking
-            capabilities = msgspec.structs.replace(
-                self._reporter.report.capabilities,
-                kv_tokens=size.kv_tokens,
-                max_requests=size.max_requests,
-            )
-            context = self.assignment.stage.context
-            self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes, context=context)
-
-    async def _rebuild_as_needed(self, executor: WorkerExecutor, info: StageInfo) -> None:
-        """Keep a KV cache that cannot be resized in step with the plan."""
-        try:
-            while True:
-                await self._wait_until_unsuitable(executor, info)
-                await self._wait_for_offloading()
-                target = self._cache_target(self.assignment.stage)
-                log.info(
-                    "stage %s rebuilds its KV cache for %d tokens", self.assignment, target.context
-                )
-                info = await executor.rebuild(target)
-                self.replied_at = trio.current_time()
-                self._memory_report_is_stale = True
-                # Keep the step limits that were measured at load.
-                before = self._reporter.report.capabilities
-                capabilities = msgspec.structs.replace(
-                    info.capabilities,
-                    step_tokens=before.step_tokens,
-                    step_samples=before.step_samples,
-                )
-                self._reporter.set(
-                    capabilities=capabilities, kv_bytes=target.kv_bytes, context=target.context
-                )
-        except ExecutorDied:
-            return  # `_serve` notices it too.
-        except ExecutorError as error:
-            log.warning("stage %s is reloading: %s", self.assignment, error)
-            self.reload("with another KV cache")
-
-    async def _wait_until_unsuitable(self, executor: WorkerExecutor, info: StageInfo) -> None:
-        """Return once the KV cache has to be rebuilt; see `RebuildPolicy`."""
-        report = self._reporter.report
-        built_for = CacheTarget(report.kv_bytes, report.context)
-        memory = await executor.memory()
-        policy = RebuildPolicy(info, built_for, memory.free_bytes)
-        while True:
-            self._budget_changed = trio.Event()
-            target = self._cache_target(self.assignment.stage)
-            if policy.is_required(target):
-                return
-            self._reporter.set(kv_bytes=target.kv_bytes, context=target.context)
-            self.within_budget.set()
-            may_grow = policy.may_grow(target)
-            if may_grow:
-                head = head_report(self.assignment.pipeline, self._host.cluster.members)
-                is_queueing = head is not None and head.queued
-                if policy.pays_now(target, await executor.memory(), is_queueing=is_queueing):
-                    return
-            with trio.move_on_after(MEASURED_EVERY_S if may_grow else math.inf):
-                await self._budget_changed.wait()
-
-    async def _wait_for_offloading(self) -> None:
-        """Give the head up to `OFFLOAD_WAIT_S` to write its cached blocks to disk."""
-        cluster = self._host.cluster
-        with trio.move_on_after(OFFLOAD_WAIT_S):
-            while True:
-                changed = cluster.changed.event
-                head = head_report(self.assignment.pipeline, cluster.members)
-                if head is None or not head.offloading:
-                    return
-                await changed.wait()
+            raise ExecutorDied(exit_reason)
 
     async def _watch_files(self, weights: WeightStamps) -> None:
         """Reload if memory-mapped weights are overwritten. Polls only while steps arrive."""
@@ -798,39 +515,21 @@ class Supervisor:
                 self.reload("because its files were changed", corrupt=True)
             await trio.sleep(WATCH_FILES_S)
 
-    async def _watch_memory(self, executor: WorkerExecutor) -> None:
-        """Report the executor's KV memory whenever steps may have changed it."""
-        while True:
-            await trio.sleep(MEASURED_EVERY_S)
-            # The daemons of a group's other ranks do not see the steps that release blocks.
-            may_be_stale = not self.assignment.leads and self._reporter.report.kv_held
-            if not (self._memory_report_is_stale or may_be_stale):
-                continue
-            self._memory_report_is_stale = False
-            try:
-                memory = await executor.memory()
-            except ExecutorDied:
-                return  # `_serve` notices it too.
-            except ExecutorError as error:
-                log.warning("stage %s does not report its memory: %s", self.assignment, error)
-            else:
-                self._reporter.set(kv_held=memory.held)
-
-    def _end_session(self) -> None:
+    def end_session(self) -> None:
         """Submit an empty step of another session, so that the executor frees the current one."""
         if self.executor is not None:
             tensor = Tensor("i32", (0,))
             step = Step(
                 pipeline=self.assignment.pipeline.id, session=0, step=0, rows=(), tensor=tensor
             )
-            self._memory_report_is_stale = True
+            self.kv_resizer.is_usage_stale = True
             with contextlib.suppress(ExecutorDied):
                 self.executor.submit(step, b"", lambda _: None)
 
 
-async def _fingerprint(directory: Path) -> str:
-    """Return the fingerprint of the model in a directory; empty if its files cannot be read."""
+async def _fingerprint(directory: Path) -> str | None:
+    """Return the fingerprint of the model in a directory; None if its files cannot be read."""
     try:
         return (await trio.to_thread.run_sync(describe_files, directory)).fingerprint
     except ModelError:
-        return ""
+        return None

@@ -3,7 +3,7 @@
 The head, which schedules the pipeline, sends outputs at its own pace. `put` queues them and `get`
 takes them out. Each queued output holds bytes of a quota until it is read or dropped. Failures hold
 none, so they always get through. An output without tokens may be a heartbeat, whose progress goes
-to the client through `notice`.
+to the client through `AttemptProgress`.
 """
 
 import contextlib
@@ -16,8 +16,7 @@ import trio
 from pxd.cluster.pipeline_status import Members, stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.serving.pipeline.quota import Quota
-from pxd.serving.requests.notice import WaitNotice
-from pxd.views.progress import ProgressEstimator
+from pxd.serving.requests.attempt_progress import AttemptProgress
 from pxd.wire import Failure, Output
 
 log = logging.getLogger("pxd.serving.ingress")
@@ -69,18 +68,13 @@ class RequestAttempt:
         self.has_token = False
         self.lost = False
         """Whether the attempt has failed or was closed. Further outputs are dropped."""
-        self.stays = False
-        """Whether the request stays on its pipeline even if a node there is suspected."""
-        self.notice = WaitNotice()
+        self.can_fail_over = True
+        """Whether the request may move to another pipeline if a node seems unresponsive."""
+        self.progress = AttemptProgress(self.began)
         self.on_end: Callable[[], None] = lambda: None
         """Called once the head has nothing left to compute, before the client has read it all."""
         self.files: Mapping[bytes, bytes] = {}
         """The request's images by digest, for its head to fetch."""
-        # What this attempt last wrote to `notice`, so that it takes back only its own texts.
-        self._silence_text = ""
-        self._encoding_text = ""
-        self._text_before_encoding = ""
-        self._prefill = ProgressEstimator(self.began)
         self._unread_quota = unread
         self._quota_holder = holder or name
         self.arrived = self.began
@@ -92,12 +86,13 @@ class RequestAttempt:
         attempt fails and its queue is dropped."""
         if self.lost:
             return
-        self._report_encoding(output.awaited_image)
-        if output.prefilled and not output.awaited_image:
-            self._report_prefill(output.prefilled)
-        if output.failure is not None or self._unread_quota.acquire(
-            self._quota_holder, size_of(output)
-        ):
+        if output.awaited_image:
+            self.progress.show_image_encoding(output.awaited_image)
+        else:
+            self.progress.clear_image_encoding()
+            if output.prefilled:
+                self.progress.show_prefill(output.prefilled / self.tokens)
+        if self._reserve_buffer(output):
             self._send.send_nowait((trio.current_time(), output))
             if output.finish is not None or output.failure is not None:
                 self.on_end()
@@ -105,6 +100,11 @@ class RequestAttempt:
             log.warning("request %s aborted: its client reads too slowly", self.name)
             self._drop_outputs()
             self.fail(Failure.of("too-slow", "the client reads the response too slowly"))
+
+    def _reserve_buffer(self, output: Output) -> bool:
+        if output.failure is not None:
+            return True  # Failures need no quota, so they always get through.
+        return self._unread_quota.acquire(self._quota_holder, size_of(output))
 
     def fail(self, failure: Failure) -> None:
         """End the attempt with an error, after the outputs that are already queued."""
@@ -114,31 +114,6 @@ class RequestAttempt:
             self.on_end()
             output = Output(request=self.name, index=0, failure=failure)
             self._send.send_nowait((trio.current_time(), output))
-
-    def report_silence(self, text: str) -> None:
-        """Tell the client which node is not responding. An empty `text` clears that notice."""
-        if text or (self._silence_text and self.notice.text == self._silence_text):
-            self.notice.set(text)
-        self._silence_text = text
-
-    def _report_prefill(self, tokens: int) -> None:
-        now = trio.current_time()
-        done = tokens / self.tokens
-        progress = self._prefill.update(now, "Reading the conversation", done)
-        if progress.label:
-            self.notice.set(self.notice.text, progress)
-
-    def _report_encoding(self, image: int) -> None:
-        """Tell the client which image the request waits for; 0 restores the earlier notice.
-
-        Images are numbered from 1.
-        """
-        is_shown = bool(self._encoding_text) and self.notice.text == self._encoding_text
-        if image and not is_shown:
-            self._text_before_encoding = self.notice.text
-        self._encoding_text = f"image {image} is being encoded" if image else ""
-        if image or is_shown:
-            self.notice.set(self._encoding_text or self._text_before_encoding)
 
     def get_nowait(self) -> Output:
         """Return the next output. Raises `trio.WouldBlock` if there is none yet."""

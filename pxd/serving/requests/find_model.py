@@ -5,9 +5,10 @@ A client may use a model's full name, a short form, or its *source*, such as a H
 *capability* is a kind of request, such as "completion" or "embedding".
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from pxd.cluster.demand import ModelUse
+from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.catalog import asked_for, unknown_model_advice
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.offline import offline_models
@@ -35,11 +36,15 @@ def find_model(
             return default
         raise _preparing_error() if _is_preparing(cluster) else _no_default_error(capability)
 
-    # `wanted` (pinned or planned), `any_files` and `on_disk` (complete) map names to sources.
+    return _resolve_name(cluster, cluster.plan, asked)
+
+
+def _resolve_name(cluster: Cluster, plan: Plan, asked: str) -> str:
+    # Each dict below maps model names to their sources.
     choice = cluster.choice
     records = cluster.live_records()
     wanted = {name: choice.source_of(name) for name in choice.names}
-    wanted |= {model.name: model.source or model.name for model in cluster.plan.models}
+    wanted |= {model.name: model.source or model.name for model in plan.models}
     if asked in wanted:
         return asked
     stored = stored_models(records, cluster.model_settings)
@@ -91,10 +96,7 @@ def default_model(
     planned = cluster.plan.models if cluster.plan else ()
     capabilities = {name: model.capabilities for name, model in stored.items()}
     capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}
-    # A model that is being replaced answers until its successor can.
-    resident = [model for model in planned if not model.on_demand and model.state != "stopped"]
-    resident.sort(key=lambda model: not model.all_pipelines)
-    pinned = [*(model.name for model in resident), *cluster.choice.names]
+    pinned = _list_pinned_models(cluster, planned)
     usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
     on_disk: set[str] = set()
     if may_load:
@@ -107,21 +109,32 @@ def default_model(
         if capability == "completion" and may_load:
             names_by_preference += [cluster.last_used.name, DEMO_MODEL]
         else:
-            # The most recently used first.
-            names_by_preference += sorted(
-                usable | on_disk, key=lambda name: (-uses.get(name, ModelUse()).used_at, name)
-            )
+            names_by_preference += _sort_by_recent_use(usable | on_disk, uses)
 
-    def is_suitable(name: str) -> bool:
+    for name in names_by_preference:
         # A model with unknown capabilities is taken for a chat model.
         if capability not in (capabilities.get(name) or ["completion"]):
-            return False
-        return name in usable or (name in on_disk and not rival_sources(name, records))
-
-    default = next(filter(is_suitable, names_by_preference), "")
-    if not default and capability == "embedding":
+            continue
+        if name in usable or (name in on_disk and not rival_sources(name, records)):
+            return name
+    if capability == "embedding":
         return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.
-    return default
+    return ""
+
+
+def _list_pinned_models(cluster: Cluster, planned: Collection[ModelPlan]) -> list[str]:
+    """List the pinned models, and those that serve until their pinned replacement is loaded.
+
+    Models that have a pipeline come first.
+    """
+    resident = [model for model in planned if not model.on_demand and model.state != "stopped"]
+    with_pipelines = [model.name for model in resident if model.all_pipelines]
+    without_pipelines = [model.name for model in resident if not model.all_pipelines]
+    return [*with_pipelines, *without_pipelines, *cluster.choice.names]
+
+
+def _sort_by_recent_use(names: Collection[str], uses: Mapping[str, ModelUse]) -> list[str]:
+    return sorted(names, key=lambda name: (-uses.get(name, ModelUse()).used_at, name))
 
 
 def not_served(name: str, served: Collection[str]) -> UnknownModel:

@@ -17,22 +17,17 @@ model's files say about its tokens and defaults.
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import trio
 
 from pxd.chat.grammars import ToolConstraint
-from pxd.chat.images.image_cache import ImagesRefused
 from pxd.chat.tokenization.detokenizer import Vocabulary
-from pxd.chat.tokenization.tokenizer import MAX_TOKENS, OptionRefused, PromptTooLong
+from pxd.chat.tokenization.tokenizer import MAX_TOKENS
 from pxd.chat.tokenization.tokenizer_process import (
     EncodedPrompt,
     TokenizerProcess,
-    TokenizerStopped,
 )
 from pxd.cluster.causes import Cause
 from pxd.cluster.plans import ModelPlan, Plan
@@ -48,24 +43,28 @@ from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     NO_KEY,
-    ContextExceeded,
     Generation,
-    GenerationFailed,
     InvalidRequest,
-    Message,
     NotReady,
     Prompt,
     Tenant,
-    TextPair,
     as_chat,
 )
 from pxd.serving.requests.inputs.embedding import (
     check_embedding,
     check_task,
-    encode_embedded,
     task_asked,
 )
-from pxd.serving.requests.inputs.omitted_images import images_of, omit, omit_all
+from pxd.serving.requests.inputs.encode_prompt import (
+    _check_tokens,
+    _encode,
+    _ids_of,
+    _prompt_errors,
+    _prompt_field,
+    _retry_without_refused_images,
+    _text_of,
+)
+from pxd.serving.requests.inputs.omitted_images import images_of, omit_all
 from pxd.serving.requests.inputs.sampling_defaults import (
     sampling_params,
     with_defaults,
@@ -73,10 +72,12 @@ from pxd.serving.requests.inputs.sampling_defaults import (
     with_settings,
 )
 from pxd.serving.requests.inputs.truncated_chat import encode_newest
-from pxd.serving.requests.model_loader import ModelHold, ModelLoader
+from pxd.serving.requests.model_hold import ModelHold
+from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.outputs.output_validation import Validation
-from pxd.serving.requests.recovery import PreparedRequest, RequestStream
+from pxd.serving.requests.prepared_request import PreparedRequest
+from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.requests.routing.unresponsive_nodes import Failover
 from pxd.serving.vision_support import cannot_see, why_no_images
 from pxd.settings import Settings
@@ -84,14 +85,10 @@ from pxd.views.causes import explain
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,
     MAX_TIMEOUT_S,
-    Generate,
-    Score,
     Task,
 )
 
 log = logging.getLogger("pxd.serving.ingress")
-
-ResultT = TypeVar("ResultT")
 
 
 class ChatIngress:
@@ -430,108 +427,3 @@ def _check_parameters(model: str, vocabulary: Vocabulary, generation: Generation
     _check_tokens(model, vocabulary, "logit_bias", biased_ids)
     if generation.embeds:
         check_embedding(model, vocabulary.embedding, generation)
-
-
-def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:
-    """Check that the model's tokenizer has these token ids. Raises `InvalidRequest`."""
-    for token in tokens:
-        if not vocabulary.has_token(token):
-            raise InvalidRequest(
-                f"{field}: {model} has no token {token}", param=field, code="unknown_token"
-            )
-
-
-def _text_of(prompt: Prompt) -> tuple[Message, ...] | str | None:
-    """Return the prompt if it is a chat or a text, and otherwise None."""
-    if isinstance(prompt, str):
-        return prompt
-    return as_chat(prompt) or None
-
-
-def _ids_of(prompt: Prompt) -> list[int]:
-    """Return the prompt if it consists of token ids, and otherwise an empty list."""
-    if not isinstance(prompt, tuple):
-        return []
-    return [part for part in prompt if isinstance(part, int)]
-
-
-def _prompt_field(prompt: Prompt, generation: Generation) -> str:
-    """Return the name of the API field that holds the prompt, for errors."""
-    if isinstance(prompt, TextPair):
-        return "documents"
-    if as_chat(prompt):
-        return "messages"
-    return "input" if generation.embeds else "prompt"
-
-
-async def _encode(
-    tokenizer: TokenizerProcess,
-    model: ModelPlan,
-    generation: Generation,
-    tenant: str,
-    prompt: Prompt,
-    context: int,
-) -> tuple[EncodedPrompt, Task]:
-    """Return a prompt's tokens and task. Raises `PromptTooLong` if they exceed the `context`."""
-    field = _prompt_field(prompt, generation)
-    ids = _ids_of(prompt)
-    task: Task = Generate()
-    encoded = None
-    # Only an encoder needs no position for output.
-    max_tokens = context if tokenizer.vocabulary.embedding.encoder else context - 1
-    if generation.embeds:
-        tokens, task = await encode_embedded(tokenizer, prompt, generation, max_tokens, tenant)
-    elif generation.suffix and isinstance(prompt, str):
-        tokens = await tokenizer.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
-    elif (text := _text_of(prompt)) is not None:
-        options = generation.template_options
-        tools = generation.tools
-        encoded = await _retry_without_refused_images(
-            lambda rest: tokenizer.encode(rest, options, max_tokens, tools, tenant=tenant), text
-        )
-        tokens = encoded.tokens
-    elif len(ids) > max_tokens:
-        raise PromptTooLong(len(ids))
-    else:
-        tokens = ids
-    if ids:  # The client sent token ids, which may be out of range.
-        _check_tokens(model.name, tokenizer.vocabulary, field, tokens)
-    if not tokens:
-        raise InvalidRequest(f"{field}: it is empty", param=field)
-    if generation.score_prompt:
-        # Nothing predicts the first token, so it has no log probability.
-        task = Score(tuple(tokens[1:]))
-    return encoded or EncodedPrompt(tokens), task
-
-
-async def _retry_without_refused_images(
-    encode: Callable[[tuple[Message, ...] | str], Awaitable[ResultT]],
-    prompt: tuple[Message, ...] | str,
-) -> ResultT:
-    """Encode a prompt without the images that the tokenizer refuses; see `omit`."""
-    while True:
-        try:
-            return await encode(prompt)
-        except ImagesRefused as error:
-            messages = as_chat(prompt)
-            prompt = omit(messages, error.reasons)
-            if prompt == messages:
-                raise
-
-
-@contextmanager
-def _prompt_errors(field: str, context: int, why: Callable[[], str] = lambda: "") -> Iterator[None]:
-    """Convert the tokenizer's errors to those of a request. `why` explains the `context`."""
-    try:
-        yield
-    except OptionRefused as error:
-        raise InvalidRequest(str(error), param="chat_template_kwargs") from error
-    except PromptTooLong as error:
-        advice = why()
-        if field in ("input", "documents"):
-            advice += ' `"truncate": true` shortens it, as does `pxd set MODEL --truncate`.'
-        raise ContextExceeded(error.tokens, context, advice.strip(), field) from error
-    except TokenizerStopped as error:
-        raise GenerationFailed(str(error)) from error
-    except ModelError as error:
-        raise InvalidRequest(str(error), param=field) from error

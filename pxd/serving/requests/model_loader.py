@@ -2,11 +2,8 @@
 
 The node only publishes its demand in its record. The leader decides: see `pxd.control.residency`.
 
-Two objects track a request:
-
-- A `ModelLease` lasts for a client's whole API request. It lets `pxd stop` cancel the request.
-- A `ModelHold` belongs to one prompt. While it is "waiting" it asks for a load, and while it is
-  "running" it keeps the model from being evicted. Every hold must be released.
+Each API request has a `ModelLease`, and each of its prompts a `ModelHold` that keeps the model
+loaded (see `model_hold.py`).
 
 `ModelLoader.on_change` sums up each model's holds in a `ModelDemand`, and publishes it. Each change
 of the record is gossiped to all nodes, so demands are rounded and delayed to change rarely. The
@@ -21,7 +18,6 @@ import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Literal
 
 import msgspec
 import trio
@@ -40,11 +36,12 @@ from pxd.serving.requests.generation import (
     NotReady,
 )
 from pxd.serving.requests.inputs.embedding import check_capability
+from pxd.serving.requests.model_hold import ModelHold, ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
 from pxd.views.progress import Progress
-from pxd.wire import MAX_CONTEXT, MAX_TIMEOUT_S
+from pxd.wire import MAX_TIMEOUT_S
 
 FIND_TIMEOUT_S = 30.0
 """How long a request waits until a node that has just started knows the cluster's models."""
@@ -61,46 +58,6 @@ STOP_GRACE_S = 3.0
 UNLOAD_TIMEOUT_S = 10.0
 IDLE_DEMANDS = 4
 """How many unloaded models stay in the record, to show which were used last."""
-TOKENS_STEP = 1024
-"""A hold's context is rounded up to a multiple of this."""
-
-
-@dataclass(eq=False)
-class ModelLease:
-    """A client's request for a model. It does not keep the model loaded; a `ModelHold` does."""
-
-    model: str
-    waited: float = 0.0
-    """Seconds until the model was loaded."""
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Surrounds the request, and is cancelled if somebody stops the model."""
-
-
-@dataclass(eq=False)
-class ModelHold:
-    """One prompt's hold on a model. It is `running` from the moment that the model can take it
-    until a head has computed it, however slowly the client reads."""
-
-    model: str
-    changed: Callable[["ModelHold"], None]
-    state: Literal["waiting", "running", "released"] = "released"
-    tokens: int = 0
-    """The context that the prompt needs; 0 until it is tokenized."""
-
-    def set(self, state: Literal["waiting", "running"], tokens: int) -> None:
-        """Set the state, and the context that the prompt needs now."""
-        if tokens and state == "running":
-            tokens += TOKENS_STEP // 2  # For the output.
-        tokens = min(math.ceil(tokens / TOKENS_STEP) * TOKENS_STEP, MAX_CONTEXT)
-        if (state, tokens) != (self.state, self.tokens):
-            self.state = state
-            self.tokens = tokens
-            self.changed(self)
-
-    def release(self) -> None:
-        if self.state != "released":
-            self.state = "released"
-            self.changed(self)
 
 
 @dataclass
@@ -457,10 +414,15 @@ class ModelLoader:
                 requests.serial = self._next_serial()
         requests.stops = stops
 
+    def _get_published_demand(self, name: str) -> ModelDemand:
+        for demand in self._cluster.record.demands:
+            if demand.name == name:
+                return demand
+        return ModelDemand(name, serial=0)
+
     def _build_demand(self, name: str, requests: _ModelRequests) -> ModelDemand:
         """Return what this node's record should say about a model now."""
-        published = (demand for demand in self._cluster.record.demands if demand.name == name)
-        old = next(published, ModelDemand(name, serial=0))
+        old = self._get_published_demand(name)
         waiting = any(hold.state == "waiting" for hold in requests.holds)
         tokens = max((hold.tokens for hold in requests.holds), default=0)
         awaits_load = waiting and not self._is_planned(name)

@@ -15,6 +15,7 @@ import trio
 
 from pxd.cluster.drained_nodes import is_stopped_by_drain
 from pxd.cluster.model_status import ModelStatus
+from pxd.cluster.plans import ModelPlan
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits
 from pxd.serving.model_manager.offline import MissingMachines, alternatives, missing_machines
@@ -105,25 +106,31 @@ class Obstacles:
         model = cluster.planned(name)
         status = cluster.status(name)
         revision = cluster.model_settings.revision_of(name)
-        # First, the cases with a ready pipeline: its files may be outdated, or its cache too small.
-        if (
-            model
-            and status.ready_pipeline_ids
-            and not (has_begun or revision.matches(model.spec.revision))
-        ):
-            return _waiting(f"{name} is being updated", awaits_turn=False)
-        if model and status.ready_pipeline_ids and (status.state == "serving" or has_begun):
-            if not tokens:
-                return None
-            limits = context_limits(model, cluster.members)
-            fits_only_later = limits.available < tokens <= limits.advertised
-            if not fits_only_later:
-                return None
-            return _waiting(f"{name} is waiting for memory for {tokens:,} tokens", awaits_turn=True)
-        # No pipeline takes the request. Offline machines are checked before loads, because a load
-        # cannot succeed without their files.
+        if model and status.ready_pipeline_ids:
+            if not has_begun and not revision.matches(model.spec.revision):
+                return _waiting(f"{name} is being updated", awaits_turn=False)
+            if status.state == "serving" or has_begun:
+                return self._check_kv_capacity(model, tokens)
+        return self._diagnose_unavailable_model(name, model, status)
+
+    def _check_kv_capacity(self, model: ModelPlan, tokens: int) -> Obstacle | None:
+        """Return an obstacle if the prompt will fit only once a KV cache has grown."""
+        if not tokens:
+            return None
+        limits = context_limits(model, self._cluster.members)
+        if limits.available < tokens <= limits.advertised:
+            message = f"{model.name} is waiting for memory for {tokens:,} tokens"
+            return _waiting(message, awaits_turn=True)
+        return None
+
+    def _diagnose_unavailable_model(
+        self, name: str, model: ModelPlan | None, status: ModelStatus
+    ) -> Obstacle:
+        """Return why no pipeline takes requests. `model` is None if it is not in the plan."""
+        cluster = self._cluster
         if status.state == "stopping":
             return _waiting(f"{name} is waiting for its next turn", awaits_turn=True)
+        # Check for offline machines first, because a load cannot succeed without their files.
         if missing := missing_machines(cluster, name):
             return self._missing_machines_obstacle(name, missing)
         why = explain(status.cause, name, cluster.members)

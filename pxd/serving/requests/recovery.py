@@ -21,7 +21,7 @@ Invariants:
 - `_tokens` only grows. With the `PreparedRequest`, it is all that a new head needs to continue.
 - Every output carries the index of its first token, which reveals duplicates and gaps.
 - Every attempt ends in `_drop_attempt`, which keeps the router's loads right.
-- The limits on retries count from the last new token (`_Failures`).
+- The limits on retries count from the last new token (`RetryBudget`).
 
 Terms:
 - The *ingress* is this node, and the *head* is the node that schedules the chosen pipeline.
@@ -35,27 +35,22 @@ import logging
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from itertools import takewhile
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
-import msgspec
 import trio
 
-from pxd.chat.tokenization.detokenizer import Vocabulary
-from pxd.cluster.plans import ModelPlan
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import RequestTimes
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
-from pxd.serving.requests.attempt import Incarnations, RequestAttempt, size_of
+from pxd.serving.requests.attempt import RequestAttempt, size_of
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.generation import (
     CannotLoad,
     ContextExceeded,
     Delta,
-    Generation,
     GenerationFailed,
     InvalidRequest,
     NotReady,
@@ -64,23 +59,22 @@ from pxd.serving.requests.generation import (
     ScoredPiece,
     TokenLogprobs,
 )
-from pxd.serving.requests.model_loader import ModelHold, ModelLoader
+from pxd.serving.requests.model_hold import ModelHold
+from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.outputs.output_text import OutputText, with_pieces
 from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
+from pxd.serving.requests.prepared_request import PreparedRequest
+from pxd.serving.requests.retry_budget import RetryBudget
 from pxd.serving.requests.routing.choose_pipeline import RoutingHints
 from pxd.serving.requests.routing.prefix_affinity import MAX_PREFIX_BLOCKS
 from pxd.views.progress import Progress
 from pxd.wire import (
     MAX_EOS_TOKENS,
     MAX_TIMEOUT_S,
-    EncoderPass,
     Failure,
     Finish,
-    ImageSpan,
     Logprobs,
     Output,
-    SamplingParams,
-    Task,
     scored_tokens,
 )
 
@@ -94,62 +88,11 @@ DEADLINE_GRACE_S = 1.0
 """How long to wait after the deadline for the head's own, more precise, error."""
 
 RETRY_S = (0.05, 0.2, 0.5, 1.0)
-MAX_EXECUTOR_DEATHS = 2
-MAX_ATTEMPTS_WITHOUT_PROGRESS = 15
-MAX_MOVES = 3
-"""How often a request may move away from silent nodes between two tokens. After that it stays."""
 FAILED_GRAMMAR_S = 0.25
 """About how long a step has waited for a grammar that turned out to be too expensive."""
 
 INTERRUPTED = "the response was interrupted"
 REPLAYING = f"{INTERRUPTED}, and resumes once the conversation has been read again"
-
-
-class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A validated, tokenized request: everything that stays the same across attempts."""
-
-    model: ModelPlan
-    vocabulary: Vocabulary
-    tokens: list[int]
-    text: str | None
-    """The prompt as its client wrote it, if it is neither a chat nor token ids."""
-    images: tuple[ImageSpan, ...]
-    files: Mapping[bytes, bytes]
-    """The image files, by digest."""
-    generation: Generation
-    sampling: SamplingParams
-    task: Task
-    eos: tuple[int, ...]
-
-    @property
-    def output_start(self) -> int:
-        """The position of the head's first output. Scored prompt tokens come as output, too."""
-        return len(self.tokens) - len(scored_tokens(self.task))
-
-    @property
-    def free_tokens(self) -> int:
-        """How many output tokens need no context. An encoder's result comes as such a token."""
-        return 1 if isinstance(self.task, EncoderPass) else 0
-
-    @property
-    def max_generated(self) -> int:
-        """The max tokens that heads may send, including scored prompt tokens."""
-        context_left = self.model.max_context + self.free_tokens - len(self.tokens)
-        max_new = min(self.generation.max_tokens or context_left, context_left)
-        return max_new + len(scored_tokens(self.task))
-
-
-class _Failures(msgspec.Struct):
-    """What has happened to a request since its last token."""
-
-    is_interrupted: bool = False
-    num_failed: int = 0
-    """How many attempts have failed, apart from moves."""
-    num_moves: int = 0
-    """How often the request has moved away from a silent node."""
-    deaths: set[tuple[str, Incarnations]] = set()
-    """The executor deaths before an attempt's first token. The request may have caused them.
-    Each is a pipeline id with its executors' restart counts, so that one death counts once."""
 
 
 class RequestStream:
@@ -223,11 +166,12 @@ class RequestStream:
         # The attempts.
         self._attempt: RequestAttempt | None = None
         self._num_attempts = 0
-        self._pipeline_id = ""
-        """The pipeline of the latest attempt; empty if the latest try found none."""
+        self._pipeline_id: str | None = None
+        """The pipeline of the latest attempt; None if the latest try found none."""
         self._pipeline_failures: Counter[str] = Counter()
-        """By pipeline id, for the router. Unlike `_failures`, a new token does not reset it."""
-        self._failures = _Failures()
+        """By pipeline id, for the router. A new token does not reset it."""
+        self._retry_budget = RetryBudget()
+        self._is_recovering = False
 
     @property
     def prompt(self) -> str:
@@ -261,10 +205,10 @@ class RequestStream:
         self._drop_attempt(cancel=True)
         self._hold.release()
         failed = isinstance(error, RequestError)
-        self._times.end(self.id, self._pipeline_id, self.recoveries, failed=failed)
-        if failed and self._failures.is_interrupted:
+        self._times.end(self.id, self._pipeline_id or "", self.recoveries, failed=failed)
+        if failed and self._is_recovering:
             self._dispatch.lost_answers.add(f"{self.model}: {error}", self._request.notice)
-        elif left_between_attempts and self._failures.is_interrupted:
+        elif left_between_attempts and self._is_recovering:
             reason = f"{self.model}: the client disconnected during recovery"
             self._dispatch.lost_answers.add(reason, self._request.notice)
         if self._logprob_bytes:
@@ -305,10 +249,9 @@ class RequestStream:
             )
             give_up_at += trio.current_time() - paused_at  # Waiting for the model does not count.
             changed = cluster.changed.event
-            self._pipeline_id = ""
             try:
                 await self._submit_once()
-                request.notice.set(REPLAYING if self._failures.is_interrupted else "")
+                request.notice.set(REPLAYING if self._is_recovering else "")
                 return
             except NotReady as error:
                 # A head has refused for the first time: try any other pipeline without a pause.
@@ -330,7 +273,7 @@ class RequestStream:
                 await changed.wait()
 
     def _report_wait(self, reason: str, progress: Progress | None = None) -> None:
-        text = f"{INTERRUPTED}: {reason}" if self._failures.is_interrupted else reason
+        text = f"{INTERRUPTED}: {reason}" if self._is_recovering else reason
         self._request.notice.set(text, progress)
 
     @property
@@ -369,38 +312,22 @@ class RequestStream:
         attempt, pipeline = self._dispatch.choose(
             name, model, hints, num_tokens + 1, self._quota_holder
         )
-        attempt.notice = self._request.notice
+        attempt.progress.notice = self._request.notice
         attempt.files = self._prepared.files
         attempt.on_end = self._hold.release
-        attempt.stays = self._failures.num_moves >= MAX_MOVES
+        attempt.can_fail_over = self._retry_budget.can_fail_over
         self._attempt = attempt
         self._pipeline_id = pipeline.id
         return attempt
 
     async def _submit_once(self) -> None:
         """Open an attempt and submit it. Raises `NotReady` if trying again may help."""
+        self._pipeline_id = None
         timeout = min(self._request.left, MAX_TIMEOUT_S)
         if timeout <= 0:
             raise self._request.exceeded("it could not be submitted in time")
         attempt = self._open_attempt()
-        submission = Submission(
-            pipeline=attempt.pipeline,
-            request=attempt.name,
-            tokens=tuple(self._tokens),
-            generated=self._num_generated,
-            max_new=self._max_generated - self._num_generated,
-            sampling=self._prepared.sampling,
-            task=self._prepared.task,
-            eos=self._prepared.eos,
-            message_ends=self._prepared.vocabulary.message_ends[:MAX_EOS_TOKENS],
-            priority=self._request.priority,
-            timeout=timeout,
-            tenant=self._request.tenant.id,
-            client=self._request.client,
-            cache_salt=self._request.tenant.cache_salt,
-            suspect=bool(self._failures.deaths),
-            images=self._prepared.images,
-        )
+        submission = self._build_submission(attempt, timeout)
         try:
             accepted = await self._dispatch.submit(attempt, submission)
         except CallFailed as error:
@@ -417,6 +344,26 @@ class RequestStream:
         if not accepted:
             self._drop_attempt(cancel=True)
             raise NotReady("the head of the pipeline did not respond")
+
+    def _build_submission(self, attempt: RequestAttempt, timeout: float) -> Submission:
+        return Submission(
+            pipeline=attempt.pipeline,
+            request=attempt.name,
+            tokens=tuple(self._tokens),
+            generated=self._num_generated,
+            max_new=self._max_generated - self._num_generated,
+            sampling=self._prepared.sampling,
+            task=self._prepared.task,
+            eos=self._prepared.eos,
+            message_ends=self._prepared.vocabulary.message_ends[:MAX_EOS_TOKENS],
+            priority=self._request.priority,
+            timeout=timeout,
+            tenant=self._request.tenant.id,
+            client=self._request.client,
+            cache_salt=self._request.tenant.cache_salt,
+            suspect=self._retry_budget.is_crash_suspect,
+            images=self._prepared.images,
+        )
 
     def _handle_refusal(self, attempt: RequestAttempt, error: CallFailed) -> RequestError:
         """Record a head's refusal, and return the error for the client."""
@@ -444,14 +391,14 @@ class RequestStream:
         self._drop_attempt(cancel=True)
         self._raise_if_fatal(failure)
         reason = failure.message
-        self._failures.is_interrupted = True
-        if failure.code == "silence" and self._failures.num_moves < MAX_MOVES:
-            # The node may only be slow, so this does not count as a failure.
-            self._failures.num_moves += 1
+        self._is_recovering = True
+        if failure.code == "silence" and self._retry_budget.can_fail_over:
+            self._retry_budget.record_failover()
             pause = 0.0
         else:
-            self._count_failure(attempt, failure.code, reason)
-            pause = _retry_pause(self._failures.num_failed)
+            self._penalize_pipeline(attempt)
+            self._retry_budget.record_failure(attempt, failure)
+            pause = _retry_pause(self._retry_budget.num_failures)
         self.recoveries += 1
         self._dispatch.metrics.recoveries.labels(self.model).inc()
         log.warning("request %s resumed after a failure (%s)", self.id, reason)
@@ -493,25 +440,9 @@ class RequestStream:
             raise GenerationFailed(f"{reason}; then: {error}") from error
         log.info("request %s is on pipeline %s now", self.id, self._pipeline_id)
 
-    def _count_failure(self, attempt: RequestAttempt, code: str, reason: str) -> None:
-        """Count a failed attempt against the request. Raises `GenerationFailed` after too many."""
-        self._penalize_pipeline(attempt)
-        if code == "executor-died" and not attempt.has_token:
-            # The request itself may have killed the executor.
-            self._failures.deaths.add((attempt.pipeline, attempt.incarnations))
-        if len(self._failures.deaths) >= MAX_EXECUTOR_DEATHS:
-            raise GenerationFailed(
-                f"gave up after {len(self._failures.deaths)} engine crashes: {reason}"
-            )
-        self._failures.num_failed += 1
-        if self._failures.num_failed > MAX_ATTEMPTS_WITHOUT_PROGRESS:
-            raise GenerationFailed(
-                f"gave up after {MAX_ATTEMPTS_WITHOUT_PROGRESS} attempts without a token: {reason}"
-            )
-
     async def _resubmit(self) -> None:
         """Submit again. Requests that may have crashed an executor take turns."""
-        if not self._failures.deaths:
+        if not self._retry_budget.is_crash_suspect:
             await self.submit()
             return
         with trio.move_on_at(self._request.deadline):
@@ -606,13 +537,8 @@ class RequestStream:
         finish = output.finish
         num_kept, closing = self._reasoning_budget.add(tokens)
         if closing:
-            # The budget is spent: force the end of the reasoning, up to the limit or a stop token.
-            closing = closing[: self._max_generated - self._num_generated - num_kept]
-            forced = tuple(takewhile(lambda token: token not in self._prepared.eos, closing))
+            forced, finish = self._truncate_forced_tokens(closing, self._num_generated + num_kept)
             tokens = (*tokens[:num_kept], *forced)
-            # "stop" if a stop token cut the closing short. "length" is cleared below if tokens
-            # remain.
-            finish = "length" if forced == closing else "stop"
             if num_top is not None:
                 logprobs = (*logprobs[:num_kept], *_forced_logprobs(forced, num_top))
 
@@ -628,14 +554,28 @@ class RequestStream:
         )
         return delta, bool(closing)
 
+    def _truncate_forced_tokens(
+        self, tokens: tuple[int, ...], num_generated: int
+    ) -> tuple[tuple[int, ...], Finish]:
+        """Apply the length limit and the stop tokens to the tokens that force reasoning to end.
+
+        Returns the remaining tokens, and the finish reason of the current attempt.
+        """
+        tokens = tokens[: self._max_generated - num_generated]
+        for index, token in enumerate(tokens):
+            if token in self._prepared.eos:
+                return tokens[:index], "stop"
+        return tokens, "length"
+
     def _record_progress(self, attempt: RequestAttempt) -> None:
         """After new tokens, update the hold and the router, and forget earlier failures."""
         if self._hold.state == "running":
             self._hold.set("running", self._context_needed)
-        if self._failures.is_interrupted:
+        if self._is_recovering:
             cluster = self._dispatch.cluster
             cluster.update(resumed_answers=cluster.record.resumed_answers + 1)
-        self._failures = _Failures()
+        self._retry_budget = RetryBudget()
+        self._is_recovering = False
         self._request.notice.set("")
         if not attempt.has_token:
             attempt.has_token = True
@@ -671,7 +611,9 @@ class RequestStream:
 
 def _forced_logprobs(tokens: Sequence[int], num_top: int) -> list[Logprobs]:
     """Return the log probabilities of forced tokens: each is certain, and has no alternatives."""
-    return [Logprobs(0.0, ((token, 0.0),)[:num_top]) for token in tokens]
+    if num_top == 0:
+        return [Logprobs(0.0) for _ in tokens]
+    return [Logprobs(0.0, top=((token, 0.0),)) for token in tokens]
 
 
 def _retry_pause(num_failures: int) -> float:

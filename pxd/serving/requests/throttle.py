@@ -30,6 +30,9 @@ class Throttle:
 
     async def spend(self, tenant: str, seconds: float) -> None:
         """Charge `seconds`, and wait until the tenant is within its share again."""
-        self.charge(tenant, seconds if seconds > FREE_S else 0)
-        if seconds > FREE_S:
-            await trio.sleep_until(self._budgets[tenant].ready_at(0))
+        if seconds <= FREE_S:
+            self.charge(tenant, 0)  # This only refills the bucket.
+            return
+        self.charge(tenant, seconds)
+        debt_repaid_at = self._budgets[tenant].ready_at(0)
+        await trio.sleep_until(debt_repaid_at)

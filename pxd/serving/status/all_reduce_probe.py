@@ -36,7 +36,8 @@ CHECK_EVERY_S = (0.3, 0.7)
 """The range of the random pause between two checks for paths to time."""
 SILENCE_S = 5.0
 TIMEOUT_S = 30.0
-SOON_S, BLOCKED_S = 2.0, 30.0
+SOON_S = 2.0
+BLOCKED_S = 30.0
 """The delay before a retry, and the extra delay if neither node reaches the other's data port."""
 
 
@@ -170,38 +171,41 @@ class AllReduceProber:
     async def _time(self, peer: str, timing: _Timing, *, urgent: bool) -> None:
         """Time the path to a peer, and store the result, or when to retry, in `timing`."""
         addresses = self._addresses(peer)
-        request = TimingRequest(new_link_id(), urgent)
-        # The two tasks below return their results through these lists. `paths` gets one entry.
-        paths: list[GroupPath] = []
-        busy = [self._is_busy()]
-        errors: list[Exception] = []
-
-        async def run_here() -> None:
-            paths.append(await self._take_part(request.link_id, (self._cluster.me, peer), rank=0))
-
-        async def run_on_peer() -> None:
-            busy.append(await self._network.call(peer, TIME, request, timeout=TIMEOUT_S))
-
         try:
-            async with self._timing_lock, trio.open_nursery() as nursery:
-                nursery.start_soon(run_here)
-                nursery.start_soon(run_on_peer)
-        except* (NetworkError, GroupBroken) as group:
-            errors += group.exceptions
-        timing.not_before = trio.current_time() + (SOON_S if errors else 0.0)
-        if not errors:
-            [measured] = paths
+            measured, was_busy = await self._measure_with_peer(peer, urgent=urgent)
+        except* (NetworkError, GroupBroken) as errors:
+            self._record_failure(peer, timing, errors.exceptions[0])
+        else:
             log.debug("timed all-reduces with %s: %s", peer, measured)
-            is_idle = not (any(busy) or self._is_busy())
-            # Other work can only make a path seem slower.
+            timing.not_before = trio.current_time()
+            is_idle = not (was_busy or self._is_busy())
+            # Other work can only make a path seem slower, so a faster result always counts.
             if is_idle or addresses != timing.addresses or measured.p90 < timing.path.p90:
                 timing.path = measured
                 timing.addresses = addresses
                 timing.was_idle = is_idle
-            return
-        log.debug("did not time all-reduces with %s: %s", peer, errors[0])
-        code = errors[0].code if isinstance(errors[0], CallFailed) else ""
-        is_blocked = code == "unreachable" or isinstance(errors[0], PeerUnreachable)
+
+    async def _measure_with_peer(self, peer: str, *, urgent: bool) -> tuple[GroupPath, bool]:
+        """Run the benchmark on both nodes. Return its result, and whether either node was busy."""
+        request = TimingRequest(new_link_id(), urgent)
+        was_busy = self._is_busy()
+        was_peer_busy = False
+
+        async def run_on_peer() -> None:
+            nonlocal was_peer_busy
+            was_peer_busy = await self._network.call(peer, TIME, request, timeout=TIMEOUT_S)
+
+        async with self._timing_lock, trio.open_nursery() as nursery:
+            nursery.start_soon(run_on_peer)
+            measured = await self._take_part(request.link_id, (self._cluster.me, peer), rank=0)
+        return measured, was_busy or was_peer_busy
+
+    def _record_failure(self, peer: str, timing: _Timing, error: Exception) -> None:
+        log.debug("did not time all-reduces with %s: %s", peer, error)
+        timing.not_before = trio.current_time() + SOON_S
+        is_blocked = isinstance(error, PeerUnreachable) or (
+            isinstance(error, CallFailed) and error.code == "unreachable"
+        )
         if is_blocked and peer in self._network.peers():
             timing.not_before += BLOCKED_S
             # One failure does not end the group on a path that has worked.

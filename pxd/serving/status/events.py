@@ -129,9 +129,8 @@ def observe(before: Observation, status: ClusterStatus, now: float) -> Observati
         events.append(Event(at=now, kind="woke", nodes=_this_node(status), since=before.at))
         resumes_at = status.uptime + (SEARCH_S if len(status.nodes) > 1 else 0.0)
         after = replace(after, resumes_at=resumes_at, machines_known=False)
-    if after.seeks_cluster and any(
-        node.live and node.id != status.self_id for node in status.nodes
-    ):
+    has_live_peer = any(node.live and node.id != status.self_id for node in status.nodes)
+    if after.seeks_cluster and has_live_peer:
         resumes_at = status.uptime + SETTLE_S
         after = replace(after, seeks_cluster=False, resumes_at=resumes_at, machines_known=False)
     history = before.history
@@ -141,7 +140,7 @@ def observe(before: Observation, status: ClusterStatus, now: float) -> Observati
         events += [*machine_events, *model_events]
         events += _answer_events(after, status, now)
         history = replace(history, machines=machines, models=models)
-        # Whoever has never met the cluster would take all its members for newcomers.
+        # Keep waiting for a first contact, or all members would be reported as having just joined.
         seeks = after.seeks_cluster and len(machines) == 1
         planned = after.models_known or status.epoch is not None
         after = replace(after, seeks_cluster=seeks, machines_known=True, models_known=planned)
@@ -207,9 +206,14 @@ def _observe_machines(
             )
         elif known and known.online:
             seen[node.id] = replace(known, online=False, offline_at=now if watched else None)
-    # Beyond `MAX_MACHINES`, forget the earliest machines that the status no longer lists.
-    surplus = [peer for peer in seen if peer not in listed][: max(0, len(seen) - MAX_MACHINES)]
-    return {peer: seen[peer] for peer in seen if peer not in surplus}, events
+    _evict_oldest_machines(seen, keep=listed)
+    return seen, events
+
+
+def _evict_oldest_machines(machines: dict[str, SeenMachine], keep: set[str]) -> None:
+    for peer in list(machines):
+        if len(machines) > MAX_MACHINES and peer not in keep:
+            del machines[peer]
 
 
 def _presence_changes(
@@ -291,8 +295,14 @@ def _observe_models(
             events.append(event)
         if watched and new.group != bool(old and old.group):
             events += _group_change(model, new, names, now)
-    gone = [name for name, old in known.items() if name not in seen and old.state != "failed"]
-    return seen, [Event(at=now, kind="unloaded", model=name) for name in gone if watched] + events
+    if not watched:
+        return seen, events
+    unload_events = [
+        Event(at=now, kind="unloaded", model=name)
+        for name, old in known.items()
+        if name not in seen and old.state != "failed"
+    ]
+    return seen, unload_events + events
 
 
 def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel | None:

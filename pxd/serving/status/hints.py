@@ -61,8 +61,8 @@ def hints(
     recent = [refusal for refusal in recent if refusal.message or refusal.peer not in stopped_ids]
     sentences = [_sentence(refusal) for refusal in reversed(recent)]
     messages = list(dict.fromkeys(sentences))[:REFUSALS_SHOWN]
-    # Foreign nodes belong to another cluster. An address looks like "/ip4/HOST/tcp/PORT".
-    hosts = [address.split("/")[2] for node in discovered.foreign for address in node.addresses[:1]]
+    other_cluster_nodes = discovered.foreign
+    hosts = [_parse_host(node.addresses[0]) for node in other_cluster_nodes if node.addresses]
     if hosts:
         messages.append(
             f"a pxd node with another cluster key is on this network, at {hosts[-1]}: to join its "
@@ -82,3 +82,8 @@ def hints(
 
 def _sentence(refusal: Refusal) -> str:
     return refusal.message or f"cannot connect to {refusal.address}: {refusal.reason}"
+
+
+def _parse_host(multiaddr: str) -> str:
+    """Return "10.0.0.2" for "/ip4/10.0.0.2/tcp/4001"."""
+    return multiaddr.split("/")[2]

@@ -28,9 +28,11 @@ FIRST_PROBE_S = 1.0
 them."""
 PROBE_EVERY_S = (5.0, 15.0)
 """Range of the random pause before each probe, which measures one link at most."""
-MEASURED_FOR_S, FAILED_FOR_S = 600.0, 60.0
+MEASURED_FOR_S = 600.0
+FAILED_FOR_S = 60.0
 """Time until a link is measured again, after a success and after a failure."""
-MIN_CHANGE, MIN_CHANGE_S = 0.3, 0.001
+MIN_CHANGE = 0.3
+MIN_CHANGE_S = 0.001
 """The relative change of a measurement that is worth publishing. A round trip must also change
 by `MIN_CHANGE_S`, since daemons themselves take a millisecond or two."""
 
@@ -73,22 +75,25 @@ class LinkProber:
             links = self._links()
             if _have_changed(self._cluster.record.links, links):
                 self._cluster.update(links=links)
-            if is_first_probe:
-                # All new nodes at once would measure each other.
-                continue
-            measurements = self._measurements
-            partners = self._cluster.partners
-            now = trio.current_time()
-            due_peers = [
-                link.peer
-                for link in links
-                if link.peer in measurements and measurements[link.peer].due <= now
-            ]
-            if due_peers and not self._is_busy():
-                next_peer = min(
-                    due_peers, key=lambda peer: (peer not in partners, measurements[peer].due, peer)
-                )
-                await self._measure(next_peer)
+            # Skip the first round, or nodes that start together would all measure at once.
+            if not is_first_probe:
+                await self._measure_next_due(links)
+
+    async def _measure_next_due(self, links: tuple[PeerLink, ...]) -> None:
+        """Measure the most overdue link, preferring those within this node's pipelines."""
+        measurements = self._measurements
+        partners = self._cluster.partners
+        now = trio.current_time()
+        due_peers = [
+            link.peer
+            for link in links
+            if link.peer in measurements and measurements[link.peer].due <= now
+        ]
+        if due_peers and not self._is_busy():
+            next_peer = min(
+                due_peers, key=lambda peer: (peer not in partners, measurements[peer].due, peer)
+            )
+            await self._measure(next_peer)
 
     def _reconcile_connections(self) -> None:
         """Schedule a new measurement if the path to a node has changed. The old value counts until

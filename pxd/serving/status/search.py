@@ -47,22 +47,24 @@ def search_models(words: str, limit: int, members: Members) -> SearchResult:
 
 def _matches(words: str, known: list[Recommendation]) -> list[Recommendation]:
     """Return the models that match all `words`, or else those with the most similar names."""
-
-    def begins_a_word(word: str, text: str) -> bool:
-        """Match at the start of a word, ignoring punctuation: "coder" is not in "cross-encoder"."""
-        # Allow punctuation between any two characters, so that "qwen25" finds "qwen2.5".
-        letters = r"[\W_]*".join(re.findall(r"[^\W_]", word))
-        # A number may follow a letter, so that "3" finds "qwen3".
-        word_start = "" if word[0].isdigit() else "(?<![a-z])"
-        return bool(re.search(word_start + letters, text))
-
     texts = {}
     for model in known:
         tags = " vision images" if model.vision else ""
         texts[model.name] = f"{model.name} {model.repository} {model.good_at}{tags}".lower()
     wanted = words.lower().split()
     names = [name for name, text in texts.items() if all(begins_a_word(w, text) for w in wanted)]
-    return [model for model in known if model.name in (names or find_similar_names(words, texts))]
+    if not names:
+        names = list(find_similar_names(words, texts))
+    return [model for model in known if model.name in names]
+
+
+def begins_a_word(word: str, text: str) -> bool:
+    """Match at the start of a word, ignoring punctuation: "coder" is not in "cross-encoder"."""
+    # Allow punctuation between any two characters, so that "qwen25" finds "qwen2.5".
+    letters = r"[\W_]*".join(re.findall(r"[^\W_]", word))
+    # A number may follow a letter, so that "3" finds "qwen3".
+    word_start = "" if word[0].isdigit() else "(?<![a-z])"
+    return bool(re.search(word_start + letters, text))
 
 
 def _with_fit(model: HubModel, members: Members) -> FoundModel:

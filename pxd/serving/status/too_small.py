@@ -2,16 +2,25 @@
 
 import math
 from collections import defaultdict
+from typing import NamedTuple
 
 from pxd.cluster.plans import Plan
 from pxd.planning.capacity import StageSizes, overhead_bytes
 from pxd.views.shortage import in_gib, rounded_like
 
 
+class _Shortfall(NamedTuple):
+    """What one device lacks to run the smallest stage of one model."""
+
+    missing_bytes: int
+    """0 or less if the stage fits."""
+    offered_bytes: int
+    model_name: str
+
+
 def too_small(plan: Plan) -> dict[str, str]:
     """Return an explanation for each node that can hold no layer of any planned model."""
-    # For each of a node's devices and each model: (missing bytes, offered bytes, model name).
-    shortfalls_by_node: defaultdict[str, list[tuple[int, int, str]]] = defaultdict(list)
+    shortfalls_by_node: defaultdict[str, list[_Shortfall]] = defaultdict(list)
     for model in plan.models:
         if model.basis is None:
             continue
@@ -30,7 +39,9 @@ def too_small(plan: Plan) -> dict[str, str]:
                 + math.ceil(weight_bytes * offer.expansion)
                 + kv_bytes
             )
-            shortfalls_by_node[offer.node].append((needed - offer.memory, offer.memory, model.name))
+            shortfalls_by_node[offer.node].append(
+                _Shortfall(needed - offer.memory, offer.memory, model.name)
+            )
     reasons = {}
     for node_id, shortfalls in shortfalls_by_node.items():
         # The node's best case: the device and model that lack the least.

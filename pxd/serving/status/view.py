@@ -2,8 +2,7 @@
 
 A *view* is a plain struct for `pxd status` and the web page. It is derived from the leader's plan
 and from the *records* that the members gossip about themselves. `node_views` and `model_views`
-build the views, and the `with_*` functions return copies with more detail. `planning` exports the
-planner's inputs, for `pxd plan`.
+build the views, and the `with_*` functions return copies with more detail.
 
 Records use 0 for an unknown or unset number, and views mostly None: hence the `or None`. A model's
 `basis` holds the inputs from which it was planned, if there are any.
@@ -14,54 +13,43 @@ from collections.abc import Mapping
 
 import msgspec
 
-from pxd.cluster.causes import Cause
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.cluster.membership.member_list import Member
-from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 from pxd.cluster.model_status import model_status
-from pxd.cluster.pipeline_status import Members, head_report, pipeline_status, stage_report
+from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
 from pxd.cluster.plans import (
     GroupingPlan,
     ModelPlan,
     PipelinePlan,
     Plan,
     StagePlan,
-    placement_of,
 )
 from pxd.cluster.records import KvUsage, NodeRecord, device_labels
 from pxd.control.inputs import (
-    inputs_from_members,
-    members_supporting,
-    nodes_by_software,
-    offer_labels,
-    schedulable_nodes,
     timed_all_reduce_s,
-    with_fixed_layers,
 )
 from pxd.models.families.table import family_of
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed_layers
 from pxd.planning.model import (
     AGENT_CONTEXT,
-    Placement,
     encoder_task_from_capabilities,
     make_device_id,
 )
-from pxd.planning.result import PlanInputs
-from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_short
 from pxd.serving.context_price import context_price
 from pxd.serving.model_manager.offline import missing_machines, offline_models
+from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.memory_use import used_bytes_by_device
 from pxd.serving.status.resilience import essential_nodes, standby_views
 from pxd.serving.status.speeds import speeds
 from pxd.serving.status.too_small import too_small
 from pxd.serving.vision_support import why_no_images
 from pxd.units import GIB
-from pxd.views.causes import explain, missing_memory, unsupported
+from pxd.views.causes import explain, missing_memory
 from pxd.views.groups import explain_no_group
 from pxd.views.status_types import (
     DeviceView,
@@ -72,9 +60,7 @@ from pxd.views.status_types import (
     RankView,
     SpareView,
     SpeculationView,
-    SpeedMetrics,
 )
-from pxd.wire import COLLECTIVE_NAMES, ModelOptions
 
 
 def _first_device_label(record: NodeRecord) -> str:
@@ -300,13 +286,7 @@ def model_views(
                 standby=standby_views(model, members),
                 why_no_group=explain_no_group(grouping.why_no_group, names),
                 speculation=_speculation(model, members),
-                lacks=[
-                    *unsupported(model.support, members),
-                    *_image_limitations(model, members),
-                    *_missing_features(model, members),
-                    *_experts_on_hosts(model, members),
-                    *_failed_collectives(model),
-                ],
+                lacks=list_limitations(model, members),
             )
         )
     return views
@@ -323,34 +303,21 @@ def _spare_views(model: ModelPlan, members: Members) -> list[SpareView]:
 
 def _capabilities(model: ModelPlan, members: Members, extra: list[str]) -> list[str]:
     """Return what a model can do. An embedding model or a reranker has only that capability."""
+    if model.encoder:
+        return [model.encoder]
     # Only its files tell that a decoder is made for embeddings.
-    copies = (held for member in members.values() for held in member.record.models)
-    files = model.name, model.spec.files_digest
-    tasks = (
-        encoder_task_from_capabilities(held.capabilities)
-        for held in copies
-        if (held.name, held.fingerprint) == files
-    )
-    task = model.encoder or next(filter(None, tasks), "")
+    for member in members.values():
+        for stored in member.record.models:
+            is_same_model = (stored.name, stored.fingerprint) == (
+                model.name,
+                model.spec.files_digest,
+            )
+            if is_same_model and (task := encoder_task_from_capabilities(stored.capabilities)):
+                return [task]
     supports_images = model.spec.is_known and not why_no_images(model, members)
     tools = [] if model.spec.tools.is_refused else ["tools"]
     vision = ["vision"] if supports_images else []
-    return [task] if task else ["completion", *tools, *extra, *vision]
-
-
-def _image_limitations(model: ModelPlan, members: Members) -> list[str]:
-    """Explain why a vision model takes no images. Returns nothing for a text model."""
-    why = why_no_images(model, members)
-    if not why or not model.spec.has_vision_encoder:
-        return []
-    notes = [f"it does not accept images: {why}"]
-    present = nodes_by_software(members) if model.spec.cost_with_vision else {}
-    return notes + [
-        f"{', '.join(node.name for node in present[support.software])} cannot run it with images: "
-        f"{support.detail}"
-        for support in model.spec.support
-        if support.problem == "text-only" and support.software in present
-    ]
+    return ["completion", *tools, *extra, *vision]
 
 
 def _can_extend_context(model: ModelPlan, members: Members) -> bool:
@@ -390,50 +357,6 @@ def _without_fixed_layers(plan: Plan | None, node: str) -> list[str]:
     return notes
 
 
-def _missing_features(model: ModelPlan, members: Members) -> list[str]:
-    """Say on which nodes a model lacks prefix caching or speculative decoding."""
-    if model.encoder:
-        return []
-    ready_stages = []
-    for pipeline in model.pipelines:
-        for stage in pipeline.stages:
-            member = members.get(stage.node)
-            if member is None:
-                continue
-            report = stage_report(member.record, pipeline.id, stage.device)
-            if report and report.state == "ready":
-                ready_stages.append((member.record.name, report))
-    node_names_by_feature = {
-        "prefix caching, so each prompt is computed in full": [
-            name for name, report in ready_stages if not report.capabilities.prefix_cache
-        ],
-        "speculative decoding": [
-            name for name, report in ready_stages if not report.capabilities.can_rollback
-        ],
-    }
-    return [
-        f"on {', '.join(dict.fromkeys(names))} it has no {feature}"
-        for feature, names in node_names_by_feature.items()
-        if names
-    ]
-
-
-def _failed_collectives(model: ModelPlan) -> list[str]:
-    """Return why a group uses TLS although its link is trusted."""
-    groups = (
-        stage for pipeline in model.pipelines for stage in pipeline.stages if stage.other_ranks
-    )
-    over_tls = devices_of(
-        placement_of(tuple(group for group in groups if group.collective == "tls"))
-    )
-    return [
-        f"its group uses TLS for the next few hours because "
-        f"{COLLECTIVE_NAMES[failure.collective]} failed: {failure.detail}"
-        for failure in (model.grouping.failures if model.grouping else ())
-        if failure.collective != "tls" and not over_tls.isdisjoint(failure.devices)
-    ]
-
-
 def _speculation(model: ModelPlan, members: Members) -> SpeculationView | None:
     for pipeline in model.pipelines:
         head = head_report(pipeline, members)
@@ -441,16 +364,6 @@ def _speculation(model: ModelPlan, members: Members) -> SpeculationView | None:
         if head is not None and (has_mtp or head.tokens_per_step > 1):
             return SpeculationView(tokens_per_step=round(head.tokens_per_step, 2), mtp=has_mtp)
     return None
-
-
-def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:
-    return [
-        f"{members[stage.node].record.name} runs the experts of {stage.host_layers} of its "
-        f"{stage.end - stage.start} layers on its CPU because they do not fit on its GPU"
-        for pipeline in model.pipelines
-        for stage in pipeline.stages
-        if stage.host_layers and stage.node in members
-    ]
 
 
 def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStageView]:
@@ -487,79 +400,3 @@ def _kv_view(pipeline: PipelinePlan, members: Members) -> KvView:
         kv = report.kv if report is not None else None
     kv = kv or KvUsage(0, 0, 0)
     return KvView(total=kv.total, free=kv.free, cached=kv.cached, block_tokens=BLOCK_TOKENS)
-
-
-class Planning(msgspec.Struct, frozen=True):
-    """The current inputs for a plan of the first model. `names` are the nodes' names by id, and
-    `labels` those of the devices of nodes that have several, by the ids of their offers."""
-
-    model: str
-    """Empty if no model is loaded; `inputs` then only describe the machines."""
-    inputs: PlanInputs
-    names: dict[str, str]
-    labels: dict[str, str] = {}
-    measured: list[tuple[Placement, SpeedMetrics | None]] = []
-    """The speeds of the model's pipelines that have any."""
-    spec: ModelSpec = ModelSpec()
-    why_no_images: Cause | None = None
-    options: ModelOptions = ModelOptions()
-    """These three are as in `ModelPlan`."""
-    nodes: list[NodeRecord] = []
-    """What plans of other models need of the nodes' records."""
-    kv_8_bit: list[str] = []
-    """The models that have `--kv-bits 8`."""
-
-
-def planning(plan: Plan | None, members: Members) -> Planning | None:
-    """Return the current inputs of a plan; None if the cluster has none yet."""
-    # Prefer a text model to an encoder.
-    models = sorted(plan.models if plan else (), key=lambda model: bool(model.encoder))
-    model = next((model for model in models if model.basis), None)
-    if model is None or model.basis is None:
-        return _machines_alone(members) if plan else None
-    able = members_supporting(model.support, members)
-    inputs = inputs_from_members(model.name, model.basis.inputs.model, able, model.options.context)
-    if has_fixed_layers(model.basis.inputs):
-        inputs = with_fixed_layers(inputs, members)
-    with_metrics = zip(model.pipelines, speeds(model, members), strict=True)
-    measured = [(pipeline.placement, metrics.measured) for pipeline, metrics in with_metrics]
-    names, labels = _names_and_labels(members)
-    return Planning(
-        model=model.name,
-        inputs=inputs,
-        names=names,
-        labels=labels,
-        measured=measured,
-        spec=model.spec,
-        why_no_images=model.why_no_images,
-        options=model.options,
-        nodes=_bare_records(members),
-    )
-
-
-def _machines_alone(members: Members) -> Planning:
-    inputs = inputs_from_members("", UNKNOWN_COST, members)
-    return Planning("", inputs, *_names_and_labels(members), nodes=_bare_records(members))
-
-
-def _bare_records(members: Members) -> list[NodeRecord]:
-    """Return the present nodes' records, reduced to the fields that the planner reads."""
-    return [
-        NodeRecord(
-            id=record.id,
-            name=record.name,
-            devices=record.devices,
-            software=record.software,
-            reserved=record.reserved,
-            max_layers=record.max_layers,
-            tensor_parallel=record.tensor_parallel,
-            links=record.links,
-            downgrades=record.downgrades,
-        )
-        for record in schedulable_nodes(members)
-    ]
-
-
-def _names_and_labels(members: Members) -> tuple[dict[str, str], dict[str, str]]:
-    records = list(schedulable_nodes(members))
-    return {record.id: record.name for record in records}, offer_labels(records)

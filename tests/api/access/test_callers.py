@@ -16,7 +16,7 @@ from pxd.api.app import create_app
 from pxd.api.http.body_size import decoded_size
 from pxd.process import open_files
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
-from pxd.serving.requests.model_loader import ModelLease
+from pxd.serving.requests.model_hold import ModelLease
 from tests.api.access.key_requests import CHAT, chat, make
 from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, live_server
 from tests.api.http.raw_sockets import connect, read_until

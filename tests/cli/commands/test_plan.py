@@ -13,7 +13,7 @@ from pxd.cluster import plans
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, ModelCost
 from pxd.planning.result import PlanInputs
-from pxd.serving.status.view import Planning, planning
+from pxd.serving.status.planner_inputs import Planning, planning
 from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run

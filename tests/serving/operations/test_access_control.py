@@ -23,6 +23,8 @@ from pxd.serving.operations.access_control import (
     AccessControl,
     AccessError,
     AccessState,
+)
+from pxd.serving.operations.access_files import (
     read_api_keys,
     read_bans,
     read_model_settings,

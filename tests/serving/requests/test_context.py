@@ -7,7 +7,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.cluster.plans import Plan
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.serving.context import ContextWatcher
+from pxd.serving.context_watcher import ContextWatcher
 from pxd.serving.model_manager.specs import merged_cost
 from pxd.serving.requests.generation import ContextExceeded, Generation
 from pxd.serving.requests.obstacles import OUTAGE_S

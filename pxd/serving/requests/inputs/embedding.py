@@ -96,8 +96,10 @@ async def encode_embedded(
     embedding = tokenizer.vocabulary.embedding
     truncate = bool(generation.truncate)
     # A decoder's context can be longer than the texts that its makers embed.
-    max_tokens = min(max_tokens, embedding.max_tokens or max_tokens)
-    max_tokens = min(max_tokens, generation.truncate or max_tokens)
+    if embedding.max_tokens:
+        max_tokens = min(max_tokens, embedding.max_tokens)
+    if generation.truncate:
+        max_tokens = min(max_tokens, generation.truncate)
     prefix = embedding.prompts.get(generation.prompt_name, "")
     if isinstance(prompt, tuple):
         ids = [token for token in prompt if isinstance(token, int)]
@@ -120,10 +122,14 @@ async def encode_embedded(
 async def _special_tokens(tokenizer: TokenizerProcess, tenant: str) -> tuple[list[int], list[int]]:
     """Return the tokens that the model's tokenizer puts before each text, and those after it."""
     encode = partial(tokenizer.encode_input, truncate=False, tenant=tenant)
-    # An empty text has only the special tokens. Those that also begin another text are the opening.
+    # For BERT, "" gives [CLS] [SEP] and "a" gives [CLS] a [SEP]. Their common prefix is [CLS].
     special = (await encode("", MAX_TOKENS)).tokens
     sample = (await encode("a", MAX_TOKENS)).tokens
-    num_opening = max(n for n in range(len(special) + 1) if special[:n] == sample[:n])
+    num_opening = 0
+    for special_id, sample_id in zip(special, sample, strict=False):
+        if special_id != sample_id:
+            break
+        num_opening += 1
     return special[:num_opening], special[num_opening:]
 
 

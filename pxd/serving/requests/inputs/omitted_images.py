@@ -95,10 +95,10 @@ def _with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
         if image.field not in reasons:
             kept.append(replace(image, offset=image.offset + shift))
             continue
-        # Break the line after text, or after a note at the very end, which has no trailing break.
-        leading_break = (
-            "\n" if image.offset > copied_until or (pieces and image.offset == len(text)) else ""
-        )
+        follows_text = image.offset > copied_until
+        # A note at the very end of the text has no trailing line break.
+        follows_final_note = bool(pieces) and image.offset == len(text)
+        leading_break = "\n" if follows_text or follows_final_note else ""
         trailing_break = "\n" if image.offset < len(text) else ""
         note = f"{leading_break}[Attachment omitted: {reasons[image.field]}]{trailing_break}"
         pieces += [text[copied_until : image.offset], note]

@@ -7,7 +7,7 @@ set`), `with_defaults` and `with_reasoning_budget`, each of which fills in only 
 """
 
 import secrets
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -19,6 +19,7 @@ from pxd.serving.requests.generation import (
     Message,
     Prompt,
     Sampling,
+    as_chat,
 )
 from pxd.serving.requests.inputs.reasoning_effort import reasoning_budget, with_reasoning
 from pxd.wire import (
@@ -28,6 +29,13 @@ from pxd.wire import (
 
 Number = TypeVar("Number", int, float)
 StructT = TypeVar("StructT", bound=msgspec.Struct)
+
+# The special values of llama.cpp's `repeat_last_n`.
+_PENALIZE_NO_TOKENS = 0
+_PENALIZE_ALL_TOKENS = -1
+
+_VLLM_PENALTY_WINDOW = 0
+"""The `SamplingParams.penalty_window` with which penalties count tokens as vLLM does."""
 
 _SAMPLING = tuple(name for name in Sampling.__struct_fields__ if name in FIELDS)
 """The sampling parameters that also exist as model settings."""
@@ -54,10 +62,10 @@ def with_settings(
         sampling=sampling,
         template_options=with_reasoning(generation.template_options, settings.reasoning),
     )
-    first = prompt[0] if isinstance(prompt, tuple) and prompt else None
-    lacks_system = isinstance(first, Message) and first.role not in ("system", "developer")
-    if lacks_system and settings.system is not None:
-        prompt = (Message("system", settings.system), *cast("tuple[Message, ...]", prompt))
+    messages = as_chat(prompt)
+    lacks_system_prompt = bool(messages) and messages[0].role not in ("system", "developer")
+    if lacks_system_prompt and settings.system is not None:
+        prompt = (Message("system", settings.system), *messages)
     return prompt, generation
 
 
@@ -101,7 +109,7 @@ def sampling_params(
         top_k=_or_default(asked.top_k, vocabulary.top_k),
         min_p=_or_default(asked.min_p, vocabulary.min_p),
         # A client's seed may be negative or larger than the 63 bits that the wire allows.
-        seed=seed & ((1 << 63) - 1),
+        seed=seed % 2**63,
         **_penalties(asked, vocabulary),
         logit_bias=asked.logit_bias,
         min_length=len(prompt) + generation.min_tokens if generation.min_tokens else 0,
@@ -113,17 +121,25 @@ def sampling_params(
 
 def _penalties(asked: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the fields of `SamplingParams` for penalties; see `Sampling.repeat_last_n`."""
-    windows = asked.repeat_last_n, vocabulary.penalty_window, asked.default_repeat_last_n
-    window = next((size for size in windows if size is not None), None)
-    # Here 0 turns penalties off, -1 counts all tokens, and None counts as vLLM does. In
-    # `SamplingParams`, that last mode is a `penalty_window` of 0.
-    if window == 0:
+    last_n = asked.repeat_last_n
+    if last_n is None:
+        last_n = vocabulary.penalty_window
+    if last_n is None:
+        last_n = asked.default_repeat_last_n
+
+    if last_n == _PENALIZE_NO_TOKENS:
         return {}
+    if last_n is None:
+        window = _VLLM_PENALTY_WINDOW
+    elif last_n == _PENALIZE_ALL_TOKENS:
+        window = MAX_CONTEXT
+    else:
+        window = min(last_n, MAX_CONTEXT)
     return {
         "repetition_penalty": _or_default(asked.repetition_penalty, vocabulary.repetition_penalty),
         "presence_penalty": asked.presence_penalty or 0.0,
         "frequency_penalty": asked.frequency_penalty or 0.0,
-        "penalty_window": MAX_CONTEXT if window == -1 else min(window or 0, MAX_CONTEXT),
+        "penalty_window": window,
     }
 
 

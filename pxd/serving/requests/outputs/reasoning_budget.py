@@ -39,12 +39,9 @@ class ReasoningBudget:
         parser = self._parser
         num_kept = 0
         while self._tokens_left is not None and not parser.is_in_content:
-            # A grammar would refuse half a character.
-            if (
-                self._tokens_left <= 0
-                and parser.is_reasoning
-                and not self._detokenizer.has_partial_character
-            ):
+            is_exhausted = self._tokens_left <= 0 and parser.is_reasoning
+            # Never cut within a multi-byte character: a grammar would reject the result.
+            if is_exhausted and not self._detokenizer.has_partial_character:
                 self._tokens_left = None
                 return num_kept, self._closing
             if num_kept == len(tokens):

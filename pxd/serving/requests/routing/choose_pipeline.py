@@ -124,7 +124,8 @@ class Router:
         3. The hash of the prompt's first blocks.
         4. The lowest KV pressure, and then the lowest load.
         """
-        # The load under which the fastest pipeline would take as long for this request.
+        # Scale loads by speed, counting this request too. For example, an idle pipeline that is 3
+        # times slower gets a load of 2: it answers as late as the fastest with 2 other requests.
         loads = {
             candidate.id: (self._estimate_load(candidate) + 1) * candidate.slowdown - 1
             for candidate in candidates
@@ -138,31 +139,22 @@ class Router:
             candidate for candidate in eligible if candidate.slowdown == least_loaded.slowdown
         ]
 
-        # A hash keeps a session on its pipeline only if it always chooses among the same ones.
-        if not hints.session or equally_fast != eligible:
+        # Hashing keeps a session on its pipeline only if the set of candidates does not change,
+        # but with different speeds `equally_fast` depends on the load.
+        is_session_hash_stable = bool(hints.session) and equally_fast == eligible
+        if not is_session_hash_stable:
             max_slowdown = least_loaded.slowdown * MAX_CACHED_SLOWDOWN
-            fast = (candidate for candidate in eligible if candidate.slowdown < max_slowdown)
-            caching = {
-                candidate.id: excess[candidate.id] for candidate in fast if candidate.prefix_cache
+            excess_with_cache = {
+                candidate.id: excess[candidate.id]
+                for candidate in eligible
+                if candidate.prefix_cache and candidate.slowdown < max_slowdown
             }
-            if cached_id := self._choose_by_prefix(caching, hints.prefix):
-                return cached_id
-
+            if pipeline_id := self._choose_by_prefix(excess_with_cache, hints.prefix):
+                return pipeline_id
         if hints.session:
-            within_slack = [
-                candidate.id for candidate in equally_fast if excess[candidate.id] <= SESSION_SLACK
-            ]
-            return rendezvous(hints.session, within_slack)
-
-        within_slack = [
-            candidate.id
-            for candidate in equally_fast
-            if candidate.prefix_cache and excess[candidate.id] <= HASHED_SLACK
-        ]
-        if hints.prefix and within_slack:
-            # Every ingress hashes the first blocks of an unknown prefix to the same pipeline.
-            leading_hash = hints.prefix[:HASHED_BLOCKS][-1]  # It covers the blocks before it too.
-            return rendezvous(leading_hash.hex(), within_slack)
+            return _choose_by_session_hash(equally_fast, excess, hints.session)
+        if pipeline_id := _choose_by_prefix_hash(equally_fast, excess, hints.prefix):
+            return pipeline_id
 
         def by_usage(candidate: PipelineCandidate) -> tuple[int, float, int]:
             return candidate.kv_pressure, loads[candidate.id], self._pipelines[candidate.id].served
@@ -236,6 +228,30 @@ class Router:
             if pipeline_id in excess and excess[pipeline_id] <= slack:
                 return pipeline_id
         return None
+
+
+def _choose_by_session_hash(
+    candidates: Sequence[PipelineCandidate], excess: Mapping[str, float], session: str
+) -> str:
+    pipeline_ids = [
+        candidate.id for candidate in candidates if excess[candidate.id] <= SESSION_SLACK
+    ]
+    return rendezvous(session, pipeline_ids)
+
+
+def _choose_by_prefix_hash(
+    candidates: Sequence[PipelineCandidate], excess: Mapping[str, float], prefix: Prefix
+) -> str | None:
+    """Hash a prompt's first blocks, so that all routers send a new prefix to the same pipeline."""
+    pipeline_ids = [
+        candidate.id
+        for candidate in candidates
+        if candidate.prefix_cache and excess[candidate.id] <= HASHED_SLACK
+    ]
+    if not prefix or not pipeline_ids:
+        return None
+    leading_hash = prefix[:HASHED_BLOCKS][-1]  # A block's hash covers all blocks before it.
+    return rendezvous(leading_hash.hex(), pipeline_ids)
 
 
 def _excess_loads(

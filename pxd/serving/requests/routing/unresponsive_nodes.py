@@ -1,11 +1,12 @@
-"""Moves requests away from nodes and executors that do not respond.
+"""Fails requests over to another pipeline when theirs stops responding.
 
-Two things count as *silent*: a node that membership suspects of being dead, and a pipeline whose
-head (its scheduler) reports a stalled step. An *attempt* is one submission of a request to a
-pipeline. Failing it makes `recovery.py` submit the request again.
+A pipeline is unresponsive if the failure detector suspects one of its nodes, or if one of its
+forward passes has stalled. This module only fails the request's current attempt. `recovery.py`
+then resubmits the request, and the router picks a healthy pipeline.
 """
 
 import math
+from typing import NamedTuple
 
 import trio
 
@@ -23,14 +24,21 @@ GRACE_S = 0.5
 once."""
 
 
+class _Culprit(NamedTuple):
+    """The node or executor that holds up a request."""
+
+    name: str
+    unresponsive_since: float
+
+
 class Failover:
     """Fails the attempts that wait for a silent node or executor, so that they are resubmitted."""
 
     def __init__(self, dispatch: Dispatch) -> None:
         self._dispatch = dispatch
         self._cluster = dispatch.cluster
-        # Since when each node or pipeline has been silent, by peer id or pipeline id.
-        self._silent_since: dict[str, float] = {}
+        self._node_suspected_since: dict[str, float] = {}
+        self._pipeline_stalled_since: dict[str, float] = {}
 
     async def run(self) -> None:
         """Move requests away from nodes and executors that may be gone, until cancelled.
@@ -41,41 +49,75 @@ class Failover:
         """
         while True:
             changed = self._cluster.changed.event
-            with trio.move_on_after(self._move_or_notify(trio.current_time())):
+            next_check_s = self._check_attempts(trio.current_time())
+            with trio.move_on_after(next_check_s):
                 await changed.wait()
 
-    def _move_or_notify(self, now: float) -> float:
-        """Move or notify the attempts on silent nodes. Return the seconds until the next check."""
-        members = self._cluster.members
-        suspects = {peer for peer, member in members.items() if member.state == "suspect"}
-        stalled = self._stalled_pipeline_ids()
-        previously_silent = self._silent_since
-        self._silent_since = {key: previously_silent.get(key, now) for key in suspects | stalled}
-        # After a silence ends, one more pass is needed to clear the clients' notices.
-        if not self._silent_since and not previously_silent:
+    @property
+    def _is_all_responsive(self) -> bool:
+        return not self._node_suspected_since and not self._pipeline_stalled_since
+
+    def _check_attempts(self, now: float) -> float:
+        """Fail over the attempts that are due, and return the seconds until the next check."""
+        was_all_responsive = self._is_all_responsive
+        self._update_timestamps(now)
+        # After a recovery, one more pass is needed to clear the messages that clients see.
+        if was_all_responsive and self._is_all_responsive:
             return math.inf
+
         next_check_s = SILENCE_S
         for attempt in self._dispatch.attempts.values():
-            silent = (attempt.nodes | {attempt.pipeline}) & self._silent_since.keys()
-            if not silent:
-                attempt.report_silence("")
-            if not silent or attempt.lost:
+            culprit = self._find_culprit(attempt)
+            if culprit is None:
+                attempt.progress.clear_unresponsive()
                 continue
-            longest_silent = min(silent, key=self._silent_since.__getitem__)
-            move_at = self._silent_since[longest_silent] + GRACE_S
-            # Recent output speaks against a suspicion. But a stalled pipeline still sends
-            # heartbeats.
-            if attempt.pipeline not in stalled:
-                move_at = max(move_at, attempt.heard + SILENCE_S)
-            if now < move_at:
-                next_check_s = min(next_check_s, move_at - now)
+            if attempt.lost:
                 continue
-            who = members[longest_silent].record.name if longest_silent in members else "an engine"
-            if not attempt.stays and self._has_healthy_pipeline(attempt, now):
-                attempt.fail(Failure.of("silence", f"{who} is not responding"))
+            deadline = self._get_failover_deadline(attempt, culprit)
+            if now < deadline:
+                next_check_s = min(next_check_s, deadline - now)
             else:
-                attempt.report_silence(f"{who} is not responding")
+                self._fail_over_or_notify(attempt, culprit, now)
         return next_check_s
+
+    def _update_timestamps(self, now: float) -> None:
+        """Add the nodes and pipelines that have stopped responding, and drop recovered ones."""
+        self._node_suspected_since = {
+            node_id: self._node_suspected_since.get(node_id, now)
+            for node_id, member in self._cluster.members.items()
+            if member.state == "suspect"
+        }
+        self._pipeline_stalled_since = {
+            pipeline_id: self._pipeline_stalled_since.get(pipeline_id, now)
+            for pipeline_id in self._stalled_pipeline_ids()
+        }
+
+    def _find_culprit(self, attempt: RequestAttempt) -> _Culprit | None:
+        """Return the part of the attempt's pipeline that has been unresponsive the longest."""
+        culprits = [
+            _Culprit(self._cluster.name_of(node_id), since)
+            for node_id, since in self._node_suspected_since.items()
+            if node_id in attempt.nodes
+        ]
+        if attempt.pipeline in self._pipeline_stalled_since:
+            culprits.append(_Culprit("an engine", self._pipeline_stalled_since[attempt.pipeline]))
+        return min(culprits, key=lambda culprit: culprit.unresponsive_since, default=None)
+
+    def _get_failover_deadline(self, attempt: RequestAttempt, culprit: _Culprit) -> float:
+        grace_ends_at = culprit.unresponsive_since + GRACE_S
+        if attempt.pipeline in self._pipeline_stalled_since:
+            # A stalled pipeline still sends heartbeats, so its messages prove nothing.
+            return grace_ends_at
+        # While messages keep arriving, the suspicion is probably wrong.
+        return max(grace_ends_at, attempt.heard + SILENCE_S)
+
+    def _fail_over_or_notify(self, attempt: RequestAttempt, culprit: _Culprit, now: float) -> None:
+        """Fail the attempt if the request can go elsewhere. If not, notify its client."""
+        message = f"{culprit.name} is not responding"
+        if attempt.can_fail_over and self._has_healthy_pipeline(attempt, now):
+            attempt.fail(Failure.of("silence", message))
+        else:
+            attempt.progress.show_unresponsive(message)
 
     def _stalled_pipeline_ids(self) -> set[str]:
         """The ids of pipelines whose heads report a stalled executor."""

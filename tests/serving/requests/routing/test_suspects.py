@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.timings import STALLED_S
 from pxd.serving.requests.generation import Generation, GenerationFailed, Sampling
-from pxd.serving.requests.recovery import MAX_MOVES
+from pxd.serving.requests.retry_budget import MAX_MOVES
 from pxd.serving.requests.routing.unresponsive_nodes import GRACE_S, SILENCE_S
 from pxd.wire import Failure, Output
 from tests.serving.harness import ServingCluster

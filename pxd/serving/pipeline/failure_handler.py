@@ -1,0 +1,192 @@
+"""Decides what to do after the executor of a stage has failed.
+
+The remedies, from the mildest to the most drastic:
+
+1. Ask the leader to split the model at another layer.
+2. Fall back: load it with fewer optional optimizations ("fast paths"), or with another executor.
+3. Stop using the GPU.
+4. Restart, and quarantine the model on this node if it keeps failing.
+"""
+
+import logging
+
+import msgspec
+import trio
+
+from pxd.cluster.records import (
+    MAX_REJECTED_CUTS,
+    FailureCause,
+    RejectedCut,
+)
+from pxd.executors.client.fallbacks import ExecutorFailure, Outcome, Selection
+from pxd.executors.client.worker_process import WorkerExecutor
+from pxd.executors.protocol import (
+    ExecutorDied,
+    GpuUnusable,
+    ModelRefused,
+    NoMemory,
+    StageInfo,
+    StageRejected,
+)
+from pxd.models.catalog import other_files
+from pxd.models.errors import ModelError
+from pxd.serving.lost_gpus import mark_lost
+from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
+from pxd.serving.pipeline.stage_context import Assignment, StageContext
+
+log = logging.getLogger("pxd.serving.stage")
+
+MAX_DETAIL = 1500
+"""A failure's reason is cut to this many characters, so that advice fits after it."""
+
+
+class LoadAttempt(msgspec.Struct):
+    """One load of a stage. How far it got decides what is blamed for a failure."""
+
+    selection: Selection
+    process: WorkerExecutor | None = None
+    """None until the process has started."""
+    info: StageInfo | None = None
+    """None until the layers are loaded."""
+    step_error: str | None = None
+    """Why a step has failed since the last health check, if one has."""
+
+    @property
+    def active_fast_paths(self) -> tuple[str, ...]:
+        """The names of the fast paths that the executor uses."""
+        if self.info is None:
+            return ()
+        # A path has a `reason` only if it is disabled.
+        return tuple(path.name for path in self.info.fast_paths if not path.reason)
+
+
+class FailureHandler:
+    """Applies the remedies to one stage. The failure history is kept by the node, in `host`."""
+
+    def __init__(self, host: StageContext, assignment: Assignment) -> None:
+        self._host = host
+        self._assignment = assignment
+
+    def handle(
+        self,
+        attempt: LoadAttempt | None,
+        error: Exception,
+        reason: str,
+        *,
+        failed_health_check: bool,
+    ) -> tuple[Outcome, str]:
+        """Apply the first remedy that suits a failure.
+
+        Args:
+            attempt: The load that failed; None if the files could not be fetched.
+            reason: The error as it is shown to the user.
+
+        Returns:
+            The outcome, and the `reason`, with advice for the user if there is any.
+        """
+        model = self._assignment.model
+        now = trio.current_time()
+        backoff = self._host.backoff
+        if failed_health_check:
+            self._host.cluster.faults.add(model.name, "health-check", reason)
+        outcome: Outcome = "retry"
+        if isinstance(error, StageRejected) and self._report_rejected_cut():
+            return outcome, reason
+
+        if attempt:
+            failure = _diagnose(attempt, error, failed_health_check=failed_health_check)
+            if failure is not None:
+                outcome = self.try_fallback(attempt, failure)
+        if outcome == "fall-back":
+            return outcome, reason
+
+        if isinstance(error, GpuUnusable):
+            # A quarantine would keep the model from this node's other devices too.
+            mark_lost(self._host.cluster, self._assignment.stage.device, reason)
+            return outcome, reason
+
+        if isinstance(error, ModelRefused):
+            backoff.refused(model, now, reason)
+        elif failed_health_check:
+            backoff.failed_check(model.name, now, reason)
+        else:
+            # Fewer failed loads are enough, as each may take minutes.
+            limit = FAILURES if isinstance(error, ExecutorDied) else FAILED_LOADS
+            backoff.failed(
+                model.name, now, reason, limit, lacks_files=isinstance(error, ModelError)
+            )
+        other_files_may_help = outcome == "exhausted" and not isinstance(error, NoMemory)
+        if other_files_may_help:
+            backoff.advise(model.name, self._advice)
+            return outcome, self.append_advice(reason)
+        backoff.advise(model.name, "")
+        return outcome, reason
+
+    def _report_rejected_cut(self) -> bool:
+        """Ask the leader not to split the model at this stage's boundary.
+
+        Return false if that cannot help: the stage has all layers, or too many cuts were rejected.
+        """
+        model = self._assignment.model
+        stage = self._assignment.stage
+        # A cut is a layer boundary between two stages. Blame the stage's end or, for the last
+        # stage, its start. That is 0 only if the stage has the whole model.
+        layer = stage.end if stage.end < model.layers else stage.start
+        cut = RejectedCut(model.spec.files_digest, layer)
+        rejected = {*self._host.cluster.record.rejected_cuts, cut}
+        if cut.layer == 0 or len(rejected) > MAX_REJECTED_CUTS:
+            return False
+        self._host.cluster.update(rejected_cuts=tuple(sorted(rejected)))
+        return True
+
+    def try_fallback(self, attempt: LoadAttempt, failure: ExecutorFailure) -> Outcome:
+        """Report a failure to `Fallbacks`, which decides how to load the model next time."""
+        model = self._assignment.model
+        now = trio.current_time()
+        outcome = self._host.fallbacks.record_failure(model, attempt.selection, failure, now)
+        if outcome == "fall-back":
+            without = ", ".join(failure.suspects) or attempt.selection.executor
+            log.warning(
+                "stage %s continues without %s: %s", self._assignment, without, failure.detail
+            )
+        return outcome
+
+    def append_advice(self, reason: str) -> str:
+        """Return a failure's reason, with advice for the user if no fallback is left."""
+        if not self._host.fallbacks.is_exhausted(self._assignment.model, trio.current_time()):
+            return reason
+        return f"{reason[:MAX_DETAIL]}; {self._advice}"
+
+    @property
+    def _advice(self) -> str:
+        model = self._assignment.model
+        return other_files(model.name, self._host.cluster.record, is_gguf=model.spec.cost.gguf)
+
+
+def _diagnose(
+    attempt: LoadAttempt, error: Exception, *, failed_health_check: bool
+) -> ExecutorFailure | None:
+    """Return a failure's cause and the fast paths to suspect; None if no fallback can help."""
+    if isinstance(error, ModelError):
+        return None
+    process = attempt.process
+    detail = str(error) or type(error).__name__
+    # How the process ended matters only if it died. After other failures, pxd has killed it.
+    if process and isinstance(error, ExecutorDied) and not failed_health_check:
+        if process.was_killed:
+            return None
+        detail = process.ending
+
+    if process and attempt.info:
+        # The executor failed while it served.
+        if failed_health_check:
+            return ExecutorFailure("health-check", detail, attempt.active_fast_paths)
+        cause: FailureCause = "hang" if process.hung else "crash"
+        return ExecutorFailure(cause, detail, attempt.active_fast_paths)
+
+    # The executor failed while it loaded.
+    if process is None or failed_health_check or isinstance(error, NoMemory | GpuUnusable):
+        return ExecutorFailure("load", detail)
+    # A trial is the validation of a fast path during the load.
+    suspects = process.suspects
+    return ExecutorFailure("trial" if suspects.by_trial else "load", detail, suspects.paths)

@@ -1,0 +1,211 @@
+"""Keeps the KV cache of one stage at the size that the plan gives it.
+
+The plan shrinks a cache to make space for another model, and grows it when that model is unloaded.
+Most executors resize their cache in place. llama.cpp cannot, so its cache is rebuilt, which empties
+it. The weights stay loaded either way.
+"""
+
+import logging
+import math
+from typing import Protocol
+
+import msgspec
+import trio
+
+from pxd.cluster.pipeline_status import head_report, pipeline_status
+from pxd.executors.client.worker_process import WorkerExecutor
+from pxd.executors.protocol import (
+    CacheTarget,
+    ExecutorDied,
+    ExecutorError,
+    StageInfo,
+)
+from pxd.serving.pipeline.memory_budget import get_kv_cache_target
+from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
+from pxd.serving.pipeline.stage_context import Assignment, StageContext
+from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
+
+log = logging.getLogger("pxd.serving.stage")
+
+SHRINK_POLL_S = 0.1
+OFFLOAD_WAIT_S = 10.0
+"""How long the rebuild of a KV cache waits for the head to write recent conversations to disk."""
+
+
+class ExecutorOwner(Protocol):
+    """The part of `Supervisor` that the resizer uses."""
+
+    assignment: Assignment
+    replied_at: float
+
+    def reload(self, reason: str, /) -> None:
+        """Load the layers into a new executor process."""
+
+    def end_session(self) -> None:
+        """Make the executor free all KV blocks."""
+
+
+class KvCacheResizer:
+    """Resizes one stage's KV cache and reports its usage. It outlives executor restarts."""
+
+    def __init__(self, host: StageContext, reporter: StageReporter, owner: ExecutorOwner) -> None:
+        self._host = host
+        self._reporter = reporter
+        self._owner = owner
+        self.within_budget = trio.Event()
+        """Set unless the KV cache may still hold more than the plan's `kv_bytes`."""
+        self.within_budget.set()
+        self.is_usage_stale = False
+        """Whether the cache's memory may have changed since `report_usage` last measured it."""
+        self._budget_changed = trio.Event()
+
+    @property
+    def _assignment(self) -> Assignment:
+        return self._owner.assignment
+
+    def mark_over_budget(self) -> None:
+        """Clear `within_budget` until the cache has shrunk."""
+        # A trio event cannot be cleared. Replace it only if set, or its waiters would hang.
+        if self.within_budget.is_set():
+            self.within_budget = trio.Event()
+
+    def notify_budget_changed(self) -> None:
+        self._budget_changed.set()
+
+    async def run(self, executor: WorkerExecutor, info: StageInfo) -> None:
+        """Follow the plan for as long as `executor` lives. `info` is the result of its load."""
+        can_resize_in_place = info.allocated_bytes is None
+        if can_resize_in_place:
+            await self._resize_as_needed(executor, info.clipped)
+        else:
+            await self._rebuild_as_needed(executor, info)
+
+    async def _resize_as_needed(self, executor: WorkerExecutor, clipped: bool) -> None:
+        """Resize the KV cache whenever the plan changes its budget.
+
+        A resize is repeated while the cache is `clipped` (below its budget, for lack of free
+        memory) or `shrinking` (above its budget, as the head may still use the blocks).
+        """
+        kv_bytes = self._reporter.report.kv_bytes
+        shrinking = False
+        while True:
+            # `kv_bytes` is the budget that the executor was last given. If it is current, wait.
+            if kv_bytes == self._assignment.stage.kv_bytes:
+                if shrinking:
+                    pause = SHRINK_POLL_S
+                else:
+                    pause = MEASURED_EVERY_S if clipped else math.inf
+                    self.within_budget.set()
+                self._budget_changed = trio.Event()
+                with trio.move_on_after(pause):
+                    await self._budget_changed.wait()
+            pipeline = self._assignment.pipeline
+            members = self._host.cluster.members
+            if (
+                shrinking
+                and not pipeline_status(pipeline, members, require_self_test=False).is_ready
+            ):
+                # The session is over, so no step will say that the memory is no longer used.
+                self._owner.end_session()
+            kv_bytes = self._assignment.stage.kv_bytes
+            try:
+                size = await executor.resize(kv_bytes)
+            except ExecutorDied:
+                return  # The supervisor notices it too.
+            except ExecutorError as error:
+                log.warning("stage %s is reloading: %s", self._assignment, error)
+                self._owner.reload("with a smaller KV cache")
+                return
+            self._owner.replied_at = trio.current_time()
+            self.is_usage_stale = True
+            clipped = size.clipped
+            shrinking = size.shrinking
+            capabilities = msgspec.structs.replace(
+                self._reporter.report.capabilities,
+                kv_tokens=size.kv_tokens,
+                max_requests=size.max_requests,
+            )
+            context = self._assignment.stage.context
+            self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes, context=context)
+
+    async def _rebuild_as_needed(self, executor: WorkerExecutor, info: StageInfo) -> None:
+        """Keep a KV cache that cannot be resized in step with the plan."""
+        try:
+            while True:
+                await self._wait_until_rebuild_is_due(executor, info)
+                await self._wait_for_offloading()
+                target = get_kv_cache_target(
+                    self._host, self._assignment.model, self._assignment.stage
+                )
+                log.info(
+                    "stage %s rebuilds its KV cache for %d tokens", self._assignment, target.context
+                )
+                info = await executor.rebuild(target)
+                self._owner.replied_at = trio.current_time()
+                self.is_usage_stale = True
+                # Keep the step limits that were measured at load.
+                before = self._reporter.report.capabilities
+                capabilities = msgspec.structs.replace(
+                    info.capabilities,
+                    step_tokens=before.step_tokens,
+                    step_samples=before.step_samples,
+                )
+                self._reporter.set(
+                    capabilities=capabilities, kv_bytes=target.kv_bytes, context=target.context
+                )
+        except ExecutorDied:
+            return  # The supervisor notices it too.
+        except ExecutorError as error:
+            log.warning("stage %s is reloading: %s", self._assignment, error)
+            self._owner.reload("with another KV cache")
+
+    async def _wait_until_rebuild_is_due(self, executor: WorkerExecutor, info: StageInfo) -> None:
+        """Return once the KV cache has to be rebuilt; see `RebuildPolicy`."""
+        report = self._reporter.report
+        built_for = CacheTarget(report.kv_bytes, report.context)
+        memory = await executor.memory()
+        policy = RebuildPolicy(info, built_for, memory.free_bytes)
+        while True:
+            self._budget_changed = trio.Event()
+            target = get_kv_cache_target(self._host, self._assignment.model, self._assignment.stage)
+            if policy.is_required(target):
+                return
+            self._reporter.set(kv_bytes=target.kv_bytes, context=target.context)
+            self.within_budget.set()
+            may_grow = policy.may_grow(target)
+            if may_grow:
+                head = head_report(self._assignment.pipeline, self._host.cluster.members)
+                is_queueing = head is not None and head.queued
+                if policy.pays_now(target, await executor.memory(), is_queueing=is_queueing):
+                    return
+            with trio.move_on_after(MEASURED_EVERY_S if may_grow else math.inf):
+                await self._budget_changed.wait()
+
+    async def _wait_for_offloading(self) -> None:
+        """Give the head up to `OFFLOAD_WAIT_S` to write its cached blocks to disk."""
+        cluster = self._host.cluster
+        with trio.move_on_after(OFFLOAD_WAIT_S):
+            while True:
+                changed = cluster.changed.event
+                head = head_report(self._assignment.pipeline, cluster.members)
+                if head is None or not head.offloading:
+                    return
+                await changed.wait()
+
+    async def report_usage(self, executor: WorkerExecutor) -> None:
+        """Report the executor's KV memory whenever steps may have changed it."""
+        while True:
+            await trio.sleep(MEASURED_EVERY_S)
+            # The daemons of a group's other ranks do not see the steps that release blocks.
+            may_be_stale = not self._assignment.leads and self._reporter.report.kv_held
+            if not (self.is_usage_stale or may_be_stale):
+                continue
+            self.is_usage_stale = False
+            try:
+                memory = await executor.memory()
+            except ExecutorDied:
+                return  # The supervisor notices it too.
+            except ExecutorError as error:
+                log.warning("stage %s does not report its memory: %s", self._assignment, error)
+            else:
+                self._reporter.set(kv_held=memory.held)

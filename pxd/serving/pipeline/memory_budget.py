@@ -1,0 +1,69 @@
+"""Translates the plan into the memory limits that the executor of a stage is given."""
+
+import sys
+from typing import NamedTuple
+
+from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
+from pxd.cluster.plans import ModelPlan, StagePlan
+from pxd.executors.protocol import (
+    CacheTarget,
+)
+from pxd.planning.model import make_device_id
+from pxd.planning.working_memory import working_bytes_on
+from pxd.serving.pipeline.stage_context import Assignment, StageContext
+
+
+class MemoryLimits(NamedTuple):
+    """Limits for `LoadSpec`, in which 0 means that the plan sets none."""
+
+    working_bytes: int = 0
+    """For the activations of a forward pass."""
+    total_bytes: int = 0
+    """All that the stage's device offers to models."""
+
+
+def get_memory_limits(host: StageContext, assignment: Assignment) -> MemoryLimits:
+    record = host.cluster.record
+    basis = assignment.model.basis
+    index = assignment.stage.device
+    if basis is None or index >= len(record.devices):
+        return MemoryLimits()
+    device = record.devices[index]
+    cost = basis.inputs.model
+    usable = device.offer - record.reserved_bytes_on(index) - device.overhead_for_format(cost.gguf)
+    return MemoryLimits(working_bytes_on(cost, device.kind), max(0, usable))
+
+
+def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) -> CacheTarget:
+    """Return what the current plan asks of the stage's KV cache."""
+    plan = host.cluster.plan
+    if plan:
+        # Options may change while the assignment stays.
+        model = plan.model(model.name) or model
+    num_stages = max(1, len(host.cluster.record.stages))
+    return CacheTarget(
+        kv_bytes=stage.kv_bytes,
+        context=stage.context,
+        min_context=stage.context if model.options.context else 0,
+        host_bytes=_get_unreserved_ram_bytes(host) // num_stages,
+    )
+
+
+def _get_unreserved_ram_bytes(host: StageContext) -> int:
+    """Return the host memory that this node may use beyond what the plan has reserved."""
+    plan = host.cluster.plan
+    record = host.cluster.record
+    host_ids = [
+        make_device_id(record.id, index)
+        for index, device in enumerate(record.devices)
+        if not device.has_own_memory
+    ]
+    # Plans account for host memory only on devices that use it. With discrete GPUs alone, it is
+    # what their offers leave of `--memory`.
+    if host_ids:
+        unplanned = usable_bytes([record]) - bytes_reserved_by_models(plan.models if plan else ())
+        return sum(unplanned[host_id] for host_id in host_ids)
+    limit_gib = host.settings.memory
+    if limit_gib is None:
+        return sys.maxsize
+    return max(0, int(limit_gib * 2**30) - sum(gpu.offer for gpu in record.devices))

@@ -1,0 +1,145 @@
+"""Tokenizes any kind of prompt: a chat, a text, token ids, or a text or pair to embed or rerank.
+
+`tenant` is the id of the API key that the tokenizer's time is charged to.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+from pxd.chat.images.image_cache import ImagesRefused
+from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.chat.tokenization.tokenizer import OptionRefused, PromptTooLong
+from pxd.chat.tokenization.tokenizer_process import (
+    EncodedPrompt,
+    TokenizerProcess,
+    TokenizerStopped,
+)
+from pxd.cluster.plans import ModelPlan
+from pxd.models.errors import ModelError
+from pxd.serving.requests.generation import (
+    ContextExceeded,
+    Generation,
+    GenerationFailed,
+    InvalidRequest,
+    Message,
+    Prompt,
+    TextPair,
+    as_chat,
+)
+from pxd.serving.requests.inputs.embedding import (
+    encode_embedded,
+)
+from pxd.serving.requests.inputs.omitted_images import omit
+from pxd.wire import (
+    Generate,
+    Score,
+    Task,
+)
+
+ResultT = TypeVar("ResultT")
+
+
+async def _encode(
+    tokenizer: TokenizerProcess,
+    model: ModelPlan,
+    generation: Generation,
+    tenant: str,
+    prompt: Prompt,
+    context: int,
+) -> tuple[EncodedPrompt, Task]:
+    """Return a prompt's tokens and task. Raises `PromptTooLong` if they exceed the `context`."""
+    field = _prompt_field(prompt, generation)
+    ids = _ids_of(prompt)
+    task: Task = Generate()
+    encoded = None
+    # Only an encoder needs no position for output.
+    max_tokens = context if tokenizer.vocabulary.embedding.encoder else context - 1
+    if generation.embeds:
+        tokens, task = await encode_embedded(tokenizer, prompt, generation, max_tokens, tenant)
+    elif generation.suffix and isinstance(prompt, str):
+        tokens = await tokenizer.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
+    elif (text := _text_of(prompt)) is not None:
+        options = generation.template_options
+        tools = generation.tools
+        encoded = await _retry_without_refused_images(
+            lambda rest: tokenizer.encode(rest, options, max_tokens, tools, tenant=tenant), text
+        )
+        tokens = encoded.tokens
+    elif len(ids) > max_tokens:
+        raise PromptTooLong(len(ids))
+    else:
+        tokens = ids
+    if ids:  # The client sent token ids, which may be out of range.
+        _check_tokens(model.name, tokenizer.vocabulary, field, tokens)
+    if not tokens:
+        raise InvalidRequest(f"{field}: it is empty", param=field)
+    if generation.score_prompt:
+        # Nothing predicts the first token, so it has no log probability.
+        task = Score(tuple(tokens[1:]))
+    return encoded or EncodedPrompt(tokens), task
+
+
+async def _retry_without_refused_images(
+    encode: Callable[[tuple[Message, ...] | str], Awaitable[ResultT]],
+    prompt: tuple[Message, ...] | str,
+) -> ResultT:
+    """Encode a prompt without the images that the tokenizer refuses; see `omit`."""
+    while True:
+        try:
+            return await encode(prompt)
+        except ImagesRefused as error:
+            messages = as_chat(prompt)
+            prompt = omit(messages, error.reasons)
+            if prompt == messages:
+                raise
+
+
+@contextmanager
+def _prompt_errors(field: str, context: int, why: Callable[[], str] = lambda: "") -> Iterator[None]:
+    """Convert the tokenizer's errors to those of a request. `why` explains the `context`."""
+    try:
+        yield
+    except OptionRefused as error:
+        raise InvalidRequest(str(error), param="chat_template_kwargs") from error
+    except PromptTooLong as error:
+        advice = why()
+        if field in ("input", "documents"):
+            advice += ' `"truncate": true` shortens it, as does `pxd set MODEL --truncate`.'
+        raise ContextExceeded(error.tokens, context, advice.strip(), field) from error
+    except TokenizerStopped as error:
+        raise GenerationFailed(str(error)) from error
+    except ModelError as error:
+        raise InvalidRequest(str(error), param=field) from error
+
+
+def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:
+    """Check that the model's tokenizer has these token ids. Raises `InvalidRequest`."""
+    for token in tokens:
+        if not vocabulary.has_token(token):
+            raise InvalidRequest(
+                f"{field}: {model} has no token {token}", param=field, code="unknown_token"
+            )
+
+
+def _text_of(prompt: Prompt) -> tuple[Message, ...] | str | None:
+    """Return the prompt if it is a chat or a text, and otherwise None."""
+    if isinstance(prompt, str):
+        return prompt
+    return as_chat(prompt) or None
+
+
+def _ids_of(prompt: Prompt) -> list[int]:
+    """Return the prompt if it consists of token ids, and otherwise an empty list."""
+    if not isinstance(prompt, tuple):
+        return []
+    return [part for part in prompt if isinstance(part, int)]
+
+
+def _prompt_field(prompt: Prompt, generation: Generation) -> str:
+    """Return the name of the API field that holds the prompt, for errors."""
+    if isinstance(prompt, TextPair):
+        return "documents"
+    if as_chat(prompt):
+        return "messages"
+    return "input" if generation.embeds else "prompt"

@@ -1,0 +1,56 @@
+"""The two handles with which a request uses a model. `ModelLoader` creates and tracks them.
+
+An API request has one `ModelLease`, through which `pxd stop` can cancel it. Each of its prompts has
+a `ModelHold`, which works like a reference count: a "waiting" hold asks for the model to be loaded,
+and a "running" one keeps it from being evicted. Every hold must be released.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal
+
+import trio
+
+from pxd.wire import MAX_CONTEXT
+
+TOKENS_STEP = 1024
+"""A hold's context is rounded up to a multiple of this, since each change is gossiped."""
+
+
+@dataclass(eq=False)
+class ModelLease:
+    """A client's request for a model. It does not keep the model loaded; a `ModelHold` does."""
+
+    model: str
+    waited: float = 0.0
+    """Seconds until the model was loaded."""
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """Surrounds the request, and is cancelled if somebody stops the model."""
+
+
+@dataclass(eq=False)
+class ModelHold:
+    """One prompt's hold on a model. It is `running` from the moment that the model can take it
+    until a head has computed it, however slowly the client reads."""
+
+    model: str
+    changed: Callable[["ModelHold"], None]
+    state: Literal["waiting", "running", "released"] = "released"
+    tokens: int = 0
+    """The context that the prompt needs; 0 until it is tokenized."""
+
+    def set(self, state: Literal["waiting", "running"], tokens: int) -> None:
+        """Set the state, and the context that the prompt needs now."""
+        if tokens and state == "running":
+            tokens += TOKENS_STEP // 2  # For the output.
+        tokens = min(math.ceil(tokens / TOKENS_STEP) * TOKENS_STEP, MAX_CONTEXT)
+        if (state, tokens) != (self.state, self.tokens):
+            self.state = state
+            self.tokens = tokens
+            self.changed(self)
+
+    def release(self) -> None:
+        if self.state != "released":
+            self.state = "released"
+            self.changed(self)

@@ -1,0 +1,47 @@
+"""Limits how often a request is retried without producing a token."""
+
+from pxd.serving.requests.attempt import Incarnations, RequestAttempt
+from pxd.serving.requests.generation import GenerationFailed
+from pxd.wire import Failure
+
+MAX_EXECUTOR_DEATHS = 2
+MAX_ATTEMPTS_WITHOUT_PROGRESS = 15
+MAX_MOVES = 3
+"""How often a request may move away from silent nodes between two tokens. After that it stays."""
+
+
+class RetryBudget:
+    """Counts a request's failures since its last token. Each token gives it a fresh budget."""
+
+    def __init__(self) -> None:
+        self.num_failures = 0
+        self._num_failovers = 0
+        self._executor_deaths: set[tuple[str, Incarnations]] = set()
+        """Pipeline ids with their executors' restart counts, so that each death counts once."""
+
+    @property
+    def can_fail_over(self) -> bool:
+        return self._num_failovers < MAX_MOVES
+
+    @property
+    def is_crash_suspect(self) -> bool:
+        """Whether the request itself may have crashed an executor."""
+        return bool(self._executor_deaths)
+
+    def record_failover(self) -> None:
+        """Count a move away from an unresponsive node. It may just be slow: this is no failure."""
+        self._num_failovers += 1
+
+    def record_failure(self, attempt: RequestAttempt, failure: Failure) -> None:
+        """Count a failed attempt. Raises `GenerationFailed` if the budget is used up."""
+        reason = failure.message
+        if failure.code == "executor-died" and not attempt.has_token:
+            self._executor_deaths.add((attempt.pipeline, attempt.incarnations))
+        num_deaths = len(self._executor_deaths)
+        if num_deaths >= MAX_EXECUTOR_DEATHS:
+            raise GenerationFailed(f"gave up after {num_deaths} engine crashes: {reason}")
+        self.num_failures += 1
+        if self.num_failures > MAX_ATTEMPTS_WITHOUT_PROGRESS:
+            raise GenerationFailed(
+                f"gave up after {MAX_ATTEMPTS_WITHOUT_PROGRESS} attempts without a token: {reason}"
+            )

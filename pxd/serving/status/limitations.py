@@ -1,0 +1,94 @@
+"""Lists the features and optimizations that a served model lacks, for `pxd status`."""
+
+from pxd.cluster.pipeline_status import Members, stage_report
+from pxd.cluster.plans import (
+    ModelPlan,
+    placement_of,
+)
+from pxd.control.inputs import (
+    nodes_by_software,
+)
+from pxd.planning.tensor_parallel.groups import devices_of
+from pxd.serving.vision_support import why_no_images
+from pxd.views.causes import unsupported
+from pxd.wire import COLLECTIVE_NAMES
+
+
+def list_limitations(model: ModelPlan, members: Members) -> list[str]:
+    """Return one message per limitation, such as "on laptop it has no speculative decoding"."""
+    return [
+        *unsupported(model.support, members),
+        *_image_limitations(model, members),
+        *_missing_features(model, members),
+        *_experts_on_hosts(model, members),
+        *_failed_collectives(model),
+    ]
+
+
+def _image_limitations(model: ModelPlan, members: Members) -> list[str]:
+    """Explain why a vision model takes no images. Returns nothing for a text model."""
+    why = why_no_images(model, members)
+    if not why or not model.spec.has_vision_encoder:
+        return []
+    notes = [f"it does not accept images: {why}"]
+    present = nodes_by_software(members) if model.spec.cost_with_vision else {}
+    return notes + [
+        f"{', '.join(node.name for node in present[support.software])} cannot run it with images: "
+        f"{support.detail}"
+        for support in model.spec.support
+        if support.problem == "text-only" and support.software in present
+    ]
+
+
+def _missing_features(model: ModelPlan, members: Members) -> list[str]:
+    """Say on which nodes a model lacks prefix caching or speculative decoding."""
+    if model.encoder:
+        return []
+    ready_stages = []
+    for pipeline in model.pipelines:
+        for stage in pipeline.stages:
+            member = members.get(stage.node)
+            if member is None:
+                continue
+            report = stage_report(member.record, pipeline.id, stage.device)
+            if report and report.state == "ready":
+                ready_stages.append((member.record.name, report))
+    node_names_by_feature = {
+        "prefix caching, so each prompt is computed in full": [
+            name for name, report in ready_stages if not report.capabilities.prefix_cache
+        ],
+        "speculative decoding": [
+            name for name, report in ready_stages if not report.capabilities.can_rollback
+        ],
+    }
+    return [
+        f"on {', '.join(dict.fromkeys(names))} it has no {feature}"
+        for feature, names in node_names_by_feature.items()
+        if names
+    ]
+
+
+def _failed_collectives(model: ModelPlan) -> list[str]:
+    """Return why a group uses TLS although its link is trusted."""
+    groups = (
+        stage for pipeline in model.pipelines for stage in pipeline.stages if stage.other_ranks
+    )
+    over_tls = devices_of(
+        placement_of(tuple(group for group in groups if group.collective == "tls"))
+    )
+    return [
+        f"its group uses TLS for the next few hours because "
+        f"{COLLECTIVE_NAMES[failure.collective]} failed: {failure.detail}"
+        for failure in (model.grouping.failures if model.grouping else ())
+        if failure.collective != "tls" and not over_tls.isdisjoint(failure.devices)
+    ]
+
+
+def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:
+    return [
+        f"{members[stage.node].record.name} runs the experts of {stage.host_layers} of its "
+        f"{stage.end - stage.start} layers on its CPU because they do not fit on its GPU"
+        for pipeline in model.pipelines
+        for stage in pipeline.stages
+        if stage.host_layers and stage.node in members
+    ]
