@@ -542,9 +542,9 @@ class Scheduler:
         for sequence, count in plan_prefill_chunks(
             prompts, work, tokens, self.config.prefill_chunk
         ):
-            if not step.has_header_space_for(
-                sequence
-            ) or self.kv_cache.must_wait_for_checkpoint_blocks(sequence, count):
+            if not step.has_header_space_for(sequence):
+                continue
+            if self.kv_cache.must_wait_for_checkpoint_blocks(sequence, count):
                 continue
             if sequence.num_prefill_left > 0 and len(self._running) == 1:
                 self._add_row(step, sequence, self._size_solo_chunk(sequence, count))

@@ -318,9 +318,8 @@ class ContextAllocator:
             max_requests=layout.requests,
         )
         metadata = LAYER_METADATA_BYTES * (self._model.layers + 1)
-        kv_bytes = CacheSizes(
-            sum(self._sizes.kv_bytes_per_token), 0, self._model.hidden_size
-        ).block_bytes
+        token_bytes = sum(self._sizes.kv_bytes_per_token)
+        kv_bytes = CacheSizes(token_bytes, 0, self._model.hidden_size).block_bytes
         state_bytes = self._state_bytes + CELL_METADATA_BYTES * self._model.window + metadata
         return CacheSpec(
             capabilities,

@@ -198,9 +198,8 @@ class LlamaContext:
 
     def mtp_hidden(self, tokens: int) -> Floats:
         """Return the MTP head's input ``(tokens, hidden)`` after a batch. Needs `feeds_mtp`."""
-        return self._read_output(
-            llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size
-        ).copy()
+        view = self._read_output(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size)
+        return view.copy()
 
     def pool(self, batch: Batch, width: int) -> list[Floats]:
         """Run an encoder; return a vector ``(width,)`` for each sequence, numbered from 0."""
