@@ -51,7 +51,7 @@ from pxd.serving.device_speeds import correct_devices
 from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
 from pxd.serving.lost_gpus import retry_lost_gpus
-from pxd.serving.memory_offer import follow_memory
+from pxd.serving.memory_offer import keep_memory_offer_updated
 from pxd.serving.model_manager.converter import Converter
 from pxd.serving.model_manager.download_progress import download_views
 from pxd.serving.model_manager.downloads import Downloads
@@ -68,7 +68,7 @@ from pxd.serving.operations.model_settings import SettingsManager
 from pxd.serving.operations.operations import Operations
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.restart import Restarter
-from pxd.serving.operations.served_models import ServedModels, from_state
+from pxd.serving.operations.served_models import ServedModels, choice_from_state
 from pxd.serving.plan_sync import PlanSync
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.ingress import ChatIngress
@@ -76,11 +76,11 @@ from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.self_test import SelfTest
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.former_members import with_former_members
-from pxd.serving.status.hints import hints, turned_away
+from pxd.serving.status.hints import explain_rejection, get_connection_hints
 from pxd.serving.status.link_probe import LinkProber
 from pxd.serving.status.local_models import list_unused_local_models
-from pxd.serving.status.planner_inputs import Planning, planning
-from pxd.serving.status.recommendations import better_files, recommend
+from pxd.serving.status.planner_inputs import Planning, export_planner_inputs
+from pxd.serving.status.recommendations import recommend, suggest_better_files
 from pxd.serving.status.search import search_models
 from pxd.serving.status.view import (
     model_views,
@@ -122,7 +122,7 @@ class Node:
     def __init__(
         self,
         settings: Settings,
-        who: StoredIdentity,
+        stored: StoredIdentity,
         devices: Sequence[Device],
         executors: ReadyExecutors,
         nursery: trio.Nursery,
@@ -133,43 +133,49 @@ class Node:
         self.sharing = Sharing(settings)
         self._started_at = time.monotonic()
         self._http_url = ""
-        self.is_copy = False
+        self.has_cloned_identity = False
         """Whether the node stopped because another machine runs with the same node key."""
         self.will_restart = False
         """Whether its process should start again once `run` has returned."""
-        self._cluster_id = who.ring.cluster
-        self._stop = trio.Event()
+        self._cluster_id = stored.ring.cluster
+        self._stop_requested = trio.Event()
         self._expects_peers = bool(settings.join) or settings.files.peers.exists()
 
         # Network, membership and access.
         self.network = Libp2pNetwork(
-            node_seed=who.node_seed,
-            new_seed=who.new_seed,
-            cluster_key=who.ring.key,
+            node_seed=stored.node_seed,
+            new_seed=stored.new_seed,
+            cluster_key=stored.ring.key,
             listen=choose_endpoint(settings.listen, DEFAULT_LISTEN),
             mdns=settings.mdns,
             peers_file=settings.files.peers,
-            join=who.join,
+            join=stored.join,
             relay=settings.relay,
             announced=parse_announced(settings.announce),
             trusted_links=parse_trusted_links(settings.trusted_link),
         )
-        state_file = StateFile(settings.files, who.state, who.save_error)
+        state_file = StateFile(settings.files, stored.state, stored.save_error)
         self.gossip = Gossip(
             self.network,
-            self._first_record(who.state, devices),
-            signer=NodeSigner(who.node_seed),
-            term=who.state.term,
+            self._build_initial_record(stored.state, devices),
+            signer=NodeSigner(stored.node_seed),
+            term=stored.state.term,
             seed=secrets.randbits(32),
             expects_peers=self._expects_peers,
             persist=self._persist,
         )
         cluster = Cluster(self.gossip, state_file)
         self.cluster = cluster
-        cluster.model_settings = who.model_settings
+        cluster.model_settings = stored.model_settings
         self.clients = ActiveRequests(cluster.changed)
         self.access = AccessControl(
-            self.network, cluster, settings.files, who.ring, who.bans, who.api_keys, self._on_access
+            self.network,
+            cluster,
+            settings.files,
+            stored.ring,
+            stored.bans,
+            stored.api_keys,
+            self._apply_keys_and_bans,
         )
 
         # Models and inference.
@@ -203,12 +209,12 @@ class Node:
             settings,
             nursery,
         )
-        self._contexts = ContextWatcher(cluster)
+        self._context_watcher = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self._loops = (
             Leader(self.network, cluster, specs, self.plans).run,
             SelfTest(cluster, self.data_plane, tokenizers).run,
-            partial(self._model_manager.scrub, self.data_plane.stages.files_damaged),
+            partial(self._model_manager.scrub, self.data_plane.stages.on_files_damaged),
         )
 
         # Administration and status.
@@ -239,10 +245,12 @@ class Node:
         self._link_prober = LinkProber(self.network, cluster, self._model_manager)
         self._shutdown = GracefulShutdown(cluster, self.clients, settings.leave_timeout)
         self._doctor = Doctor(self.network, cluster, self.status, settings)
-        self.network.on_frame(self._on_frame, self._expects)
-        self.gossip.on_event(self._on_event)
+        self.network.on_frame(self._on_frame, self._should_read_body)
+        self.gossip.on_event(self._on_gossip_event)
 
-    def _first_record(self, state: identity.NodeState, devices: Sequence[Device]) -> NodeRecord:
+    def _build_initial_record(
+        self, state: identity.NodeState, devices: Sequence[Device]
+    ) -> NodeRecord:
         """Return the record with which this node introduces itself to the cluster."""
         settings = self.settings
         return NodeRecord(
@@ -259,7 +267,7 @@ class Node:
             max_requests=settings.max_requests or 0,
             priority=settings.priority,
             term=state.term,
-            choice=from_state(state),
+            choice=choice_from_state(state),
             prepares_model=bool(settings.model or state.asked),
             last_used=LastUsed(*state.last_used),
             drained=state.drained,
@@ -272,13 +280,13 @@ class Node:
     async def run(self, started: Callable[[Started], None]) -> None:
         """Serve until `stop` is called, then leave. `started` is called once the API is up.
 
-        If `is_copy` is set afterwards, this machine should continue as another node.
+        If `has_cloned_identity` is set afterwards, this machine should continue as another node.
 
         Raises:
             StartupError: A port is taken.
         """
         log_output.set_node_name_lookup(self._node_names)
-        await self._on_access(self.access.ring, self.access.bans.banned)
+        await self._apply_keys_and_bans(self.access.ring, self.access.bans.banned)
         closing = trio.Event()
         http_done = trio.Event()
         try:
@@ -294,7 +302,7 @@ class Node:
         with publish_daemon_address(self.settings.files, self._http_url, self.control_token):
             started(await self.started())
             notify_systemd(f"READY=1\nSTATUS=API at {self._http_url}")
-            await self._stop.wait()
+            await self._stop_requested.wait()
             if not self.will_restart:
                 log.info("stopping")
             # After STOPPING, systemd kills a process that does not end.
@@ -317,7 +325,7 @@ class Node:
         server = partial(
             serve_http, app, *http, shutdown=closing, tls=tls, network=self.sharing.listener
         )
-        self._http_url = await self._nursery.start(_serve, server, done)
+        self._http_url = await self._nursery.start(_serve_then_signal, server, done)
 
     async def _start_services(self) -> None:
         nursery = self._nursery
@@ -330,39 +338,39 @@ class Node:
         nursery.start_soon(self.cluster.keep_state_saved)
         for loop in (*self._loops, self.operations.run):
             nursery.start_soon(loop)
-        nursery.start_soon(self._contexts.run)
+        nursery.start_soon(self._context_watcher.run)
         nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))
         nursery.start_soon(retry_lost_gpus, self.cluster)
         nursery.start_soon(self._link_prober.run)
         nursery.start_soon(self._link_prober.all_reduces.run)
         nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
-        nursery.start_soon(self._end_as_copy)
+        nursery.start_soon(self._stop_if_identity_is_cloned)
         if sys.platform == "darwin":
             stages = self.data_plane.stages
             nursery.start_soon(keep_awake, lambda: self.clients.count > 0 or stages.is_busy())
             if self.settings.memory is None:
-                nursery.start_soon(follow_memory, self.cluster)
+                nursery.start_soon(keep_memory_offer_updated, self.cluster)
 
-    async def _end_as_copy(self) -> None:
+    async def _stop_if_identity_is_cloned(self) -> None:
         """Stop once another machine turns out to run with this node's key."""
         await self.network.copied.wait()
-        if not self._stop.is_set():
+        if not self._stop_requested.is_set():
             self.stop(now=True)
-            self.is_copy = True
+            self.has_cloned_identity = True
 
     def stop(self, *, now: bool = False) -> float:
         """Begin to leave; return the maximum seconds that this waits for others."""
         # A plain stop overrides a pending restart. Callers that restart set their flag afterwards.
-        self.is_copy = False
+        self.has_cloned_identity = False
         self.will_restart = False
-        self._stop.set()
+        self._stop_requested.set()
         if now:
             self._shutdown.hurry()
         return 0.0 if now else self.settings.leave_timeout
 
     def _stop_to_restart(self, now: bool) -> float | None:
         """Like `stop`, but start again afterwards. Return None if already stopping for good."""
-        if self._stop.is_set() and not self.will_restart:
+        if self._stop_requested.is_set() and not self.will_restart:
             return None
         max_wait_s = self.stop(now=now)
         self.will_restart = True
@@ -456,14 +464,14 @@ class Node:
             plan=plan,
             own_id=self.network.peer_id,
             routes={peer: self.network.route_of(peer) for peer in peers},
-            refused="" if peers else turned_away(self.network.refusals(), time.time()),
+            refused="" if peers else explain_rejection(self.network.refusals(), time.time()),
         )
         live = self.cluster.live_records()
         models = model_views(
             plan,
             self.cluster.members,
             self._model_manager.tokenizers.optional_capabilities,
-            self._contexts.longest,
+            self._context_watcher.peak_contexts,
             self.cluster.model_uses(),
             now,
         )
@@ -479,7 +487,7 @@ class Node:
             http=self._http_url,
             version=pxd.__version__,
             uptime=round(uptime, 1),
-            hints=hints(
+            hints=get_connection_hints(
                 self.network.discovery(),
                 self.network.refusals(),
                 connected=bool(peers),
@@ -493,7 +501,7 @@ class Node:
             downloads=download_views(live),
             aliases=self.model_settings.aliases(),
             added=self.downloads.views(),
-            progress=self.loader.progress.of_all(self.downloads.views()),
+            progress=self.loader.progress.poll_all(self.downloads.views()),
             pending=with_offline_reasons(unplanned_views(self.cluster), self.cluster),
             offline_models=offline_models(self.cluster),
             default_model=default_model(self.cluster),
@@ -508,7 +516,7 @@ class Node:
         plan = self.cluster.plan
         members = dict(self.cluster.members)
         models = await trio.to_thread.run_sync(with_speeds, status.models, plan, members)
-        pulls = await trio.to_thread.run_sync(list, better_files(status.stored, members))
+        pulls = await trio.to_thread.run_sync(list, suggest_better_files(status.stored, members))
         return msgspec.structs.replace(status, models=models, better_files=pulls)
 
     def metrics(self) -> bytes:
@@ -519,7 +527,7 @@ class Node:
 
     def planning(self) -> Planning | None:
         """Return the planner's current inputs, if there are any."""
-        inputs = planning(self.cluster.plan, self.cluster.members)
+        inputs = export_planner_inputs(self.cluster.plan, self.cluster.members)
         if inputs is None:
             return None
         settings = self.cluster.model_settings
@@ -537,7 +545,7 @@ class Node:
         search = partial(search_models, words, limit, dict(self.cluster.members))
         return await trio.to_thread.run_sync(search, abandon_on_cancel=True)
 
-    def _on_event(self, _event: GossipEvent) -> None:
+    def _on_gossip_event(self, _event: GossipEvent) -> None:
         """Notify all parts that depend on the view of the cluster that it has changed."""
         self.operations.served_models.on_change()
         relays = {
@@ -552,7 +560,7 @@ class Node:
         self.data_plane.on_change()
         self.cluster.changed.notify()
 
-    async def _on_access(self, ring: identity.Keyring, banned: frozenset[str]) -> None:
+    async def _apply_keys_and_bans(self, ring: identity.Keyring, banned: frozenset[str]) -> None:
         """Apply the current cluster keys and bans to the network and to gossip."""
         if ring.cluster != self._cluster_id:
             self._cluster_id = ring.cluster
@@ -567,7 +575,7 @@ class Node:
         if choice := self.cluster.record.choice:
             # Stamp 0 marks this node's choice of models as the oldest.
             self.cluster.update(choice=msgspec.structs.replace(choice, stamp=0))
-        self.events.joining()
+        self.events.on_joining_cluster()
         self.gossip.reset_seniority()
         self.plans.forget()
 
@@ -588,11 +596,11 @@ class Node:
     def _publish_addresses(self) -> None:
         self.cluster.update(addresses=self.network.addresses()[:MAX_ADDRESSES])
 
-    def _expects(self, peer: str, frame: Frame) -> bool:
+    def _should_read_body(self, peer: str, frame: Frame) -> bool:
         """Whether to read the body of a frame whose header has arrived."""
         if isinstance(frame, Weights):
             return self._model_manager.receiver.expects(peer, frame)
-        return self.data_plane.stages.expects(peer, frame)
+        return self.data_plane.stages.should_read_body(peer, frame)
 
     async def _on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         if isinstance(frame, Filler):  # part of a bandwidth measurement
@@ -600,11 +608,11 @@ class Node:
         elif isinstance(frame, Weights):
             self._model_manager.receiver.arrived(peer, frame, body)
         else:
-            self.cluster.frame_arrived()
+            self.cluster.mark_busy()
             await self.data_plane.on_frame(peer, frame, body)
 
 
-async def _serve(
+async def _serve_then_signal(
     server: Callable[..., Awaitable[None]], done: trio.Event, *, task_status: "trio.TaskStatus[str]"
 ) -> None:
     try:

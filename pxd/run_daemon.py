@@ -112,7 +112,7 @@ class _Daemon:
                 self._node = node
                 node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
                 await node.run(self._on_started)
-            if not node.is_copy:
+            if not node.has_cloned_identity:
                 return
             # Another machine runs with the same key, so start over with a new one.
             node_identity = startup.regenerate_identity(self._settings)

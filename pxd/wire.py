@@ -40,7 +40,7 @@ cover strings that are not UTF-8 and values that are nested too deeply."""
 MAX_COUNT = (1 << 48) - 1
 """The max `Count`."""
 
-_COUNTS_AHEAD_S = 86400.0
+_MAX_CLOCK_SKEW_S = 86400.0
 
 
 def max_count(now: float) -> int:
@@ -50,7 +50,7 @@ def max_count(now: float) -> int:
     member may raise, such as key generations, so that a malicious member cannot use them up: a
     change every millisecond remains possible. Clocks matter only if there is such a member.
     """
-    return max(0, min(MAX_COUNT - 1, int((now + _COUNTS_AHEAD_S) * 1000)))
+    return max(0, min(MAX_COUNT - 1, int((now + _MAX_CLOCK_SKEW_S) * 1000)))
 
 
 class WireError(Exception):
@@ -130,7 +130,7 @@ class ModelVariant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     vision: bool = True
     """Whether the vision encoder is loaded, if the model has one that pxd can run."""
 
-    def identify(self, fingerprint: str) -> str:
+    def make_id(self, fingerprint: str) -> str:
         """Return an id for this variant of the weights that have `fingerprint`."""
         if self == DEFAULT_VARIANT:
             return fingerprint
@@ -232,9 +232,9 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, order=True, omit_d
     replicas: Annotated[int, msgspec.Meta(ge=0, le=MAX_REPLICAS)] = 0
     """The number of pipelines: 0 for as many as the load needs, `MAX_REPLICAS` for all that fit."""
 
-    def variant(self, own_context: int) -> ModelVariant:
+    def variant(self, native_context: int) -> ModelVariant:
         """Return the variant for a model's native context. The plan decides on its `vision`."""
-        scaled = self.context if self.context > own_context else 0
+        scaled = self.context if self.context > native_context else 0
         return ModelVariant(scaled_context=scaled, kv_bits=self.kv_bits)
 
 
@@ -409,12 +409,12 @@ ImageSpans = Annotated[tuple[ImageSpan, ...], msgspec.Meta(max_length=MAX_IMAGES
 """All images of a prompt, in order and without overlap."""
 
 
-def in_order(spans: Sequence[ImageSpan]) -> bool:
+def are_spans_ordered(spans: Sequence[ImageSpan]) -> bool:
     """Whether the spans are sorted and do not overlap."""
     return all(first.end <= second.start for first, second in pairwise(spans))
 
 
-def bidirectional_around(spans: Sequence[ImageSpan], position: int) -> ImageSpan | None:
+def find_split_bidirectional_span(spans: Sequence[ImageSpan], position: int) -> ImageSpan | None:
     """Return the bidirectional span that a row would split by ending before `position`, if any."""
     for span in spans:
         if span.bidirectional and span.start < position < span.end:
@@ -599,7 +599,7 @@ FailureCode = Literal[
     "output-lost",
 ]
 
-_CAUSES = {
+_MESSAGE_PREFIXES = {
     "executor-failed": "an engine failed: ",
     "out-of-memory": "out of memory: ",
     "not-finite": "the model computed NaN or infinity: ",
@@ -613,9 +613,9 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
     message: Reason
 
     @classmethod
-    def of(cls, code: FailureCode, detail: str) -> "Failure":
+    def from_detail(cls, code: FailureCode, detail: str) -> "Failure":
         """Make a failure from `detail`, prefixed with an executor code's meaning and truncated."""
-        return cls(code, f"{_CAUSES.get(code, '')}{detail}"[:MAX_REASON])
+        return cls(code, f"{_MESSAGE_PREFIXES.get(code, '')}{detail}"[:MAX_REASON])
 
 
 class Drafts(msgspec.Struct, frozen=True, array_like=True):
@@ -797,7 +797,7 @@ def encode(header: Any, body_size: int = 0, limits: Limits | None = None) -> byt
     return _PREFIX.pack(len(data), body_size) + data
 
 
-def rest_of(parts: Sequence[Buffer], sent: int) -> list[memoryview]:
+def drop_sent_bytes(parts: Sequence[Buffer], sent: int) -> list[memoryview]:
     """Return what remains of `parts` after the first `sent` bytes."""
     rest = []
     for part in parts:

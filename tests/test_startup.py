@@ -11,7 +11,7 @@ import pytest
 from pxd import identity
 from pxd.cluster.model_choice import latest_choice
 from pxd.cluster.records import ModelChoice
-from pxd.serving.operations.served_models import from_state
+from pxd.serving.operations.served_models import choice_from_state
 from pxd.settings import Settings, StartupError
 from pxd.startup import load_identity, load_tls_context
 
@@ -53,7 +53,7 @@ def test_what_was_chosen_alone_gives_way_to_the_choice_of_a_cluster(tmp_path: Pa
     assert load_identity(settings).state.models == (7, "anna", ("tiny",), ())
     ticket = str(identity.Ticket(b"k" * 32, ()))
     joining = load_identity(msgspec.structs.replace(settings, join=ticket)).state
-    alone, theirs = from_state(joining), ModelChoice(1, "ben", ("large",))
+    alone, theirs = choice_from_state(joining), ModelChoice(1, "ben", ("large",))
     assert latest_choice([alone, None], 10) == alone
     assert latest_choice([alone, theirs], 10) == theirs
 

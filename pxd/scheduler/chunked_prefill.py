@@ -13,7 +13,7 @@ from collections.abc import Sequence as Items
 from pxd.scheduler.batch import token_work_at
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import Sequence
-from pxd.wire import bidirectional_around
+from pxd.wire import find_split_bidirectional_span
 
 OLDEST_SHARE = 0.5
 """The share of both budgets that the oldest prompt may take before any other."""
@@ -53,7 +53,7 @@ def plan_prefill_chunks(
         if count <= 0:
             continue
         start = sequence.num_sent + num_planned
-        if image := bidirectional_around(sequence.images, start + count):
+        if image := find_split_bidirectional_span(sequence.images, start + count):
             # The chunk would end inside this image. Either finish the image, or stop before it.
             is_first_chunk = not chunk_sizes
             has_reached_image = image.start <= start

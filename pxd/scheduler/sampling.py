@@ -91,7 +91,7 @@ class ConstraintError(Exception):
     """The request cannot get its next token or its vector, here or on any other pipeline."""
 
     def __init__(self, reason: str) -> None:
-        self.failure = Failure.of("constraint", reason)
+        self.failure = Failure.from_detail("constraint", reason)
         super().__init__(self.failure.message)
 
 

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Collection, Sequence
 
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash
-from pxd.wire import ImageSpan, bidirectional_around
+from pxd.wire import ImageSpan, find_split_bidirectional_span
 
 TAIL_TOKENS = 32
 """The next turn may differ in this many last tokens of a prompt. They open the assistant's message,
@@ -94,7 +94,7 @@ def move_out_of_images(
     moved = []
     for position in positions:
         # Rounding down to a block may land in the image before, hence the loop.
-        while span := bidirectional_around(images, position * BLOCK_TOKENS):
+        while span := find_split_bidirectional_span(images, position * BLOCK_TOKENS):
             position = span.start // BLOCK_TOKENS
         moved.append(position)
     return [position for position in dict.fromkeys(moved) if position > start]

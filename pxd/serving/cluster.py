@@ -48,13 +48,13 @@ class ChangeSignal:
 
 
 class StateFile:
-    """Stores the node's state. `unsaved` says why that failed at the start; empty if not."""
+    """Stores the node's state. `write_error` says why that failed at the start; empty if not."""
 
-    def __init__(self, files: DataFiles, state: NodeState, unsaved: str = "") -> None:
+    def __init__(self, files: DataFiles, state: NodeState, write_error: str = "") -> None:
         self.state = state
         self._files = files
-        self._write_error = unsaved
-        self._saving = trio.Lock()
+        self._write_error = write_error
+        self._save_lock = trio.Lock()
         """Held from reading `state` to replacing it, so that no concurrent change is lost."""
 
     @property
@@ -69,7 +69,7 @@ class StateFile:
 
     async def save(self, **changes: Unpack[StateChanges]) -> None:
         """Change fields of the state. Raises `OSError`, and then nothing has changed."""
-        async with self._saving:
+        async with self._save_lock:
             state = msgspec.structs.replace(self.state, **changes)
             if state == self.state and not self._write_error:
                 return
@@ -89,17 +89,17 @@ class Cluster:
     """
 
     def __init__(
-        self, gossip: Gossip, saved: StateFile, clock: Callable[[], float] = time.time
+        self, gossip: Gossip, state_file: StateFile, clock: Callable[[], float] = time.time
     ) -> None:
         self.changed = ChangeSignal()
         self.plan: Plan | None = None
         """The plan in force. Only `PlanSync` sets it."""
         self.model_settings = SettingsTable()
         """The settings and aliases of all models. Only `AccessControl` changes it."""
-        self.local_sources = dict(saved.state.local_sources)
+        self.local_sources = dict(state_file.state.local_sources)
         """The sources that people gave on this node, by the models' names."""
         self._gossip = gossip
-        self._state_file = saved
+        self._state_file = state_file
         self._clock = clock
         self._demands = DemandTracker()
         self._statuses: dict[str, ModelStatus] = {}
@@ -123,7 +123,7 @@ class Cluster:
         return self._gossip.leader
 
     @property
-    def leads(self) -> int:
+    def leader_term(self) -> int:
         """The term in which this node leads; 0 while it does not."""
         return self._gossip.leads
 
@@ -139,7 +139,7 @@ class Cluster:
         known = (member.record.last_used for member in self.members.values())
         return max((entry for entry in known if entry.stamp <= self.max_stamp), default=LastUsed())
 
-    def note_used(self, name: str) -> None:
+    def mark_model_used(self, name: str) -> None:
         """Publish that this chat model is the most recently used one."""
         if (last := self.last_used).name != name:
             # Unix time in ms, but above the last stamp even if this clock is behind.
@@ -179,7 +179,7 @@ class Cluster:
 
     def is_on_demand(self, name: str) -> bool:
         """Whether a model is loaded, or about to be, only because requests ask for it."""
-        model = self.planned(name)
+        model = self.get_model_plan(name)
         use = self.model_uses().get(name)
         if (model and model.on_demand) or (use and use.waiting):
             return name not in self.choice.names
@@ -215,7 +215,7 @@ class Cluster:
         member = self.members.get(peer)
         return member.record.name if member else peer
 
-    def planned(self, name: str) -> ModelPlan | None:
+    def get_model_plan(self, name: str) -> ModelPlan | None:
         """Return the model with exactly that name in the plan in force."""
         return self.plan.model(name) if self.plan else None
 
@@ -226,7 +226,7 @@ class Cluster:
         return tuple(dict.fromkeys((self.local_sources.get(name, shared), shared)))
 
     @property
-    def partners(self) -> frozenset[str]:
+    def pipeline_peers(self) -> frozenset[str]:
         """The other nodes of all pipelines that this node is part of."""
         nodes: set[str] = set()
         for model in self.plan.models if self.plan else ():
@@ -244,7 +244,7 @@ class Cluster:
         """Change this node's record and gossip it."""
         self._gossip.update(**changes)
 
-    def frame_arrived(self) -> None:
+    def mark_busy(self) -> None:
         """Note that a frame of a request arrived, from any node."""
         self._last_frame_at = trio.current_time()
 

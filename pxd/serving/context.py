@@ -16,7 +16,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.allocated_context import context_limit
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.serving.context_price import could_hold
+from pxd.serving.context_price import has_memory_for_context
 from pxd.views.shortage import in_gib
 
 
@@ -40,7 +40,7 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
     """Return the context that a model advertises, and the one that is available right now."""
     statuses = {pipeline: pipeline_status(pipeline, members) for pipeline in model.all_pipelines}
     capacities = {
-        pipeline: _capacity(model, pipeline, members)
+        pipeline: _get_kv_capacity(model, pipeline, members)
         for pipeline in statuses
         if not statuses[pipeline].has_failed
     }
@@ -51,7 +51,7 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
     if staying := [pipeline for pipeline in candidates if pipeline in model.pipelines]:
         candidates = staying
     planned = max((capacities[pipeline].planned for pipeline in candidates), default=0)
-    if planned and not _clipped_nodes(model, members, planned):
+    if planned and not _find_nodes_short_of_memory(model, members, planned):
         # A long request can wait for a plan that gives the model its `full_context`.
         planned = max(planned, min(model.full_context, model.max_context))
     available = max(
@@ -61,7 +61,7 @@ def context_limits(model: ModelPlan, members: Members) -> ContextLimits:
     return ContextLimits(planned, available)
 
 
-def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Capacity:
+def _get_kv_capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Capacity:
     """Return a pipeline's KV capacity, which is that of its smallest stage."""
     now = model.max_context
     eventual = model.max_context
@@ -84,7 +84,7 @@ def _capacity(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> _Ca
     return _Capacity(now, eventual)
 
 
-def is_short(model: ModelPlan, context: int) -> bool:
+def is_too_short_for_agents(model: ModelPlan, context: int) -> bool:
     """Whether the machines make a context too short for coding agents."""
     return 0 < context < min(AGENT_CONTEXT, model.max_context)
 
@@ -110,8 +110,10 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     # The context is below the model's max. Name the first cause that applies: a clipped cache,
     # llama.cpp's default, a choice in favor of speed, or else the memory on offer.
     earlier_note = f" ({earlier:,} earlier)" if earlier > tokens else ""
-    agent_note = f" Coding agents need {AGENT_CONTEXT:,}." if is_short(model, tokens) else ""
-    if clipped := _clipped_nodes(model, members, tokens):
+    agent_note = (
+        f" Coding agents need {AGENT_CONTEXT:,}." if is_too_short_for_agents(model, tokens) else ""
+    )
+    if clipped := _find_nodes_short_of_memory(model, members, tokens):
         why = (
             f"Too little memory is free on {', '.join(clipped)}, "
             f"so the context is {tokens:,} tokens{earlier_note}."
@@ -128,7 +130,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
         return f"{why} `{command} N` asks for up to {model.max_context:,}."
     # A context within a quarter of what memory allows counts as limited by that.
     longer = min(model.max_context, tokens * 5 // 4)
-    if not model.options.context and could_hold(model, plan, members, longer):
+    if not model.options.context and has_memory_for_context(model, plan, members, longer):
         why = f"More than {tokens:,} tokens of context may make it slower{earlier_note}."
         return f"{why}{agent_note} `{command} N` allows up to {model.max_context:,}."
     return _explain_memory_limit(model, plan, members, tokens, earlier_note, agent_note)
@@ -150,10 +152,10 @@ def _explain_memory_limit(
         for other in models
         if other.name != model.name and other.pipelines and not other.on_demand
     ]
-    away = []
+    absent_nodes = []
     # With only retiring pipelines, the context is theirs, whichever nodes are about to go.
     if model.pipelines:
-        away = [
+        absent_nodes = [
             member.record.name
             for member in members.values()
             if not member.is_live or member.record.drained or member.record.leaving
@@ -161,8 +163,8 @@ def _explain_memory_limit(
     causes = ""
     if others:
         causes += f", beside {', '.join(sorted(others))}"
-    if away:
-        causes += f", without {', '.join(sorted(away))}"
+    if absent_nodes:
+        causes += f", without {', '.join(sorted(absent_nodes))}"
     summary = f"The plan has memory for {tokens:,} tokens of context{earlier_note}{causes}"
     vision = ""
     if model.cost and (saved := model.cost.vision_bytes):
@@ -178,7 +180,7 @@ def _explain_memory_limit(
     )
 
 
-def _clipped_nodes(model: ModelPlan, members: Members, tokens: int) -> list[str]:
+def _find_nodes_short_of_memory(model: ModelPlan, members: Members, tokens: int) -> list[str]:
     """Name the nodes whose KV caches hold only `tokens`, though the plan gives them more."""
     names = set()
     for pipeline in model.pipelines:

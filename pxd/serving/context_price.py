@@ -35,30 +35,36 @@ class _StepTimes(NamedTuple):
     prefill_chunk_s: float
 
 
-def context_price(
-    model: ModelPlan, plan: Plan | None, members: Members, tokens: int, before: int
+def estimate_context_price(
+    model: ModelPlan, plan: Plan | None, members: Members, tokens: int, old_tokens: int
 ) -> ContextPrice | None:
-    """Estimate the cost of raising a model's context from `before` to `tokens`.
+    """Estimate the cost of raising a model's context from `old_tokens` to `tokens`.
 
     Assumes that other models give back all the memory that they can. Returns None if `tokens` is
     not longer, or if the cost is unknown.
     """
-    if model.basis is None or model.encoder or not 0 < before < tokens:
+    if model.basis is None or model.encoder or not 0 < old_tokens < tokens:
         return None
-    inputs = _inputs(model, model.basis.inputs.model, plan, members)
-    return _price(with_rated_speeds(inputs), tokens, before)
+    inputs = _build_planner_inputs(model, model.basis.inputs.model, plan, members)
+    return _compare_plans(with_rated_speeds(inputs), tokens, old_tokens)
 
 
-def could_hold(model: ModelPlan, plan: Plan | None, members: Members, tokens: int) -> bool:
+def has_memory_for_context(
+    model: ModelPlan, plan: Plan | None, members: Members, tokens: int
+) -> bool:
     """Whether the machines have memory for a context of `tokens`, at whatever speed."""
     if model.basis is None or model.encoder:
         return False
     return can_hold_model(
-        with_exact_context(_inputs(model, model.basis.inputs.model, plan, members), tokens)
+        with_exact_context(
+            _build_planner_inputs(model, model.basis.inputs.model, plan, members), tokens
+        )
     )
 
 
-def _inputs(model: ModelPlan, cost: ModelCost, plan: Plan | None, members: Members) -> PlanInputs:
+def _build_planner_inputs(
+    model: ModelPlan, cost: ModelCost, plan: Plan | None, members: Members
+) -> PlanInputs:
     """Return the planner's inputs for a model, less the memory that other pinned models need."""
     inputs = inputs_from_members(model.name, cost, members_supporting(model.support, members))
     if not model.on_demand:
@@ -77,14 +83,14 @@ def _min_reservations(model: ModelPlan) -> BytesByDevice:
 
 
 @lru_cache(maxsize=32)
-def _price(inputs: PlanInputs, tokens: int, before: int) -> ContextPrice | None:
+def _compare_plans(inputs: PlanInputs, tokens: int, old_tokens: int) -> ContextPrice | None:
     """Plan both contexts and compare them. Cached, because clients poll the status."""
     longer = with_exact_context(inputs, tokens)
     if not can_hold_model(longer):
         return ContextPrice(missing_bytes=max(1, find_shortage(longer).missing_bytes))
     # Time both plans on the same conversation, which fills half of the old context.
-    new_times = _step_seconds(inputs, tokens, depth=before / 2)
-    old_times = _step_seconds(inputs, before, depth=before / 2)
+    new_times = _estimate_step_times(inputs, tokens, depth=old_tokens / 2)
+    old_times = _estimate_step_times(inputs, old_tokens, depth=old_tokens / 2)
     if new_times is None or old_times is None:
         return None
     decode_slowdown = new_times.decode_s / old_times.decode_s
@@ -92,7 +98,7 @@ def _price(inputs: PlanInputs, tokens: int, before: int) -> ContextPrice | None:
     return ContextPrice(round(decode_slowdown, 2), round(prefill_slowdown, 2))
 
 
-def _step_seconds(inputs: PlanInputs, context: int, depth: float) -> _StepTimes | None:
+def _estimate_step_times(inputs: PlanInputs, context: int, depth: float) -> _StepTimes | None:
     """Plan for `context`, and return the seconds of a decode step and of a prefill chunk.
 
     Both attend to `depth` tokens. Returns None if the model does not fit.

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import ModelPlan
 from pxd.serving.cluster import Cluster
-from pxd.serving.context import context_limits, explain_context, is_short
+from pxd.serving.context import context_limits, explain_context, is_too_short_for_agents
 from pxd.wire import ModelOptions
 
 log = logging.getLogger("pxd.serving.context")
@@ -26,7 +26,7 @@ class ContextWatcher:
         self._contexts: dict[str, _ModelContext] = {}
 
     @property
-    def longest(self) -> dict[str, int]:
+    def peak_contexts(self) -> dict[str, int]:
         """The longest context that each model has had with its current weights and options."""
         return {name: context.peak_tokens for name, context in self._contexts.items()}
 
@@ -63,5 +63,5 @@ class ContextWatcher:
         details = f", no longer {previous_tokens}" if previous_tokens else ""
         if explanation := explain_context(model, self._cluster.plan, self._cluster.members):
             details += f". {explanation}"
-        level = logging.WARNING if is_short(model, num_tokens) else logging.INFO
+        level = logging.WARNING if is_too_short_for_agents(model, num_tokens) else logging.INFO
         log.log(level, "%s has a context of %d tokens%s", model.name, num_tokens, details)

@@ -48,7 +48,7 @@ class DataPlane:
         self.heads = HeadHost(network, self.stages, nursery, self._metrics)
         self.ingress = ChatIngress(network, cluster, tokenizers, nursery, self._metrics, settings)
         network.on_peer(self._on_peer)
-        network.on_frames_lost(lambda peer: nursery.start_soon(self.stages.frames_lost, peer))
+        network.on_frames_lost(lambda peer: nursery.start_soon(self.stages.on_frames_lost, peer))
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -65,9 +65,9 @@ class DataPlane:
         self._cluster.update(
             running=sum(head.running for head in heads.values()),
             waiting=sum(head.waiting for head in heads.values()),
-            loads=self.heads.loads(),
+            loads=self.heads.count_requests_by_device(),
         )
-        self.stages.publish(heads)
+        self.stages.publish_metrics(heads)
 
     def metrics(self) -> bytes:
         """Return this node's metrics in Prometheus format."""
@@ -101,8 +101,10 @@ class DataPlane:
         }
         for peer, started_at in self._peer_start_times.items():
             if start_times.get(peer) != started_at:
-                self.heads.peer_gone(peer)
-                self.ingress.dispatch.head_lost(peer, f"{self._cluster.name_of(peer)} went offline")
+                self.heads.on_peer_gone(peer)
+                self.ingress.dispatch.on_head_lost(
+                    peer, f"{self._cluster.name_of(peer)} went offline"
+                )
         self._peer_start_times = start_times
         self.heads.on_change(members)
         self.ingress.loader.on_change()
@@ -110,15 +112,15 @@ class DataPlane:
     def _on_peer(self, peer: str, up: bool) -> None:
         if not up:
             reason = f"lost the connection to {self._cluster.name_of(peer)}"
-            self.ingress.dispatch.head_lost(peer, reason)
-            self.heads.connection_lost(peer)
+            self.ingress.dispatch.on_head_lost(peer, reason)
+            self.heads.on_connection_lost(peer)
             # This reopens the sessions just closed, if all their stages are still ready.
             self.heads.on_change(self._cluster.members)
 
     async def on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         match frame:
             case Step():
-                await self.stages.feed(peer, frame, body)
+                await self.stages.receive_step(peer, frame, body)
             case Sampled() | CopyDone() | OffloadedBlocks() | Nack():
                 self.heads.receive_frame(peer, frame)
             case Output():

@@ -24,14 +24,14 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.wire import MAX_REASON
 
-GOSSIP_S = 10.0
+GOSSIP_WAIT_S = 10.0
 """How long a node that is asked waits to hear of the model from the others' records."""
-ASK_TIMEOUT_S = 2 * DESCRIBE_TIMEOUT_S + GOSSIP_S
+ASK_TIMEOUT_S = 2 * DESCRIBE_TIMEOUT_S + GOSSIP_WAIT_S
 """A node may describe the model with two executors."""
 RETRY_S = 30.0
 UNREACHABLE_S = 5.0
 """For how long a node that cannot be reached may just have died, or be about to reconnect."""
-MAX_ASKED = 3
+MAX_NODES_PER_QUERY = 3
 """How many nodes try in turn. Each may have to fetch files for that."""
 
 
@@ -65,11 +65,11 @@ class Describer:
                 self._query_scopes.clear()
 
     @property
-    def awaits_answers(self) -> bool:
+    def is_partly_answered(self) -> bool:
         """Whether some queries are answered, and others not yet."""
         return bool(self.specs and self._query_scopes.keys() - self.specs.keys())
 
-    def keep_asking(self, queries: Collection[SpecQuery]) -> None:
+    def set_queries(self, queries: Collection[SpecQuery]) -> None:
         """Keep asking for answers to `queries`, and cancel and forget all other queries."""
         self.specs = {query: spec for query, spec in self.specs.items() if query in queries}
         for query in self._query_scopes.keys() - {*queries}:
@@ -77,18 +77,20 @@ class Describer:
         settled = {query for query, spec in self.specs.items() if _is_final(spec)}
         for query in {*queries} - self._query_scopes.keys() - settled:
             self._query_scopes[query] = trio.CancelScope()
-            self._nursery.start_soon(self._ask, query, self._query_scopes[query])
+            self._nursery.start_soon(self._retry_query, query, self._query_scopes[query])
 
-    async def _ask(self, query: SpecQuery, scope: trio.CancelScope) -> None:
+    async def _retry_query(self, query: SpecQuery, scope: trio.CancelScope) -> None:
         """Ask until a node has described or refused the model. Try again after `RETRY_S`, or as
         soon as other nodes could answer or have the files."""
         with scope:
-            at_last_try: object = None
+            previous_candidates: object = None
             while True:
-                at_this_try = self._snapshot_candidates(query)
-                spec = await self._ask_any(query, is_first_try=at_this_try != at_last_try)
-                at_last_try = at_this_try
-                # Do not store an answer if `keep_asking` has dropped the query meanwhile.
+                candidates = self._snapshot_candidates(query)
+                spec = await self._query_nodes(
+                    query, is_first_try=candidates != previous_candidates
+                )
+                previous_candidates = candidates
+                # Do not store an answer if `set_queries` has dropped the query meanwhile.
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if spec is not None:
                     self.specs[query] = spec
@@ -96,14 +98,14 @@ class Describer:
                     if _is_final(spec):
                         return
                 with trio.move_on_after(RETRY_S if spec else UNREACHABLE_S):
-                    while self._snapshot_candidates(query) == at_this_try:
+                    while self._snapshot_candidates(query) == candidates:
                         await self._cluster.changed.event.wait()
 
     def _snapshot_candidates(self, query: SpecQuery) -> object:
         """Return a value that changes when other nodes can answer, or have the model's files."""
-        return self._nodes_with(query.software), self._models.holders(query.model)
+        return self._find_nodes_with_software(query.software), self._models.holders(query.model)
 
-    def _nodes_with(self, software: str) -> list[str]:
+    def _find_nodes_with_software(self, software: str) -> list[str]:
         """Return the ids of the alive nodes that have this software, this node first."""
         members = self._cluster.members
         me = self._cluster.me
@@ -112,17 +114,17 @@ class Describer:
             (node for node in nodes if members[node].state == "alive"), key=lambda node: node != me
         )
 
-    async def _ask_any(self, query: SpecQuery, *, is_first_try: bool) -> ModelSpec | None:
-        """Ask up to `MAX_ASKED` nodes in turn, and return the first valid description.
+    async def _query_nodes(self, query: SpecQuery, *, is_first_try: bool) -> ModelSpec | None:
+        """Ask up to `MAX_NODES_PER_QUERY` nodes in turn, and return the first valid description.
 
         If all fail, the result is a `no-answer` spec. It is None if nobody could be reached and
         membership has yet to tell why: that says nothing about the model, so its requests keep
         waiting.
         """
         problems = []
-        for node in self._nodes_with(query.software)[:MAX_ASKED]:
+        for node in self._find_nodes_with_software(query.software)[:MAX_NODES_PER_QUERY]:
             try:
-                spec = await self._ask_node(node, query)
+                spec = await self._query_node(node, query)
             except (NetworkError, ModelError, ExecutorDied, OSError) as error:
                 if not (is_first_try and isinstance(error, PeerUnreachable)):
                     problems.append(str(error))
@@ -135,14 +137,14 @@ class Describer:
             return None
         return ModelSpec(support=(Support(query.software, "no-answer", problems[0][:MAX_REASON]),))
 
-    async def _ask_node(self, node: str, query: SpecQuery) -> ModelSpec:
+    async def _query_node(self, node: str, query: SpecQuery) -> ModelSpec:
         if node == self._cluster.me:
             return await self._describe(query)
         request = _Describe(query, self._is_offered(query.model))
-        # Raised if `_wait_gone` cancels the call.
+        # Raised if `_cancel_when_offline` cancels the call.
         failure: NetworkError = PeerUnreachable("it is gone")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._wait_gone, node, nursery.cancel_scope)
+            nursery.start_soon(self._cancel_when_offline, node, nursery.cancel_scope)
             try:
                 return await self._network.call(node, DESCRIBE, request, timeout=ASK_TIMEOUT_S)
             except NetworkError as error:
@@ -151,7 +153,7 @@ class Describer:
                 nursery.cancel_scope.cancel()
         raise failure
 
-    async def _wait_gone(self, node: str, scope: trio.CancelScope) -> None:
+    async def _cancel_when_offline(self, node: str, scope: trio.CancelScope) -> None:
         """Cancel `scope` once a node is gone, so that a frozen node need not time out first."""
         while (member := self._cluster.members.get(node)) and member.is_live:
             await self._cluster.changed.event.wait()
@@ -169,7 +171,7 @@ class Describer:
             return name in cluster.choice.names or cluster.is_on_demand(name)
 
         # The query may have overtaken the gossip about the model and about who has its files.
-        with trio.move_on_after(GOSSIP_S):
+        with trio.move_on_after(GOSSIP_WAIT_S):
             while not is_wanted() or (request.is_held and not self._is_offered(name)):
                 await cluster.changed.event.wait()
         if not is_wanted():

@@ -18,13 +18,13 @@ from pxd.serving.cluster import Cluster
 log = logging.getLogger("pxd.serving.devices")
 
 CHECK_S = 10.0
-MIN_RISE = 1.5
+MIN_SPEEDUP = 1.5
 """A speed is corrected only if a stage has exceeded it by this factor."""
 MIN_BYTES = 32 << 20
 """Smaller stages may run from the processor's cache."""
 
 
-def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
+def correct_device_speeds(device: Device, report: StageReport, cost: ModelCost) -> Device:
     """Return `device` with the speeds that a stage has reached on it, where those are far higher.
 
     Tensor-parallel stages are ignored: a group's speeds say nothing about one device.
@@ -38,9 +38,9 @@ def corrected(device: Device, report: StageReport, cost: ModelCost) -> Device:
     # unmeasured.
     bandwidth = min(bytes_per_step / report.decode_s / 1e9, 1e6) if report.decode_s else 0.0
     tflops = min(flops / report.prefill_s / 1e12, 1e6) if report.prefill_s else 0.0
-    if bandwidth > MIN_RISE * device.bandwidth:
+    if bandwidth > MIN_SPEEDUP * device.bandwidth:
         device = replace(device, bandwidth=round(bandwidth, 2))
-    if tflops > MIN_RISE * device.tflops:
+    if tflops > MIN_SPEEDUP * device.tflops:
         device = replace(device, tflops=round(tflops, 4))
     return device
 
@@ -64,10 +64,10 @@ async def correct_devices(cluster: Cluster, store: Callable[[tuple[Device, ...]]
         await trio.sleep(CHECK_S)
         devices = list(cluster.record.devices)
         for report in cluster.record.stages:
-            model = cluster.planned(report.model)
+            model = cluster.get_model_plan(report.model)
             if model is not None and model.basis is not None and report.device < len(devices):
                 cost = model.basis.inputs.model
-                devices[report.device] = corrected(devices[report.device], report, cost)
+                devices[report.device] = correct_device_speeds(devices[report.device], report, cost)
         updated = tuple(devices)
         if updated != cluster.record.devices:
             speeds = (

@@ -42,9 +42,9 @@ class Leader:
         self, network: Network, cluster: Cluster, models: ModelSpecs, sync: PlanSync
     ) -> None:
         self._cluster = cluster
-        self._sync = sync
+        self._plan_sync = sync
         self._describer = Describer(network, cluster, models)
-        self._memory = ReconcilerState()
+        self._reconciler_state = ReconcilerState()
         """The state that `reconcile` carries from one call to the next."""
         # The snapshots that the last decision was based on.
         self._planned_topology: object = None
@@ -56,27 +56,27 @@ class Leader:
             while True:
                 changed = self._cluster.changed.event
                 wake_at = math.inf
-                if self._cluster.leads:
+                if self._cluster.leader_term:
                     wake_at = await self._reconcile()
                 else:
-                    self._memory = ReconcilerState()
-                    self._describer.keep_asking(())
+                    self._reconciler_state = ReconcilerState()
+                    self._describer.set_queries(())
                 with trio.move_on_at(wake_at):
                     await changed.wait()
-                await self._settle(wake_at)
+                await self._debounce(wake_at)
 
     async def _reconcile(self) -> float:
         """Decide once and publish any new plan. Return when to decide again if nothing changes."""
         cluster = self._cluster
-        diverged_plans = await self._sync.fetch_diverged()
+        diverged_plans = await self._plan_sync.fetch_diverged()
         now = trio.current_time()
-        if not cluster.leads:
+        if not cluster.leader_term:
             return now
-        self._planned_topology = self._topology()
-        self._planned_demand = self._demand()
+        self._planned_topology = self._snapshot_topology()
+        self._planned_demand = self._snapshot_demand()
         snapshot = Snapshot(
             leader=cluster.me,
-            term=cluster.leads,
+            term=cluster.leader_term,
             members=dict(cluster.members),
             plan=cluster.plan,
             diverged_plans=diverged_plans,
@@ -85,29 +85,29 @@ class Leader:
             uses=cluster.model_uses(),
             specs=dict(self._describer.specs),
         )
-        decision = await trio.to_thread.run_sync(reconcile, snapshot, self._memory, now)
+        decision = await trio.to_thread.run_sync(reconcile, snapshot, self._reconciler_state, now)
         # The decision is stale if the leadership or the plan has changed while the thread ran.
-        if (cluster.leads, cluster.plan) != (snapshot.term, snapshot.plan):
+        if (cluster.leader_term, cluster.plan) != (snapshot.term, snapshot.plan):
             return now
-        self._memory = decision.state
-        self._describer.keep_asking(decision.queries)
+        self._reconciler_state = decision.state
+        self._describer.set_queries(decision.queries)
         if decision.plan is not None:
-            self._log(snapshot.plan, decision.plan)
-            await self._sync.publish(decision.plan)
+            self._log_plan_changes(snapshot.plan, decision.plan)
+            await self._plan_sync.publish(decision.plan)
         return decision.wake_at
 
-    async def _settle(self, wake_at: float) -> None:
+    async def _debounce(self, wake_at: float) -> None:
         """Wait for the end of a burst of changes. Nodes often come and go together, and a plan that
         is replaced before anything is loaded helps nobody. Without such changes, requests do not
         wait."""
         cluster = self._cluster
-        topology = self._topology()
+        topology = self._snapshot_topology()
         quiet_since = trio.current_time()
         deadline = quiet_since + MAX_BURST_S
-        while cluster.leads:
+        while cluster.leader_term:
             now = trio.current_time()
             previous_topology = topology
-            topology = self._topology()
+            topology = self._snapshot_topology()
             if topology != previous_topology:
                 quiet_since = now
             if any(status.state == "interrupted" for status in cluster.statuses().values()):
@@ -117,19 +117,19 @@ class Leader:
                 return
             # Without a change of topology there is no burst to wait out.
             if topology == self._planned_topology and (
-                now >= wake_at or self._demand() != self._planned_demand
+                now >= wake_at or self._snapshot_demand() != self._planned_demand
             ):
-                if self._describer.awaits_answers:
+                if self._describer.is_partly_answered:
                     await trio.sleep(POLL_S)  # Cached descriptions come together: plan them once.
                 return
             with trio.move_on_after(POLL_S):
                 await cluster.changed.event.wait()
 
-    def _topology(self) -> object:
+    def _snapshot_topology(self) -> object:
         """Return the inputs whose change may move layers, except for measurements."""
         return self._cluster.choice, participants_key(self._cluster.members)
 
-    def _demand(self) -> object:
+    def _snapshot_demand(self) -> object:
         """Return the inputs that requests may be waiting for."""
         cluster = self._cluster
         pinned = self._cluster.choice.names
@@ -145,7 +145,7 @@ class Leader:
             epochs = [record.plan for record in cluster.live_records()]
         return uses, states, epochs, cluster.model_settings, [*self._describer.specs]
 
-    def _log(self, before: Plan | None, plan: Plan) -> None:
+    def _log_plan_changes(self, before: Plan | None, plan: Plan) -> None:
         members = self._cluster.members
         for model in plan.models:
             old = before.model(model.name) if before else None

@@ -17,7 +17,7 @@ log = logging.getLogger("pxd.serving.devices")
 RETRY_S = 60.0
 
 
-def mark_lost(cluster: Cluster, index: int, why: str) -> None:
+def mark_gpu_lost(cluster: Cluster, index: int, why: str) -> None:
     """Publish that this node's device with this index is lost."""
     problem = (
         f"the GPU {cluster.record.devices[index].name} is gone or unusable: {why}; "
@@ -27,8 +27,8 @@ def mark_lost(cluster: Cluster, index: int, why: str) -> None:
     _publish(cluster, index, problem)
 
 
-def mark_working(cluster: Cluster, index: int) -> None:
-    """Undo `mark_lost`, if the device was lost."""
+def mark_gpu_working(cluster: Cluster, index: int) -> None:
+    """Undo `mark_gpu_lost`, if the device was lost."""
     if cluster.problem_of(f"{LOST_GPU} {index}"):
         log.info("the GPU %s works again", cluster.record.devices[index].name)
         _publish(cluster, index, "")
@@ -47,11 +47,11 @@ async def retry_lost_gpus(cluster: Cluster) -> None:
     while True:
         await trio.sleep(RETRY_S)
         for index, device in enumerate(cluster.record.devices):
-            if device.lost and await _works(device):
-                mark_working(cluster, index)
+            if device.lost and await _probe_gpu(device):
+                mark_gpu_working(cluster, index)
 
 
-async def _works(gpu: Device) -> bool:
+async def _probe_gpu(gpu: Device) -> bool:
     """Whether the GPU computes for both model formats, as far as it has executors for them."""
     try:
         # Test llama.cpp, and the last of the executors for safetensors.

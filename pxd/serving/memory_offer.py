@@ -24,7 +24,7 @@ MIN_CHANGE = 1 / 32
 """As a share of the machine's memory. Each change leads to a new plan."""
 
 
-def next_offer(offer: int, total: int, usable: int, reserved: int, limit: int) -> int:
+def compute_next_offer(offer: int, total: int, usable: int, reserved: int, limit: int) -> int:
     """Return the bytes to offer next, if other programs leave `usable` bytes of `total`.
 
     The `offer` never shrinks below what is `reserved` for models, and small changes are skipped.
@@ -35,7 +35,7 @@ def next_offer(offer: int, total: int, usable: int, reserved: int, limit: int) -
     return wanted if abs(wanted - offer) >= MIN_CHANGE * total else offer
 
 
-def _resident() -> int:
+def _measure_resident_bytes() -> int:
     """Return the bytes that the daemon and its descendants hold."""
     daemon = psutil.Process()
     resident = 0
@@ -45,11 +45,11 @@ def _resident() -> int:
     return resident
 
 
-async def follow_memory(cluster: Cluster) -> None:
+async def keep_memory_offer_updated(cluster: Cluster) -> None:
     """Publish new offers, until cancelled. All devices of the node must share the host's memory."""
     while cluster.record.devices:
         await trio.sleep(CHECK_S)
-        resident = await trio.to_thread.run_sync(_resident)
+        resident = await trio.to_thread.run_sync(_measure_resident_bytes)
         record = cluster.record
         stages = [stage for stage in record.stages if stage.state != "failed"]
         if any(stage.state != "ready" for stage in stages):
@@ -63,7 +63,7 @@ async def follow_memory(cluster: Cluster) -> None:
         usable = hardware.memory_available() + max(resident, weights)
         old_offer = sum(device.offer for device in devices)
         limit = devices[0].memory_limit
-        offer = next_offer(old_offer, hardware.memory_total(), usable, reserved, limit)
+        offer = compute_next_offer(old_offer, hardware.memory_total(), usable, reserved, limit)
         if offer != old_offer:
             log.info("this machine now offers %.1f GiB to models", offer / (1 << 30))
             per_device = cdiv(offer, len(devices))
@@ -88,5 +88,5 @@ def _count_reserved_bytes(cluster: Cluster) -> int:
 
 
 def _weight_bytes(cluster: Cluster, name: str, start: int, end: int) -> int:
-    model = cluster.planned(name)
+    model = cluster.get_model_plan(name)
     return sum(model.spec.cost.layer_bytes[start:end]) if model else 0

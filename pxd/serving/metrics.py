@@ -16,8 +16,8 @@ from pxd.wire import Finish
 log = logging.getLogger("pxd.requests")
 
 # Histogram buckets in a 1-2-5 series: from 1 ms to 5,000 s, and from 1 to 500,000 tokens.
-SECONDS = [float(f"{digit}e{power}") for power in range(-3, 4) for digit in (1, 2, 5)]
-TOKENS = [float(f"{digit}e{power}") for power in range(6) for digit in (1, 2, 5)]
+LATENCY_BUCKETS = [float(f"{digit}e{power}") for power in range(-3, 4) for digit in (1, 2, 5)]
+TOKEN_BUCKETS = [float(f"{digit}e{power}") for power in range(6) for digit in (1, 2, 5)]
 
 
 class HeadLoad(Protocol):
@@ -42,38 +42,46 @@ class Metrics:
         self.log_requests = log_requests
         self._registry = CollectorRegistry()
 
-        def histogram(name: str, what: str, buckets: Sequence[float] = SECONDS) -> Histogram:
-            return Histogram(name, what, ["model_name"], buckets=buckets, registry=self._registry)
+        def histogram(
+            name: str, description: str, buckets: Sequence[float] = LATENCY_BUCKETS
+        ) -> Histogram:
+            return Histogram(
+                name, description, ["model_name"], buckets=buckets, registry=self._registry
+            )
 
-        def counter(name: str, what: str, *labels: str) -> Counter:
-            return Counter(name, what, ["model_name", *labels], registry=self._registry)
+        def counter(name: str, description: str, *labels: str) -> Counter:
+            return Counter(name, description, ["model_name", *labels], registry=self._registry)
 
-        def gauge(name: str, what: str, *labels: str) -> Gauge:
-            return Gauge(name, what, ["model_name", *labels], registry=self._registry)
+        def gauge(name: str, description: str, *labels: str) -> Gauge:
+            return Gauge(name, description, ["model_name", *labels], registry=self._registry)
 
-        self.first_token = histogram(
+        self.time_to_first_token = histogram(
             "vllm:time_to_first_token_seconds", "From a request's arrival to its first token."
         )
-        self.between_tokens = histogram("vllm:inter_token_latency_seconds", "Inter-token latency.")
-        self.whole = histogram(
+        self.inter_token_latency = histogram(
+            "vllm:inter_token_latency_seconds", "Inter-token latency."
+        )
+        self.e2e_latency = histogram(
             "vllm:e2e_request_latency_seconds", "From a request's arrival to its last token."
         )
-        self.queue = histogram(
+        self.queue_time = histogram(
             "vllm:request_queue_time_seconds", "Time a request spent in the queue."
         )
         self.prompt_lengths = histogram(
-            "vllm:request_prompt_tokens", "Prompt tokens per request.", TOKENS
+            "vllm:request_prompt_tokens", "Prompt tokens per request.", TOKEN_BUCKETS
         )
         self.generation_lengths = histogram(
-            "vllm:request_generation_tokens", "Output tokens per request.", TOKENS
+            "vllm:request_generation_tokens", "Output tokens per request.", TOKEN_BUCKETS
         )
         self.prompt_tokens = counter("vllm:prompt_tokens", "Prompt tokens.")
         self.generation_tokens = counter("vllm:generation_tokens", "Output tokens.")
-        self.looked_up = counter(
+        self.prefix_cache_queries = counter(
             "vllm:prefix_cache_queries", "Prompt tokens looked up in the prefix cache."
         )
-        self.cached = counter("vllm:prefix_cache_hits", "Prompt tokens found in the prefix cache.")
-        self.ended = counter(
+        self.prefix_cache_hits = counter(
+            "vllm:prefix_cache_hits", "Prompt tokens found in the prefix cache."
+        )
+        self.finished_requests = counter(
             "vllm:request_success", "Finished requests, including failed ones.", "finished_reason"
         )
         self.recoveries = counter("pxd_recoveries", "Requests resubmitted after a failure.")
@@ -107,54 +115,60 @@ class Metrics:
         return generate_latest(self._registry)
 
 
-class RequestTimes:
+class RequestTimer:
     """Times one request of a client of this node."""
 
-    def __init__(self, metrics: Metrics, model: str, prompt: int, began: float) -> None:
-        """Start timing a request that arrived at `began` with `prompt` prompt tokens."""
+    def __init__(
+        self, metrics: Metrics, model: str, num_prompt_tokens: int, arrived_at: float
+    ) -> None:
+        """Start timing a request that arrived at `arrived_at` with `num_prompt_tokens` prompt
+        tokens."""
         self._metrics = metrics
         self._model = model
-        self._num_prompt_tokens = prompt
-        self._began = began
-        self._first_token_at = self._last_token_at = self._finished_at = began
+        self._num_prompt_tokens = num_prompt_tokens
+        self._arrived_at = arrived_at
+        self._first_token_at = self._last_token_at = self._finished_at = arrived_at
         self._num_output_tokens = self._num_first_tokens = self._num_cached_tokens = 0
         self._is_prompt_counted = False
         self._finish: Finish | None = None
         """The finish reason; None while the output is incomplete."""
 
-    def add(self, tokens: int, finish: Finish | None, cached: int, now: float) -> None:
-        """Note a piece of the output. `cached` tokens of the prompt needed no computing."""
-        if not tokens and finish is None:
+    def record_output(
+        self, num_tokens: int, finish: Finish | None, num_cached_tokens: int, now: float
+    ) -> None:
+        """Note a piece of the output. `num_cached_tokens` tokens of the prompt needed no
+        computing."""
+        if not num_tokens and finish is None:
             return
         metrics = self._metrics
         model = self._model
         if not self._is_prompt_counted:
             self._is_prompt_counted = True
-            self._num_cached_tokens = cached
+            self._num_cached_tokens = num_cached_tokens
             metrics.prompt_tokens.labels(model).inc(self._num_prompt_tokens)
-            metrics.looked_up.labels(model).inc(self._num_prompt_tokens)
-            metrics.cached.labels(model).inc(cached)
-        if tokens:
+            metrics.prefix_cache_queries.labels(model).inc(self._num_prompt_tokens)
+            metrics.prefix_cache_hits.labels(model).inc(num_cached_tokens)
+        if num_tokens:
             if self._num_output_tokens:
-                metrics.between_tokens.labels(model).observe(now - self._last_token_at)
+                metrics.inter_token_latency.labels(model).observe(now - self._last_token_at)
             else:
-                metrics.first_token.labels(model).observe(now - self._began)
+                metrics.time_to_first_token.labels(model).observe(now - self._arrived_at)
                 self._first_token_at = now
-                self._num_first_tokens = tokens
-            metrics.generation_tokens.labels(model).inc(tokens)
-            self._num_output_tokens += tokens
+                self._num_first_tokens = num_tokens
+            metrics.generation_tokens.labels(model).inc(num_tokens)
+            self._num_output_tokens += num_tokens
             self._last_token_at = now
         self._finish = finish
         self._finished_at = now
 
-    def end(self, name: str, pipeline: str, recoveries: int, *, failed: bool) -> None:
+    def record_end(self, name: str, pipeline: str, recoveries: int, *, failed: bool) -> None:
         """Record the end of the request. An unfinished one has `failed`, or else was aborted."""
         metrics = self._metrics
         model = self._model
         reason = self._finish or ("error" if failed else "abort")
-        metrics.ended.labels(model, reason).inc()
+        metrics.finished_requests.labels(model, reason).inc()
         if self._finish:
-            metrics.whole.labels(model).observe(self._finished_at - self._began)
+            metrics.e2e_latency.labels(model).observe(self._finished_at - self._arrived_at)
             metrics.prompt_lengths.labels(model).observe(self._num_prompt_tokens)
             metrics.generation_lengths.labels(model).observe(self._num_output_tokens)
         if metrics.log_requests:
@@ -176,7 +190,7 @@ class RequestTimes:
     def _format_ttft(self) -> str:
         if not self._num_output_tokens:
             return "unknown"
-        return f"{self._first_token_at - self._began:.3f} s"
+        return f"{self._first_token_at - self._arrived_at:.3f} s"
 
     def _format_decode_speed(self) -> str:
         # The tokens of the first piece arrived before the timed interval, so they do not count.

@@ -47,12 +47,12 @@ class ModelProgress:
         """Drop the estimators of phases that have ended, or that nobody watches."""
         since = trio.current_time() - UNWATCHED_S
         self._estimators = {
-            name: (estimator, asked_at)
-            for name, (estimator, asked_at) in self._estimators.items()
-            if asked_at > since and self._phase(name)
+            name: (estimator, polled_at)
+            for name, (estimator, polled_at) in self._estimators.items()
+            if polled_at > since and self._get_phase(name)
         }
 
-    def of_all(self, added: Iterable[AddedView]) -> dict[str, Progress]:
+    def poll_all(self, added: Iterable[AddedView]) -> dict[str, Progress]:
         """Return all progress by name: of models, including `added` ones, and of files being
         hashed."""
         self._fetching = {model.name: model for model in added if model.state == "fetching"}
@@ -62,13 +62,13 @@ class ModelProgress:
             for record in self._cluster.live_records()
             for download in record.downloads
         )
-        names = {*self._cluster.statuses(), *downloads, *self._fetching, *_hashed_files()}
-        return {name: progress for name in sorted(names) if (progress := self.of(name))}
+        names = {*self._cluster.statuses(), *downloads, *self._fetching, *_get_hashing_progress()}
+        return {name: progress for name in sorted(names) if (progress := self.poll(name))}
 
-    def of(self, name: str) -> Progress | None:
+    def poll(self, name: str) -> Progress | None:
         """Return a model's progress; None if it is not downloading or loading, or is held up."""
         now = trio.current_time()
-        phase = self._phase(name)
+        phase = self._get_phase(name)
         if phase is None:
             return None
         if name in self._estimators:
@@ -80,16 +80,16 @@ class ModelProgress:
         label = f"{phase.verb} {clean(name_without_owner)}"
         return estimator.update(now, label, phase.done, amount=phase.amount, step=phase.step)
 
-    def _phase(self, name: str) -> _Phase | None:
+    def _get_phase(self, name: str) -> _Phase | None:
         """Return what is being done to a model or file; None if nothing.
 
         The first that applies counts: hashing, a starting pipeline, a download from Hugging Face, a
         pull at this node, and planning.
         """
-        if (hashed := _hashed_files().get(name)) is not None:
+        if (hashed := _get_hashing_progress().get(name)) is not None:
             return _Phase(CHECKING, hashed)
         cluster = self._cluster
-        model = cluster.planned(name)
+        model = cluster.get_model_plan(name)
         status = cluster.statuses().get(name)
         loads = []
         if model and status:
@@ -97,11 +97,11 @@ class ModelProgress:
                 pipeline_status = status.pipelines[pipeline.id]
                 is_healthy = _HEALTHY_STAGE_STATES.issuperset(pipeline_status.states)
                 if is_healthy and pipeline_status.is_starting:
-                    loads.append(self._load_phase(name, pipeline))
+                    loads.append(self._get_load_phase(name, pipeline))
         if loads:
             # One pipeline is enough to serve, so show the one that is furthest along.
             return max(loads, key=lambda phase: (phase.verb == "Loading", phase.done))
-        if download := self._hub_download(name):
+        if download := self._get_download_phase(name):
             return download
         if added := self._fetching.get(name):
             verb = CHECKING if added.reason == CHECKING_WEIGHTS else "Downloading"
@@ -110,7 +110,7 @@ class ModelProgress:
             return _Phase("Loading")
         return None
 
-    def _load_phase(self, name: str, pipeline: PipelinePlan) -> _Phase:
+    def _get_load_phase(self, name: str, pipeline: PipelinePlan) -> _Phase:
         """Return the phase of a pipeline's slowest stage, since stages load in parallel."""
         members = self._cluster.members
         ranks = (rank for stage in pipeline.stages for rank in stage.ranks)
@@ -119,11 +119,13 @@ class ModelProgress:
         ]
         fetched = (report.progress for report in reports if report and report.load_step == "fetch")
         if fetching := [share for share in fetched if 0 < share < FETCH_SHARE]:
-            return self._hub_download(name) or _Phase("Downloading", min(fetching) / FETCH_SHARE)
+            return self._get_download_phase(name) or _Phase(
+                "Downloading", min(fetching) / FETCH_SHARE
+            )
         done = min(report.progress if report else 0.0 for report in reports)
         return _Phase("Loading", (done - FETCH_SHARE) / (1 - FETCH_SHARE))
 
-    def _hub_download(self, name: str) -> _Phase | None:
+    def _get_download_phase(self, name: str) -> _Phase | None:
         """Return the model's least advanced download from Hugging Face, on any node."""
         records = self._cluster.live_records()
         downloads = [
@@ -142,6 +144,6 @@ class ModelProgress:
         return _Phase("Downloading", done / slowest.total, amount)
 
 
-def _hashed_files() -> dict[str, float]:
+def _get_hashing_progress() -> dict[str, float]:
     """Return the finished share of each file that is being hashed, by file name."""
     return {path.name: done for path, done in file_digests.progress.copy().items()}

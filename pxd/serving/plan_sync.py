@@ -36,15 +36,18 @@ PULL: Method[None, Plan | None] = Method("plan.pull", type(None), Plan | None)  
 class PlanSync:
     """Holds the plan with the greatest epoch among those that apply to this node.
 
-    `taken` is called with every plan that replaces the held one, including this node's own.
+    `on_plan_adopted` is called with every plan that replaces the held one, including this node's
+    own.
     """
 
-    def __init__(self, network: Network, cluster: Cluster, taken: Callable[[Plan], None]) -> None:
+    def __init__(
+        self, network: Network, cluster: Cluster, on_plan_adopted: Callable[[Plan], None]
+    ) -> None:
         self._network = network
         self._cluster = cluster
-        self._taken = taken
+        self._on_plan_adopted = on_plan_adopted
         self._store = PlanStore()
-        self._behind = trio.Event()
+        self._may_be_behind = trio.Event()
         """Wakes `run` when a member may have a later plan."""
         self._last_unreachable_peer = ""
         """The peer of the last failed pull, if any. Others are preferred to it."""
@@ -65,7 +68,7 @@ class PlanSync:
             return False
         self._cluster.plan = plan
         log.debug("plan %s is in force", plan.epoch)
-        self._taken(plan)
+        self._on_plan_adopted(plan)
         return True
 
     async def _serve_push(self, peer: str, plan: Plan) -> Epoch | None:
@@ -73,10 +76,10 @@ class PlanSync:
         if not may_push(peer, plan, self._cluster.members):
             log.warning("refused plan %s from %s, which is not its author", plan.epoch, peer)
         else:
-            self._consider(peer, plan)
+            self._adopt_if_valid(peer, plan)
         return self._store.epoch
 
-    def _consider(self, peer: str, plan: Plan) -> None:
+    def _adopt_if_valid(self, peer: str, plan: Plan) -> None:
         """Accept a plan sent by another node, if it makes sense."""
         if not self._is_credible(plan.epoch):
             log.info("refused plan %s from %s: its epoch is impossible", plan.epoch, peer)
@@ -108,25 +111,25 @@ class PlanSync:
             log.info("could not push plan %s to %s (it will pull it): %s", plan.epoch, peer, error)
             return
         if peer_epoch is not None and peer_epoch > plan.epoch:
-            self._behind.set()
+            self._may_be_behind.set()
 
     def on_change(self) -> None:
         """Check whether a member's record shows a later plan."""
         if self._peer_with_later_plan() is not None:
-            self._behind.set()
+            self._may_be_behind.set()
 
     def _peer_with_later_plan(self) -> str | None:
         """Return a member that holds a later plan, if there is one."""
-        held = self._store.epoch
+        current_epoch = self._store.epoch
         members = self._cluster.members
         refused = self._refused_epoch
         return find_peer_with_newer_plan(
-            held, members, self._last_unreachable_peer, refused, self._is_credible
+            current_epoch, members, self._last_unreachable_peer, refused, self._is_credible
         )
 
     def _is_credible(self, epoch: Epoch) -> bool:
         cluster = self._cluster
-        return is_epoch_credible(epoch, cluster.me, cluster.leads, cluster.max_stamp)
+        return is_epoch_credible(epoch, cluster.me, cluster.leader_term, cluster.max_stamp)
 
     async def fetch_diverged(self) -> tuple[Plan, ...]:
         """Fetch the plans that the leader has to merge with its own, and wait for the records of
@@ -134,10 +137,10 @@ class PlanSync:
         cluster = self._cluster
         fetched: dict[Epoch, Plan] = {}
         with trio.move_on_after(MERGE_TIMEOUT_S):
-            while cluster.leads:
+            while cluster.leader_term:
                 changed = cluster.changed.event
-                holders = self._diverged_holders()
-                if can_merge(holders, fetched, cluster.me, cluster.leads, cluster.members):
+                holders = self._find_diverged_holders()
+                if can_merge(holders, fetched, cluster.me, cluster.leader_term, cluster.members):
                     break
                 missing = sorted(holders.keys() - fetched.keys())
                 for epoch in missing:
@@ -154,7 +157,7 @@ class PlanSync:
                     await changed.wait()
         return tuple(fetched.values())
 
-    def _diverged_holders(self) -> dict[Epoch, str]:
+    def _find_diverged_holders(self) -> dict[Epoch, str]:
         """Return the member to ask for each diverged plan."""
         holders: dict[Epoch, str] = {}
         for peer, epoch in diverged_members(self._store.plan, self._cluster.members).items():
@@ -165,8 +168,8 @@ class PlanSync:
 
     def _may_exist(self, epoch: Epoch) -> bool:
         """Like `_is_credible`, but a member may also hold an earlier plan of this leader."""
-        held = self._store.epoch
-        return (held is not None and epoch <= held) or self._is_credible(epoch)
+        current_epoch = self._store.epoch
+        return (current_epoch is not None and epoch <= current_epoch) or self._is_credible(epoch)
 
     async def _pull(self, peer: str) -> Plan | None:
         """Return the plan that `peer` holds; None if it has none or does not answer."""
@@ -180,14 +183,14 @@ class PlanSync:
     async def run(self) -> None:
         """Fetch the plan whenever a member's record shows a later one than this node holds."""
         while True:
-            await self._behind.wait()
-            self._behind = trio.Event()
+            await self._may_be_behind.wait()
+            self._may_be_behind = trio.Event()
             source = self._peer_with_later_plan()
             if source is None:
                 continue
             plan = await self._pull(source)
             if plan is None:
                 await trio.sleep(PULL_RETRY_S)
-                self._behind.set()
+                self._may_be_behind.set()
             else:
-                self._consider(source, plan)
+                self._adopt_if_valid(source, plan)

@@ -37,60 +37,60 @@ from pxd.wire import SamplingParams
 
 log = logging.getLogger("pxd.serving.selftest")
 
-AGAIN_S = 10.0
+RETRY_S = 10.0
 TIMEOUT_S = 300.0
 IDLE_S = 5.0
 MAX_DELAY_S = 1800.0
 """A serving pipeline is tested after `IDLE_S` without requests, or after `MAX_DELAY_S`."""
-LIKELIEST = 10
+TOP_K = 10
 """A prediction is right if the expected token is among this many top tokens."""
-MIN_RIGHT = 0.75
+MIN_ACCURACY = 0.75
 """The share of the predictions that must be right."""
 
-LIKE_NOISE = (
+NOISE_WARNING = (
     "its output looks like noise: it cannot complete simple sentences. The weights may be "
     "damaged, or may not match the configuration or the tokenizer"
 )
 
-TOO_SURE = (
+OVERCONFIDENCE_WARNING = (
     "its predictions are implausibly confident. The weights after its last layer may be damaged"
 )
-SURE = 12.0
-"""A model is too confident if, after every prompt, the log probabilities of its `LIKELIEST` tokens
+MAX_LOGPROB_SPAN = 12.0
+"""A model is too confident if, after every prompt, the log probabilities of its `TOP_K` tokens
 span more than this. None of six intact models came above 4.3."""
 
 Tokens = tuple[int, ...]
-Likeliest = tuple[tuple[int, float], ...]
+TopLogprobs = tuple[tuple[int, float], ...]
 """The likeliest tokens with their log probabilities, the likeliest first."""
-Ask = Callable[[Sequence[Tokens]], Awaitable[list[Likeliest]]]
+Predict = Callable[[Sequence[Tokens]], Awaitable[list[TopLogprobs]]]
 
 
-async def find_warning(likeliest: Ask, probes: ProbePrompts) -> str:
-    """Say what looks wrong with a model; empty if nothing does. `likeliest` returns the likeliest
+async def find_warning(predict: Predict, probes: ProbePrompts) -> str:
+    """Say what looks wrong with a model; empty if nothing does. `predict` returns the likeliest
     tokens after each prompt."""
     if not probes.sentences and not probes.answers:
         return ""  # An encoder writes nothing. Its executor has tried it when it loaded.
-    predictions = await likeliest([probe.before for probe in probes.sentences])
+    predictions = await predict([probe.before for probe in probes.sentences])
     if _is_accurate(predictions, [probe.token for probe in probes.sentences]):
         min_logprob_span = min(_logprob_span(top) for top in predictions)
-        return TOO_SURE if min_logprob_span > SURE else ""
+        return OVERCONFIDENCE_WARNING if min_logprob_span > MAX_LOGPROB_SPAN else ""
 
     # A chat-only model may fail on plain sentences, so it gets a second chance with chat answers.
     # Its confidence is not checked, as it may rightly be very sure of these.
-    predictions = await likeliest([probe.before for probe in probes.answers])
+    predictions = await predict([probe.before for probe in probes.answers])
     if _is_accurate(predictions, [probe.token for probe in probes.answers]):
         return ""
-    return LIKE_NOISE
+    return NOISE_WARNING
 
 
-def _is_accurate(predictions: Sequence[Likeliest], expected_tokens: Sequence[int]) -> bool:
+def _is_accurate(predictions: Sequence[TopLogprobs], expected_tokens: Sequence[int]) -> bool:
     num_correct = sum(
         1 for token, top in zip(expected_tokens, predictions, strict=True) if token in dict(top)
     )
-    return num_correct >= MIN_RIGHT * len(expected_tokens)
+    return num_correct >= MIN_ACCURACY * len(expected_tokens)
 
 
-def _logprob_span(top: Likeliest) -> float:
+def _logprob_span(top: TopLogprobs) -> float:
     _, highest = top[0]
     _, lowest = top[-1]
     return highest - lowest
@@ -128,12 +128,12 @@ class SelfTest:
 
     async def _keep_tested(self, pipeline_id: str) -> None:
         """Test a pipeline, and again whenever its first stage is replaced, as when experts move."""
-        await self._test(pipeline_id)
+        await self._test_unless_cached(pipeline_id)
         while await self._wait_until(pipeline_id, self._has_passed):
             if await self._wait_until(pipeline_id, self._is_untested):
-                await self._test(pipeline_id)
+                await self._test_unless_cached(pipeline_id)
 
-    async def _test(self, pipeline_id: str) -> None:
+    async def _test_unless_cached(self, pipeline_id: str) -> None:
         """Publish any stored result, and run the test unless that result had no warning."""
         # Results are published in the first stage's report.
         if not (planned := await self._wait_until(pipeline_id, self._is_reported)):
@@ -145,7 +145,7 @@ class SelfTest:
                 return
             # Test again, because the cause of the warning may have been fixed.
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._let_clients_in, pipeline_id)
+            nursery.start_soon(self._admit_waiting_requests, pipeline_id)
             self._stages.publish_testing(pipeline_id, is_running=True)
             result = await self._run_test(pipeline_id)
             self._stages.publish_testing(pipeline_id, is_running=False)
@@ -195,27 +195,29 @@ class SelfTest:
         """Return whether requests need this untested pipeline because no other one is ready."""
         members = self._cluster.members
         report = head_report(pipeline, members)
-        if not (self._use_of(model).is_busy and report and report.untested and not report.warning):
+        if not (
+            self._get_usage(model).is_busy and report and report.untested and not report.warning
+        ):
             return False
         return not any(pipeline_status(other, members).is_ready for other in model.all_pipelines)
 
-    def _use_of(self, model: ModelPlan) -> ModelUse:
+    def _get_usage(self, model: ModelPlan) -> ModelUse:
         return self._cluster.model_uses().get(model.name, ModelUse())
 
-    async def _let_clients_in(self, pipeline_id: str) -> None:
+    async def _admit_waiting_requests(self, pipeline_id: str) -> None:
         """Mark the pipeline as passed ahead of its test whenever requests wait for it."""
         while await self._wait_until(pipeline_id, self._is_awaited):
             self._stages.publish_test(pipeline_id, passed=True, warning="")
             await self._wait_until(pipeline_id, self._has_passed)
 
-    async def _wait_for_pause(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
+    async def _wait_until_idle(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Let requests go first, if the pipeline takes any."""
         with trio.move_on_after(MAX_DELAY_S):
             while report := head_report(pipeline, self._cluster.members):
                 if report.untested and not self._is_awaited(model, pipeline):
                     return
                 event = self._cluster.changed.event
-                use = self._use_of(model)
+                use = self._get_usage(model)
                 with trio.move_on_at(math.inf if use.is_busy else use.used_at + IDLE_S) as idle:
                     await event.wait()
                 if idle.cancelled_caught:
@@ -223,27 +225,27 @@ class SelfTest:
 
     async def _run_test(self, pipeline_id: str) -> SelfTestResult | None:
         """Run the test until it has a result, and publish that; None if the pipeline ends first."""
-        failures = 0
+        num_failures = 0
         while planned := await self._wait_until(pipeline_id, self._is_loaded):
-            await self._wait_for_pause(*planned)
+            await self._wait_until_idle(*planned)
             # A stage may have gone during the pause.
             if not await self._wait_until(pipeline_id, self._is_loaded):
                 break
             model, pipeline = planned
             try:
                 tokenizer = await self._tokenizers.tokenizer(model.name)
-                ask = partial(self._likeliest, model.name, pipeline)
-                warning = await find_warning(ask, await tokenizer.probes())
+                predict = partial(self._predict_top_tokens, model.name, pipeline)
+                warning = await find_warning(predict, await tokenizer.probes())
             except CodeRefused as error:
                 warning = f"this node could not test it: {error}"
             except (NetworkError, ModelError) as error:
-                failures += 1
+                num_failures += 1
                 # A first failure may only mean that a node was lost for a moment.
-                if failures > 1:
+                if num_failures > 1:
                     log.error("pipeline %s cannot serve %s: %s", pipeline_id, model.name, error)
                     reason = f"failed its self-test: {error}"
                     self._stages.publish_test(pipeline_id, passed=False, warning=reason)
-                    await trio.sleep(AGAIN_S)
+                    await trio.sleep(RETRY_S)
                 continue
             if warning:
                 log.warning("%s is served, but %s", model.name, warning)
@@ -251,13 +253,13 @@ class SelfTest:
             return SelfTestResult(warning)
         return None
 
-    async def _likeliest(
+    async def _predict_top_tokens(
         self, model: str, pipeline: PipelinePlan, prompts: Sequence[Tokens]
-    ) -> list[Likeliest]:
+    ) -> list[TopLogprobs]:
         """Return the likeliest tokens after each prompt. Raises `NetworkError` if there is no
         answer."""
         attempts = [
-            self._dispatch.open(secrets.token_hex(8), model, pipeline, len(prompt) + 1)
+            self._dispatch.open_attempt(secrets.token_hex(8), model, pipeline, len(prompt) + 1)
             for prompt in prompts
         ]
         try:
@@ -270,18 +272,18 @@ class SelfTest:
                     tokens=prompt,
                     generated=0,
                     max_new=1,
-                    sampling=SamplingParams(temperature=0.0, logprobs=LIKELIEST),
+                    sampling=SamplingParams(temperature=0.0, logprobs=TOP_K),
                     eos=(),
                     timeout=TIMEOUT_S,
                 )
                 await self._dispatch.submit(attempt, submission)
-            return [await _answer(attempt) for attempt in attempts]
+            return [await _receive_top_tokens(attempt) for attempt in attempts]
         finally:
             for attempt in attempts:
-                self._dispatch.close(attempt, cancel=True)
+                self._dispatch.close_attempt(attempt, cancel=True)
 
 
-async def _answer(attempt: RequestAttempt) -> Likeliest:
+async def _receive_top_tokens(attempt: RequestAttempt) -> TopLogprobs:
     """Wait for the top tokens of an attempt, skipping heartbeats. Raises `NetworkError`."""
     while True:
         output = await attempt.get()

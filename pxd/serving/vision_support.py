@@ -9,16 +9,16 @@ from pxd.cluster.records import VISION_ENCODER, StageReport
 from pxd.views.causes import explain
 
 
-def why_no_images(model: ModelPlan, members: Members) -> str:
+def explain_no_images(model: ModelPlan, members: Members) -> str:
     """Explain why a model takes no images; empty if it does, or may once it is loaded.
 
     The result is a clause that calls the model "it".
     """
     planned_reason = explain(model.why_no_images, model.name, members)
-    return planned_reason or stages_without_images(model, members)
+    return planned_reason or explain_text_only_stages(model, members)
 
 
-def stages_without_images(model: ModelPlan, members: Members) -> str:
+def explain_text_only_stages(model: ModelPlan, members: Members) -> str:
     """Say which loaded stages keep a model from supporting images; empty while a pipeline may take
     images."""
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
@@ -32,15 +32,15 @@ def stages_without_images(model: ModelPlan, members: Members) -> str:
                 record = members[rank.node].record
                 report = stage_report(record, pipeline.id, rank.device)
                 if report and not report.capabilities.takes_images:
-                    reasons.add(_reason(record.name, report))
+                    reasons.add(_explain_text_only_stage(record.name, report))
     return "; ".join(sorted(reasons))
 
 
-def cannot_see(model: str, why: str) -> str:
+def format_no_images_error(model: str, why: str) -> str:
     return f"{model} cannot see images: {why}"
 
 
-def _reason(node: str, report: StageReport) -> str:
+def _explain_text_only_stage(node: str, report: StageReport) -> str:
     if failure := {path.name: path.reason for path in report.fast_paths}.get(VISION_ENCODER):
         return f"{node} cannot load its vision encoder ({failure})"
     return (

@@ -219,7 +219,7 @@ class FakeLoader:
     def stop(self, name: str) -> None:
         self.calls.append({"stop": name})
 
-    def keep(self, name: str) -> None:
+    def renew_keep_alive(self, name: str) -> None:
         self.calls.append({"keep": name})
 
     async def unload(self, asked: str | None) -> None:

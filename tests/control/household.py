@@ -153,10 +153,10 @@ class Household(Leader):
         """Send a prompt of so many `tokens`. Returns how long it has waited."""
         loader, notice = self.loaders[at], WaitNotice()
         async with loader.use(name, notice, **how) as lease:
-            hold, began = loader.hold(lease.model), trio.current_time()
+            hold, began = loader.create_hold(lease.model), trio.current_time()
             try:
-                await loader.wait(hold, tokens, notice.set, math.inf)
-                waited = lease.waited + trio.current_time() - began
+                await loader.wait_until_ready(hold, tokens, notice.set, math.inf)
+                waited = lease.waited_s + trio.current_time() - began
                 assert planned_context(self.model(lease.model)) >= tokens
                 self.answering[lease.model] += 1
                 try:

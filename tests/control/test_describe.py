@@ -14,7 +14,7 @@ from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as LeaderLoop
-from pxd.serving.status.planner_inputs import planning
+from pxd.serving.status.planner_inputs import export_planner_inputs
 from pxd.serving.status.view import model_views
 from tests.control.leader import Leader, Models, description, nodes
 from tests.scheduler.configs import with_capabilities
@@ -79,7 +79,7 @@ async def test_a_model_that_the_leader_refuses_runs_on_the_others(clock: MockClo
         assert leader.used == {"b", "c"}
         assert leader.lacks == ["a cannot run it: no such layers"]
         assert (len(leader.plans), own.calls, able.calls) == (1, 1, 1)
-        shown = planning(leader.plan, leader.cluster.members)
+        shown = export_planner_inputs(leader.plan, leader.cluster.members)
         assert shown is not None
         assert {offer.node for offer in shown.inputs.offers} == {"b", "c"}
 

@@ -25,7 +25,7 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.auto.redundancy import is_redundant
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ReplanInputs
-from pxd.serving.status.planner_inputs import planning
+from pxd.serving.status.planner_inputs import export_planner_inputs
 from pxd.serving.status.view import model_views, node_views, with_speeds
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
@@ -185,7 +185,7 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
     found = [finding.text for finding in several_devices(members["a"].record)]
     assert found[1] == f"cuda:1 RTX: offers 4.0 GiB; sums {held['cuda:1']}"
 
-    live = planning(leader.plan, members)
+    live = export_planner_inputs(leader.plan, members)
     assert live is not None
     report = make_report(PlanQuery("sums", live.inputs, live.names, labels=live.labels), "auto", [])
     assert "a cuda:1 " in drawn(PlanView(report))

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.records import Device, ModelDemand
-from pxd.serving.status.view import _without_fixed_layers, model_views, with_speeds
+from pxd.serving.status.view import _explain_exclusion_by_fixed_layers, model_views, with_speeds
 from pxd.views.causes import explain
 from pxd.views.status_types import ModelView
 from tests.control.leader import GIB, Leader, Models, description
@@ -18,7 +18,7 @@ async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
     leader.record("b", fixed_layers=(0, 4))
     await leader.run_for(5)
     assert [line.placement for line in leader.model().pipelines] == [(("b", 0, 4), ("a", 4, 6))]
-    [why] = _without_fixed_layers(leader.plan, "c")
+    [why] = _explain_exclusion_by_fixed_layers(leader.plan, "c")
     assert why.startswith("it holds none of sums: only machines whose `--layers`")
 
     leader.record("b", drained=True, drain_forced=True)

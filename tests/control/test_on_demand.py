@@ -43,7 +43,7 @@ async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockC
             house.nursery.start_soon(house.request, name)
             while house.views["b"].status(name).state != "loading":
                 await house.changed.event.wait()
-            assert progress.of(name).percent is None
+            assert progress.poll(name).percent is None
             await trio.sleep(QUIET_S)
             for step, done, shown in [
                 ("fetch", 0.375, f"Downloading {name}: 75%"),
@@ -55,9 +55,9 @@ async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockC
                     [report] = house.cluster.members[stage.node].record.stages
                     changes = {"load_step": step, "progress": done + index / 32}
                     house.record(stage.node, stages=(msgspec.structs.replace(report, **changes),))
-                assert str(progress.of(name)) == shown
+                assert str(progress.poll(name)) == shown
             await trio.sleep(LOAD_S)
-            assert progress.of_all([]) == {}
+            assert progress.poll_all([]) == {}
 
 
 async def test_a_load_has_its_bar_from_the_first_notice(clock: MockClock) -> None:

@@ -3,7 +3,7 @@
 from trio.testing import MockClock
 
 from pxd.cluster.plan_acceptance import find_plan_error
-from pxd.serving.pipeline.stage_context import weights_of
+from pxd.serving.pipeline.stage_context import make_weights_key
 from pxd.wire import ModelVariant
 from tests.control.leader import Leader, Models, description
 
@@ -17,7 +17,7 @@ async def asked(leader: Leader, **options: int) -> tuple[str, object]:
     model = leader.model()
     [pipeline] = model.all_pipelines
     assert not model.spares
-    return pipeline.id, weights_of(model, pipeline.stages[0])
+    return pipeline.id, make_weights_key(model, pipeline.stages[0])
 
 
 async def test_only_options_that_change_the_results_load_a_model_again(clock: MockClock) -> None:

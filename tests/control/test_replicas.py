@@ -7,7 +7,7 @@ from trio.testing import MockClock
 from pxd.cluster.plans import Standby
 from pxd.cluster.records import Device, ModelOnDisk
 from pxd.control.moves import CROWDED_S, IDLE_S
-from pxd.serving.status.resilience import essential_nodes
+from pxd.serving.status.resilience import find_essential_nodes
 from pxd.views.status_types import EssentialNode
 from tests.control.leader import Leader, Models, description, nodes
 
@@ -71,7 +71,7 @@ async def test_status_says_which_machines_a_model_could_not_lose(clock: MockCloc
     await settled(leader)
 
     def essential() -> list[EssentialNode]:
-        return essential_nodes(leader.model(), leader.plan.models, leader.cluster.members)
+        return find_essential_nodes(leader.model(), leader.plan.models, leader.cluster.members)
 
     assert essential() == [EssentialNode("a", "memory")]
     leader.add("c", 16)

@@ -8,7 +8,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.chunk_size import MAX_STEP_S, ChunkSizer
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.serving.pipeline.step_limits import step_limits
+from pxd.serving.pipeline.step_limits import compute_step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import SampledToken
 from tests.scheduler.configs import scheduler_config
@@ -43,11 +43,15 @@ class Simulation:
         served: list[int] = []
         while number not in served:
             while step := self.scheduler.schedule(
-                step_limits(
-                    self.timings, self.scheduler, speculate="off", shared=shared, stores="all"
+                compute_step_limits(
+                    self.timings,
+                    self.scheduler,
+                    speculate="off",
+                    is_multi_tenant=shared,
+                    stores="all",
                 )
             ):
-                self.timings.sent(step.number, step.rows, self.now)
+                self.timings.on_step_sent(step.number, step.rows, self.now)
                 seconds, done = bool(step.rows) * self.a + self.b * len(step.tokens), self.now
                 seconds *= 3 if step.number == self.slow_step else 1
                 self.longest = max(self.longest, seconds)
@@ -58,7 +62,7 @@ class Simulation:
             rows = (row for row in step.rows if row.num_samples)
             sampled = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
             results = self.scheduler.step_done(step.number, sampled)
-            self.timings.returned(
+            self.timings.on_step_returned(
                 step.number, results, self.now, running=self.scheduler.num_running
             )
             served += (result.request for result in results)

@@ -118,7 +118,7 @@ def test_a_request_without_a_next_token_ends_alone() -> None:
         scheduler.add(EngineRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
     step = scheduler.schedule()
     assert step is not None
-    failure = Failure.of("constraint", "why")
+    failure = Failure.from_detail("constraint", "why")
     sampled = [SampledToken(0, 1, 0, failure=failure), SampledToken(1, 1, 7)]
     failed, other = scheduler.step_done(step.number, sampled)
     assert failed == Generated(0, (), None, failure=failure)

@@ -17,11 +17,11 @@ def plan(*placements: str) -> Plan:
 
 def test_partners_are_the_nodes_of_the_same_pipelines() -> None:
     cluster = view("a")
-    assert cluster.partners == frozenset()
+    assert cluster.pipeline_peers == frozenset()
     cluster.plan = plan("abc", "de", "fa")
-    assert cluster.partners == {"b", "c", "f"}
+    assert cluster.pipeline_peers == {"b", "c", "f"}
     cluster.plan = plan("bcd")
-    assert cluster.partners == frozenset()
+    assert cluster.pipeline_peers == frozenset()
 
 
 def test_problems_of_several_sources_stand_side_by_side() -> None:

@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.records import Device, StageReport
 from pxd.planning.model import Experts
-from pxd.serving.device_speeds import correct_devices, corrected
+from pxd.serving.device_speeds import correct_device_speeds, correct_devices
 from tests.control.leader import Leader, Models, description, nodes
 from tests.planning.clusters import model_of
 
@@ -23,13 +23,13 @@ STEPS = StageReport(
 def test_speeds_only_rise_and_only_by_much(
     before: tuple[float, float], after: tuple[float, float]
 ) -> None:
-    device = corrected(Device(tflops=before[0], bandwidth=before[1]), STEPS, COST)
+    device = correct_device_speeds(Device(tflops=before[0], bandwidth=before[1]), STEPS, COST)
     assert (device.tflops, device.bandwidth) == after
 
 
 def test_only_the_experts_of_a_token_are_read() -> None:
     cost = replace(COST, experts=(Experts(10, 1, 10**8),) * 4)
-    assert corrected(Device(), STEPS, cost).bandwidth == 1.6
+    assert correct_device_speeds(Device(), STEPS, cost).bandwidth == 1.6
 
 
 async def test_a_correction_is_stored_once(clock: MockClock) -> None:

@@ -27,7 +27,7 @@ from pxd.planning.result import ReplanInputs
 from pxd.serving import lost_gpus
 from pxd.serving.model_manager.specs import merged_cost
 from pxd.serving.pipeline.supervisor import RETRY_FAILED_S
-from pxd.serving.status.view import _problems
+from pxd.serving.status.view import _list_problems
 from pxd.wire import ModelOptions
 from tests.control.leader import GIB, Leader, Models, description
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
@@ -84,7 +84,7 @@ async def test_plans_count_on_the_sizes_of_the_executor_that_will_run(clock: Moc
         leader.record(name, stages=(), downgrades=(Downgrade("sums", "SGLang: it failed"),))
     await leader.run_for(5)
     assert [len(line.stages) for line in leader.model().pipelines] == [2]
-    [problem] = _problems(leader.cluster.members["a"].record)
+    [problem] = _list_problems(leader.cluster.members["a"].record)
     assert "SGLang: it failed" in problem
 
 
@@ -198,7 +198,7 @@ async def test_a_lost_gpu_is_offered_again_once_it_computes(
     monkeypatch.setattr(lost_gpus, "measure_device", AsyncMock(side_effect=[GpuUnusable(), GPU]))
     async with ServingCluster("a").running() as cluster:
         view = node_with(cluster).view
-        lost_gpus.mark_lost(view, 0, "error 999")
+        lost_gpus.mark_gpu_lost(view, 0, "error 999")
         for is_lost in (True, False):
             with trio.move_on_after(1.5 * lost_gpus.RETRY_S):
                 await lost_gpus.retry_lost_gpus(view)

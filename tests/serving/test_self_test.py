@@ -14,11 +14,11 @@ from pxd.cluster.pipeline_status import pipeline_status
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.self_test import (
     IDLE_S,
-    LIKE_NOISE,
     MAX_DELAY_S,
-    TOO_SURE,
-    Likeliest,
+    NOISE_WARNING,
+    OVERCONFIDENCE_WARNING,
     SelfTest,
+    TopLogprobs,
     find_warning,
 )
 from pxd.serving.status.view import model_views
@@ -137,11 +137,11 @@ async def test_a_first_stage_that_is_replaced_within_its_pipeline_serves_again(
 async def test_noise_is_served_and_named(clock: MockClock) -> None:
     async with with_selftest(Babbler) as cluster:
         cluster.publish("a")
-        await cluster.until(lambda: told(cluster) == ("serving", LIKE_NOISE))
+        await cluster.until(lambda: told(cluster) == ("serving", NOISE_WARNING))
         assert await ask(cluster.nodes["a"], "hello", 4) == (expected("hello", 4, 1), "length")
         cluster.nodes["a"].executors[-1].die("killed by signal 9")
         await cluster.until(lambda: told(cluster)[0] != "serving")
-        await cluster.until(lambda: told(cluster) == ("serving", LIKE_NOISE))
+        await cluster.until(lambda: told(cluster) == ("serving", NOISE_WARNING))
 
 
 async def test_what_cannot_answer_is_not_served(clock: MockClock) -> None:
@@ -163,27 +163,27 @@ async def test_a_model_that_lost_all_it_had_does_not_wait(clock: MockClock) -> N
         node.take(replace(plan, models=(replace(plan.models[0], resumes=True),)))
         await cluster.until(lambda: told(cluster) == ("serving", ""))
         node.gate.set()
-        await cluster.until(lambda: told(cluster) == ("serving", LIKE_NOISE))
+        await cluster.until(lambda: told(cluster) == ("serving", NOISE_WARNING))
 
 
 async def test_one_kind_of_text_is_enough() -> None:
     """The bundled model knows chats and no sentences; a base model the other way round."""
 
-    async def likeliest(prompts: Sequence[tuple[int, ...]]) -> list[Likeliest]:
+    async def likeliest(prompts: Sequence[tuple[int, ...]]) -> list[TopLogprobs]:
         return [((before[-1] + 1 if before[0] >= 20 else 90, 0.0),) for before in prompts]
 
     assert await find_warning(likeliest, PROBES) == ""
     assert (
         await find_warning(likeliest, ProbePrompts(PROBES.sentences, PROBES.sentences))
-        == LIKE_NOISE
+        == NOISE_WARNING
     )
 
 
-@pytest.mark.parametrize(("times", "warning"), [(1, ""), (8, TOO_SURE)])
+@pytest.mark.parametrize(("times", "warning"), [(1, ""), (8, OVERCONFIDENCE_WARNING)])
 async def test_scores_that_are_scaled_are_noticed(times: int, warning: str) -> None:
     """As by a norm behind the last layer. The order of the tokens stays."""
 
-    async def likeliest(prompts: Sequence[tuple[int, ...]]) -> list[Likeliest]:
+    async def likeliest(prompts: Sequence[tuple[int, ...]]) -> list[TopLogprobs]:
         return [((before[-1] + 1, -0.5 * times), (90, -4.0 * times)) for before in prompts]
 
     assert await find_warning(likeliest, PROBES) == warning

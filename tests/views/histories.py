@@ -69,11 +69,11 @@ class History:
         self.leader = leader = Leader(Models(description, **kinds), a=1)
         # The other machines have no network here, so the leader describes models for them.
         describer = leader.planner._describer
-        describer._ask_node = lambda _, query: describer._describe(query)
+        describer._query_node = lambda _, query: describer._describe(query)
         self._members: dict[str, Any] = leader.cluster.members
         self._cluster = leader.view
         self._cluster._clock = trio.current_time
-        leader.sync._taken = self._follow
+        leader.sync._on_plan_adopted = self._follow
         access = SimpleNamespace(ring=SimpleNamespace(cluster=b""), bans=SimpleNamespace(banned=()))
         self._former = FormerMembers(self._cluster, access, Path("/nowhere"))  # type: ignore[arg-type]
         self._lost = LostAnswerLog(self._cluster)
@@ -213,7 +213,7 @@ class History:
 
     def can_answer(self, model: str) -> bool:
         """Whether running machines have loaded all stages of one of the model's pipelines."""
-        planned, ready = self._cluster.planned(model), set(self.stages(model, "ready"))
+        planned, ready = self._cluster.get_model_plan(model), set(self.stages(model, "ready"))
         return planned is not None and any(
             {*line.placement} <= ready for line in planned.all_pipelines
         )

@@ -19,7 +19,7 @@ from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_names import split_adapter
 from pxd.cluster.records import ModelDetails
 from pxd.models.catalog import asked_for
-from pxd.serving.requests.find_model import not_served
+from pxd.serving.requests.find_model import make_unknown_model_error
 from pxd.settings import DEMO_MODEL
 from pxd.views.status_types import ModelView, NodeView, StoredModel
 from pxd.wire import Name
@@ -114,7 +114,7 @@ class ModelRoutes:
         sources = {model.name: model.source for model in models.values()}
         match = asked_for(self._daemon.model_settings.resolve(name), sources)
         if match is None:
-            raise not_served(name, models)
+            raise make_unknown_model_error(name, models)
         return models[match]
 
     async def list(self, request: Request) -> Response:

@@ -39,7 +39,7 @@ async def while_connected(
 
             async def cancel_on_shutdown() -> None:
                 nonlocal failure
-                shutdown_error = await clients.wait_over()
+                shutdown_error = await clients.wait_for_abort()
                 async with writing:
                     failure = shutdown_error
                     nursery.cancel_scope.cancel()

@@ -18,10 +18,10 @@ from pxd.api.parsing.fields import EncodedFile
 from pxd.chat.conversation import MessageImage
 from pxd.serving.requests.inputs.omitted_images import (
     Chat,
-    images_of,
-    new_images,
-    omit,
-    omit_oldest,
+    list_images,
+    list_new_images,
+    omit_images,
+    omit_oldest_images,
 )
 
 FetchImage = Callable[[str], Awaitable[bytes]]
@@ -73,22 +73,22 @@ def refused_attachment(refusal: str, field: str) -> Attachment:
 
 
 def omit_refused(chat: Chat) -> Chat:
-    """Omit the refused attachments from a chat, as `omit` describes."""
-    attachments = (part for part in images_of(chat) if isinstance(part, Attachment))
-    return omit(chat, {part.field: part.refusal for part in attachments if part.refusal})
+    """Omit the refused attachments from a chat, as `omit_images` describes."""
+    attachments = (part for part in list_images(chat) if isinstance(part, Attachment))
+    return omit_images(chat, {part.field: part.refusal for part in attachments if part.refusal})
 
 
 async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
     """Replace each attachment by its decoded or downloaded image, and free its source.
 
-    Attachments that fail to load are passed to `omit`, which may raise `InvalidRequest`.
+    Attachments that fail to load are passed to `omit_images`, which may raise `InvalidRequest`.
     """
-    chat = omit_oldest(chat)
+    chat = omit_oldest_images(chat)
     files: dict[str, bytes] = {}
     reasons: dict[str, str] = {}
-    new_fields = {image.field for image in new_images(chat)}
+    new_fields = {image.field for image in list_new_images(chat)}
     # The latest first, since downloads are limited.
-    for image in reversed(images_of(chat)):
+    for image in reversed(list_images(chat)):
         assert isinstance(image, Attachment)
         assert image.source is not None
         await trio.lowlevel.checkpoint()
@@ -97,10 +97,10 @@ async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
         except UnusableAttachment as error:
             reasons[image.field] = str(error)
             if image.field in new_fields:
-                # `omit` will refuse the request, so the other images are not needed.
+                # `omit_images` will refuse the request, so the other images are not needed.
                 break
     messages = []
-    for message in omit(chat, reasons):
+    for message in omit_images(chat, reasons):
         images = tuple(
             MessageImage(files[part.field], part.offset, part.field) for part in message.images
         )

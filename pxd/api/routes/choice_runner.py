@@ -23,7 +23,7 @@ from pxd.serving.requests.generation import (
     GenerationFailed,
     RequestError,
 )
-from pxd.serving.requests.inputs.embedding import task_asked
+from pxd.serving.requests.inputs.embedding import get_requested_task
 from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import RequestStream
@@ -75,7 +75,10 @@ class ChoiceRunner:
         """
         parsed = self._parsed
         loader = self._daemon.loader
-        tasks = (task_asked(prompt, parsed.generation) or "completion" for prompt in parsed.prompts)
+        tasks = (
+            get_requested_task(prompt, parsed.generation) or "completion"
+            for prompt in parsed.prompts
+        )
         # All prompts need the same capability. It is empty if the request only loads the model.
         capability = next(tasks, "")
         may_load = self._caller.may_load
@@ -185,7 +188,7 @@ class ChoiceRunner:
         choice.model = stream.model
         choice.prompt_tokens = stream.prompt_tokens
         choice.may_reason = stream.may_reason
-        choice.load_s = self._lease.waited
+        choice.load_s = self._lease.waited_s
         if self.formatter.echoes:
             choice.prompt = stream.prompt
             self._caller.charge_memory(len(choice.prompt))

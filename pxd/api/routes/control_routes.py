@@ -220,7 +220,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         """Remove a model's pin, but leave it loaded as if a request had asked for it."""
         name = await daemon.loader.find(resolve(body.model))
         if daemon.operations.served_models.is_pinned(name):
-            daemon.loader.keep(name)
+            daemon.loader.renew_keep_alive(name)
         return await remove_pin(name)
 
     async def stop_model(body: ModelBody) -> object:

@@ -25,7 +25,12 @@ from pxd.serving.requests.generation import (
     LoadForbidden,
     as_chat,
 )
-from pxd.serving.requests.inputs.omitted_images import Chat, images_of, new_images, omit_all
+from pxd.serving.requests.inputs.omitted_images import (
+    Chat,
+    list_images,
+    list_new_images,
+    omit_all_images,
+)
 from pxd.serving.requests.notice import WaitNotice
 
 CHOICE_BYTES = 512
@@ -76,7 +81,7 @@ class InferenceEndpoint:
         await caller.charge_cpu(parsed.referenced_bytes * BYTE_S)
         model = resolve_permitted_model(request, self._daemon, parsed.model)
         chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
-        if images_of(chat):
+        if list_images(chat):
             chat = await self._with_images(request, model, chat)
             parsed = msgspec.structs.replace(parsed, prompts=(chat,))
         if not isinstance(formatter, ResponseFormatter):
@@ -136,10 +141,10 @@ class InferenceEndpoint:
         caller = caller_of(request)
         chat = omit_refused(chat)
         if refusal := daemon.ingress.image_refusal(model, may_load=caller.may_load):
-            if new_images(chat):
+            if list_new_images(chat):
                 status = daemon.status()
                 refusal += f". {vision_advice(status, usable_models(request, status))}"
-            return omit_all(chat, refusal)
+            return omit_all_images(chat, refusal)
         fetcher = ImageFetcher(caller.charge_memory, allowed=daemon.settings.fetch_images)
         return await load_images(chat, fetcher.fetch)
 

@@ -183,7 +183,7 @@ class ReadyExecutors:
         files_digest = await trio.to_thread.run_sync(digest_files, path, abandon_on_cancel=True)
         by_executor: dict[str, ModelDescription | ExecutorError] = {}
         for kind in kinds:
-            if why := self._cached_refusals.get((kind, variant.identify(files_digest))):
+            if why := self._cached_refusals.get((kind, variant.make_id(files_digest))):
                 by_executor[kind] = ModelRefused(why)
                 continue
             try:
@@ -193,7 +193,7 @@ class ReadyExecutors:
             except ExecutorError as error:
                 by_executor[kind] = error
                 if isinstance(error, ModelRefused) and kind != kinds[-1]:
-                    self._cached_refusals[kind, variant.identify(files_digest)] = str(error)
+                    self._cached_refusals[kind, variant.make_id(files_digest)] = str(error)
             except ExecutorDied as error:
                 if kind == kinds[-1]:
                     raise
@@ -205,7 +205,7 @@ class ReadyExecutors:
         self, kind: str, device: int, path: Path, files_digest: str, variant: ModelVariant
     ) -> ModelDescription:
         """Describe a model with one kind of executor, or return the description cached on disk."""
-        digest = sha256(f"{kind} {variant.identify(files_digest)}".encode()).hexdigest()
+        digest = sha256(f"{kind} {variant.make_id(files_digest)}".encode()).hexdigest()
         cache_file = self._descriptions_directory / f"{digest[:32]}.json"
         key = f"{path}, {describe_versions(kind)}"
         if description := hardware.load_cached(cache_file, key, ModelDescription):

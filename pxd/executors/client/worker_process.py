@@ -93,9 +93,9 @@ from pxd.wire import (
     Sampled,
     Step,
     WireError,
+    drop_sent_bytes,
     encode,
     read_frame,
-    rest_of,
 )
 
 log = logging.getLogger("pxd.executors")
@@ -350,7 +350,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         if not self._num_unsent_frames:
             # If the worker has ended, the reader notices it.
             with suppress(OSError):
-                parts = rest_of(parts, self._child.socket.sendmsg(parts))
+                parts = drop_sent_bytes(parts, self._child.socket.sendmsg(parts))
         if parts:
             # Unbounded: each body in it is already held by a caller who waits for the reply.
             self._num_unsent_frames += 1

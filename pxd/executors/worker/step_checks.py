@@ -17,7 +17,16 @@ from pxd.executors.protocol import StepRejected
 from pxd.executors.runner import CacheSpec, RunnerConfig
 from pxd.executors.worker.request_state import RequestState
 from pxd.executors.worker.step_errors import NotFinite
-from pxd.wire import MAX_SAMPLES, Buffer, Limits, Row, Step, Tensor, bidirectional_around, in_order
+from pxd.wire import (
+    MAX_SAMPLES,
+    Buffer,
+    Limits,
+    Row,
+    Step,
+    Tensor,
+    are_spans_ordered,
+    find_split_bidirectional_span,
+)
 
 FRAME_BYTES = Limits().body
 _INFINITY_BITS = {"bf16": (2, 0x7F80), "f16": (2, 0x7C00), "f32": (4, 0x7F80_0000)}
@@ -132,14 +141,14 @@ def check_images(
     for request, spans in opened.items():
         if spans and not config.takes_images:
             raise rejection(request, "has images, which this stage cannot take")
-        if not in_order(spans):
+        if not are_spans_ordered(spans):
             raise rejection(request, "has images that overlap or are out of order")
     for row in step.rows:
         spans = opened[row.request] if row.request in opened else requests[row.request].images
         end = row.position + row.count
         if not spans or row.position >= spans[-1].end:
             continue
-        if bidirectional_around(spans, end):
+        if find_split_bidirectional_span(spans, end):
             raise rejection(row.request, "has a row that ends inside a bidirectional image")
         if not config.first:
             continue

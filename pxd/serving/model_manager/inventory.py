@@ -125,7 +125,7 @@ class Inventory:
         wanted = {current}
         if update := cluster.state.updates.get(name):
             wanted.add(Revision(*update).files_digest)
-        if (planned := cluster.planned(name)) and planned.all_pipelines:
+        if (planned := cluster.get_model_plan(name)) and planned.all_pipelines:
             wanted.add(planned.spec.files_digest)
         return wanted
 

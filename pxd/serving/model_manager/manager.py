@@ -177,7 +177,7 @@ class ModelManager:
         await self._inventory.refresh(name)
         await self._adopt(name, revision)
         with trio.move_on_after(REPLACED_WITHIN_S):
-            while (served := self._cluster.planned(name)) and served.all_pipelines:
+            while (served := self._cluster.get_model_plan(name)) and served.all_pipelines:
                 if revision.matches(served.spec.revision):
                     return
                 await self._cluster.changed.event.wait()

@@ -187,7 +187,7 @@ def _digest(source: str) -> str:
 
 
 def _files_digests(cluster: Cluster, name: str) -> set[str]:
-    planned = cluster.planned(name)
+    planned = cluster.get_model_plan(name)
     records = cluster.live_records()
     held = {
         model.fingerprint for record in records for model in record.models if model.name == name

@@ -130,7 +130,7 @@ class ModelSource:
 
     def revision(self, name: str) -> Revision:
         """Return the files that a name means: those of the plan in force, or else the cluster's."""
-        model = self._cluster.planned(name)
+        model = self._cluster.get_model_plan(name)
         if model and model.spec.fingerprint:
             return model.spec.revision
         return self._cluster.model_settings.revision_of(name)
@@ -558,7 +558,7 @@ class ModelSource:
     def _needs_vision(self, name: str, end: int | None) -> bool:
         """Return whether the first stage's files include the vision encoder. They do if the plan
         uses the encoder, or if the whole model is wanted."""
-        model = self._cluster.planned(name)
+        model = self._cluster.get_model_plan(name)
         return end is None or bool(model and model.spec.is_known and not model.why_no_images)
 
     async def fetch_verified(

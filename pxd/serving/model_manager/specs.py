@@ -114,7 +114,7 @@ class ModelSpecs:
 
     def tool_support(self, name: str) -> ToolSupport:
         """Return what the plan, or else this node's last description, says of a model's tools."""
-        if (planned := self._cluster.planned(name)) and planned.spec.is_known:
+        if (planned := self._cluster.get_model_plan(name)) and planned.spec.is_known:
             return planned.spec.tools
         known = self._described.get(name)
         if known and self._source.revision(name).matches(known.revision):

@@ -56,7 +56,10 @@ class Tokenizers:
                 change = cluster.changed.event
                 had_any = bool(self._tokenizers)
                 for name, revision in list(self._tokenizers):
-                    if self._source.revision(name) != revision or cluster.planned(name) is None:
+                    if (
+                        self._source.revision(name) != revision
+                        or cluster.get_model_plan(name) is None
+                    ):
                         self._tokenizers.pop((name, revision)).stop()
                 awaited_before = awaited
                 awaited = {
@@ -73,7 +76,7 @@ class Tokenizers:
                     await self._spare.reap()
 
     def _is_loading(self, demand: ModelDemand) -> bool:
-        model = self._cluster.planned(demand.name)
+        model = self._cluster.get_model_plan(demand.name)
         return demand.waiting and model is not None and bool(model.pipelines)
 
     async def _load_early(self, name: str) -> None:

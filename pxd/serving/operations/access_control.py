@@ -33,7 +33,7 @@ from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.access_files import write_api_keys, write_bans, write_model_settings
-from pxd.serving.operations.find_node import resolve
+from pxd.serving.operations.find_node import resolve_node
 from pxd.settings import DataFiles
 from pxd.views.operation_types import (
     Confirmations,
@@ -53,8 +53,8 @@ STORE_AGAIN_S = 2.0
 MAX_GRACE_S = 30 * 86400.0
 # How often one member may make this node store new keys or bans by pushing them.
 CHANGES_PER_S = 0.5
-CHANGES_AT_ONCE = 20.0
-NAMED = 8
+CHANGES_BURST = 20.0
+MAX_LOGGED_PEERS = 8
 """How many peers are listed when a change of bans is logged."""
 
 
@@ -82,14 +82,14 @@ class AccessState(msgspec.Struct, frozen=True):
 PUSH: Method[AccessState, str] = Method("access.push", AccessState, str)
 PULL: Method[None, AccessState] = Method("access.pull", type(None), AccessState)
 
-Changed = Callable[[Keyring, frozenset[str]], Awaitable[None]]
+EnforceAccess = Callable[[Keyring, frozenset[str]], Awaitable[None]]
 """Puts a keyring and a set of banned peer ids in force."""
 
 
 class AccessControl:
     """Replicates keys, bans and model settings while `run` runs.
 
-    A change is first written to disk. Then the callback `changed` is awaited, which must put it in
+    A change is first written to disk. Then the callback `enforce` is awaited, which must put it in
     force. If the write fails, bans, revocations and settings still apply, and the write is retried.
     """
 
@@ -101,7 +101,7 @@ class AccessControl:
         ring: Keyring,
         bans: BanTable,
         api_keys: ApiKeyTable,
-        changed: Changed,
+        enforce: EnforceAccess,
     ) -> None:
         self._network = network
         self._cluster = cluster
@@ -109,19 +109,19 @@ class AccessControl:
         self.ring = ring
         self.bans = bans
         self.api_keys = api_keys
-        self._enforce = changed
+        self._enforce = enforce
         self._state_lock = trio.Lock()
         """Held while state is changed, stored and put in force, but never during a push or pull.
         The callers of `_adopt_*`, `_merge_bans_and_api_keys` and `_store` hold it."""
         self._command_lock = trio.Lock()
         """Runs kicks, unbans and changes of the cluster key one at a time, including their pushes.
         Take it before `_state_lock`."""
-        self._behind = trio.Event()
+        self._may_be_behind = trio.Event()
         """Wakes `_pull_when_behind`."""
         self._store_failed = trio.Event()
-        self._compared: dict[str, tuple[str, str]] = {}
+        self._digests_at_last_pull: dict[str, tuple[str, str]] = {}
         """By peer: its digest and ours after the last complete pull from it."""
-        self._allowances: dict[str, TokenBucket] = {}
+        self._rate_limits: dict[str, TokenBucket] = {}
         self._last_attempt: dict[str, int] = {}
         """By peer: the sequence number of the last pull from it, until one is complete."""
         self._store_error = ""
@@ -171,10 +171,10 @@ class AccessControl:
                 # In a new cluster, its settings win over those that this node brings along.
                 await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
 
-    async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
-        """Ban the node that `wanted` names. Raises `AccessError`."""
+    async def kick(self, name_or_id: str, *, rotate: bool = False) -> KickResult:
+        """Ban the node that `name_or_id` names. Raises `AccessError`."""
         async with self._command_lock:
-            node = self._resolve(wanted, self._known_names())
+            node = self._resolve(name_or_id, self._known_names())
             if node.id == self._network.peer_id:
                 message = "a node cannot kick itself; `pxd stop` makes it leave the cluster"
                 raise AccessError("own_node", message)
@@ -184,7 +184,7 @@ class AccessControl:
             confirmations = await self._set_banned(node, banned=True)
             key_note = ", and the key was not replaced" if rotate else ""
             self._raise_if_not_stored(f"{node.name or node.id} is banned{key_note}")
-            rotation = await self._rotate_after(node) if rotate else None
+            rotation = await self._rotate_after_ban(node) if rotate else None
         return KickResult(node=node, banned=True, confirmations=confirmations, rotation=rotation)
 
     def banned(self) -> list[Ban]:
@@ -192,11 +192,11 @@ class AccessControl:
         bans = (ban for ban in self.bans.entries if ban.banned)
         return sorted(bans, key=lambda ban: ban.precedence, reverse=True)
 
-    async def unban(self, wanted: str) -> KickResult:
+    async def unban(self, name_or_id: str) -> KickResult:
         """Let a banned node in again. Raises `AccessError`."""
         async with self._command_lock:
             banned = {ban.peer: ban.name for ban in self.bans.entries if ban.banned}
-            node = self._resolve(wanted, banned, known_only=True)
+            node = self._resolve(name_or_id, banned, known_only=True)
             confirmations = await self._set_banned(node, banned=False)
         return KickResult(node=node, banned=False, confirmations=confirmations)
 
@@ -210,7 +210,7 @@ class AccessControl:
         async with self._state_lock:
             if not revokes:
                 merged = self.api_keys.merge(keys, MAX_COUNT)
-                await _store_first(partial(write_api_keys, self._files.api_keys, merged))
+                await _store_before_granting(partial(write_api_keys, self._files.api_keys, merged))
             await self._merge_bans_and_api_keys((), keys, self._network.peer_id)
         confirmations = await self._publish()
         if revokes:
@@ -245,7 +245,7 @@ class AccessControl:
     def on_change(self) -> None:
         """Check whether a member's record shows different keys or bans."""
         if self._next_pull_source() is not None:
-            self._behind.set()
+            self._may_be_behind.set()
 
     async def run(self) -> None:
         """Fetch keys and bans whenever a member's record shows different ones, and store those
@@ -264,8 +264,8 @@ class AccessControl:
 
     async def _pull_when_behind(self) -> None:
         while True:
-            await self._behind.wait()
-            self._behind = trio.Event()
+            await self._may_be_behind.wait()
+            self._may_be_behind = trio.Event()
             source = self._next_pull_source()
             if source is None:
                 continue
@@ -280,15 +280,17 @@ class AccessControl:
                 is_complete = False
             if is_complete:
                 # If they still differ, the peer lacks something and will ask for it.
-                self._compared[peer] = (peer_digest, self.digest)
+                self._digests_at_last_pull[peer] = (peer_digest, self.digest)
                 del self._last_attempt[peer]
             else:
                 await trio.sleep(PULL_RETRY_S)
             self.on_change()
 
-    def _resolve(self, wanted: str, known: dict[str, str], *, known_only: bool = False) -> NodeRef:
+    def _resolve(
+        self, name_or_id: str, known: dict[str, str], *, known_only: bool = False
+    ) -> NodeRef:
         try:
-            return resolve(wanted, known, known_only=known_only)
+            return resolve_node(name_or_id, known, known_only=known_only)
         except LookupError as error:
             raise AccessError("unknown_node", str(error)) from error
 
@@ -297,7 +299,7 @@ class AccessControl:
         names = {ban.peer: ban.name for ban in self.bans.entries}
         return names | self._cluster.node_names()
 
-    async def _rotate_after(self, banned: NodeRef) -> KeyRotation:
+    async def _rotate_after_ban(self, banned: NodeRef) -> KeyRotation:
         try:
             return await self._rotate(0.0)
         except AccessError as error:
@@ -336,7 +338,7 @@ class AccessControl:
         async with self._state_lock:
             if not banned:
                 merged = self.bans.merge((ban,), MAX_COUNT)
-                await _store_first(partial(write_bans, self._files.bans, merged))
+                await _store_before_granting(partial(write_bans, self._files.bans, merged))
             await self._merge_bans_and_api_keys((ban,), (), self._network.peer_id)
         return await self._publish()
 
@@ -367,20 +369,20 @@ class AccessControl:
             return
         confirmations.confirmed.append(node)
         if peer_digest != self.digest:
-            self._behind.set()
+            self._may_be_behind.set()
 
     async def _serve_push(self, peer: str, state: AccessState) -> str:
         """Merge a pushed state, and return our digest. Only real changes use up the rate limit."""
         self._refuse_if_banned(peer)
         now = trio.current_time()
         old_digest = self.digest
-        allowance = self._allowance(peer)
-        if not allowance.has(now):
+        rate_limit = self._get_rate_limit(peer)
+        if not rate_limit.has(now):
             raise CallFailed("too-often", "the sender changes keys and bans too often")
         try:
             await self._merge_state(peer, state)
             if self.digest != old_digest:
-                allowance.take(now)
+                rate_limit.take(now)
         except OSError as error:
             log.error("cannot store a new cluster key, so it is not used: %s", error)
             raise CallFailed("storage", "cannot store the key") from error
@@ -392,10 +394,10 @@ class AccessControl:
         self._refuse_if_banned(peer)
         return self._state()
 
-    def _allowance(self, peer: str) -> TokenBucket:
-        for gone in self._allowances.keys() - self._cluster.members.keys():
-            del self._allowances[gone]
-        return self._allowances.setdefault(peer, TokenBucket(CHANGES_PER_S, CHANGES_AT_ONCE))
+    def _get_rate_limit(self, peer: str) -> TokenBucket:
+        for gone in self._rate_limits.keys() - self._cluster.members.keys():
+            del self._rate_limits[gone]
+        return self._rate_limits.setdefault(peer, TokenBucket(CHANGES_PER_S, CHANGES_BURST))
 
     def _refuse_if_banned(self, peer: str) -> None:
         """Refuse calls that a peer sent before it was banned."""
@@ -500,8 +502,12 @@ class AccessControl:
             (before - banned, "no longer banned"),
         ):
             if peers:
-                named = ", ".join(sorted(peers)[:NAMED])
-                more = f" and {len(peers) - NAMED} more" if len(peers) > NAMED else ""
+                named = ", ".join(sorted(peers)[:MAX_LOGGED_PEERS])
+                more = (
+                    f" and {len(peers) - MAX_LOGGED_PEERS} more"
+                    if len(peers) > MAX_LOGGED_PEERS
+                    else ""
+                )
                 log.warning("%s%s: %s (reported by %s)", named, more, status, source)
         if self._network.peer_id in banned - before:
             log.warning("this node was kicked out of the cluster")
@@ -517,7 +523,7 @@ class AccessControl:
         """Return a member whose digest differs and was not compared yet, and that digest."""
         our_digest = self.digest
         members = self._cluster.members
-        for by_peer in (self._compared, self._last_attempt):
+        for by_peer in (self._digests_at_last_pull, self._last_attempt):
             for peer in by_peer.keys() - members.keys():
                 del by_peer[peer]
         # Try members that failed last, so that they do not keep this node from the others.
@@ -526,7 +532,7 @@ class AccessControl:
             for peer, member in members.items()
             if member.is_live
             and member.record.access_digest not in ("", our_digest)
-            and self._compared.get(peer) != (member.record.access_digest, our_digest)
+            and self._digests_at_last_pull.get(peer) != (member.record.access_digest, our_digest)
         ]
         if not differing:
             return None
@@ -534,7 +540,7 @@ class AccessControl:
         return peer, digest
 
 
-async def _store_first(write: Callable[[], None]) -> None:
+async def _store_before_granting(write: Callable[[], None]) -> None:
     """Store a change that grants access, before it takes effect. Raises `AccessError`."""
     try:
         await trio.to_thread.run_sync(write)

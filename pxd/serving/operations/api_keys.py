@@ -36,7 +36,7 @@ class KeyUsage(msgspec.Struct, frozen=True, array_like=True):
 
 
 KeyUsageList = Annotated[tuple[KeyUsage, ...], msgspec.Meta(max_length=MAX_API_KEYS)]
-USED: Method[None, KeyUsageList] = Method("api-keys.used", type(None), KeyUsageList)
+GET_USAGE: Method[None, KeyUsageList] = Method("api-keys.used", type(None), KeyUsageList)
 
 
 class ApiKeys:
@@ -47,11 +47,11 @@ class ApiKeys:
         # Usage at this node, by the key's hash.
         self._requests: Counter[bytes] = Counter()
         self._tokens: Counter[bytes] = Counter()
-        self._scopes: dict[trio.CancelScope, bytes] = {}
+        self._key_hash_by_scope: dict[trio.CancelScope, bytes] = {}
         """The running `until_revoked` blocks, each with the hash of its key."""
         self._launch_lock = trio.Lock()
         """Keeps concurrent calls of `launch_key` from each creating a key."""
-        network.serve(USED, self._serve_used)
+        network.serve(GET_USAGE, self._serve_usage)
 
     def find(self, secret: str) -> ApiKey | None:
         """Return the valid key with this secret, or None."""
@@ -62,19 +62,19 @@ class ApiKeys:
         """End the block as soon as `key` is no longer valid. Raises `KeyRevoked` then."""
         with trio.CancelScope() as scope:
             if key is not None:
-                self._scopes[scope] = key.hash
+                self._key_hash_by_scope[scope] = key.hash
             try:
                 yield
             finally:
-                self._scopes.pop(scope, None)
+                self._key_hash_by_scope.pop(scope, None)
         if scope.cancelled_caught:
             raise KeyRevoked("the request's API key is no longer valid")
 
     def on_change(self) -> None:
         """Cancel the `until_revoked` blocks of keys that are no longer valid."""
-        if self._scopes:
+        if self._key_hash_by_scope:
             valid = {key.hash for key in self._access.api_keys.valid_keys(self._cluster.now())}
-            for scope, key_hash in self._scopes.items():
+            for scope, key_hash in self._key_hash_by_scope.items():
                 if key_hash not in valid:
                     scope.cancel()
 
@@ -169,9 +169,9 @@ class ApiKeys:
         requests = Counter(self._requests)
         tokens = Counter(self._tokens)
 
-        async def ask(peer: str) -> None:
+        async def add_peer_usage(peer: str) -> None:
             try:
-                used = await self._network.call(peer, USED, None, timeout=ASK_TIMEOUT_S)
+                used = await self._network.call(peer, GET_USAGE, None, timeout=ASK_TIMEOUT_S)
             except NetworkError:
                 return  # Its part is missing, as after a restart.
             for usage in used:
@@ -181,7 +181,7 @@ class ApiKeys:
         async with trio.open_nursery() as nursery:
             for peer, member in self._cluster.members.items():
                 if member.is_live and peer != self._cluster.me:
-                    nursery.start_soon(ask, peer)
+                    nursery.start_soon(add_peer_usage, peer)
         return [
             ApiKeyView(
                 name=key.name,
@@ -197,7 +197,7 @@ class ApiKeys:
             for key in self._access.api_keys.valid_keys(self._cluster.now())
         ]
 
-    async def _serve_used(self, _peer: str, _request: None) -> KeyUsageList:
+    async def _serve_usage(self, _peer: str, _request: None) -> KeyUsageList:
         valid = self._access.api_keys.valid_keys(self._cluster.now())
         return tuple(
             KeyUsage(key.hash, self._requests[key.hash], self._tokens[key.hash]) for key in valid

@@ -76,14 +76,15 @@ class Drains:
         self._stages = stages
         self._keep_executor_ready = keep_executor_ready
         self._rate_limit = TokenBucket(CHANGES_PER_S, CHANGES_AT_ONCE)
-        self._changing = trio.Lock()
+        self._state_lock = trio.Lock()
         """Keeps a request and an expiry from interleaving, so that disk and record agree."""
         network.serve(DRAIN, self._serve)
 
-    async def set(self, wanted: str | None, request: Drain) -> DrainResult:
-        """Drain or resume the member that `wanted` names, or this node. Raises `NodeCallError`."""
+    async def set(self, name_or_id: str | None, request: Drain) -> DrainResult:
+        """Drain or resume the member that `name_or_id` names, or this node. Raises
+        `NodeCallError`."""
         cluster = self._cluster
-        node = find_member(cluster.me if wanted is None else wanted, cluster.node_names())
+        node = find_member(cluster.me if name_or_id is None else name_or_id, cluster.node_names())
         try:
             done = await self._network.call(node.id, DRAIN, request, timeout=ASK_TIMEOUT_S)
         except NetworkError as error:
@@ -107,7 +108,7 @@ class Drains:
         """Apply the drain that this node started with, and end expired drains, until cancelled."""
         await self._keep_executor_ready(not self._cluster.record.drained)
         while True:
-            async with self._changing:
+            async with self._state_lock:
                 if 0 < self._cluster.record.drained_until <= self._cluster.now():
                     log.info("this node is back in service: its drain has expired")
                     await self._apply(_IN_SERVICE)
@@ -122,7 +123,7 @@ class Drains:
         force = drained and request.force
         until = self._cluster.now() + request.seconds if drained and request.seconds else 0.0
         new_state = _DrainState(drained, force, until)
-        async with self._changing:
+        async with self._state_lock:
             record = self._cluster.record
             old_state = _DrainState(record.drained, record.drain_forced, record.drained_until)
             # Resuming also applies to a node that gave up a model or a fast path by itself.

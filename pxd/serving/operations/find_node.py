@@ -17,39 +17,44 @@ class NodeCallError(Exception):
         self.code = code
 
 
-def find_member(wanted: str, names: dict[str, str]) -> NodeRef:
-    """Find the node that `wanted` names in `names` (by peer id). Raises `NodeCallError`."""
+def find_member(name_or_id: str, names: dict[str, str]) -> NodeRef:
+    """Find the node that `name_or_id` names in `names` (by peer id). Raises `NodeCallError`."""
     try:
-        return resolve(wanted, names, known_only=True)
+        return resolve_node(name_or_id, names, known_only=True)
     except LookupError as error:
         raise NodeCallError("unknown_node", str(error)) from error
 
 
-def resolve(wanted: str, known: dict[str, str], *, known_only: bool = False) -> NodeRef:
-    """Find the node that `wanted` names in `known` (names by peer id), or any by its full peer id.
+def resolve_node(
+    name_or_id: str, names_by_id: dict[str, str], *, known_only: bool = False
+) -> NodeRef:
+    """Find the node that `name_or_id` names in `names_by_id` (names by peer id), or any by its full
+    peer id.
 
     Raises LookupError, with a message for people, if no node or more than one matches.
     """
-    matches = _matching_peers(wanted, known)
+    matches = _matching_peers(name_or_id, names_by_id)
     if len(matches) == 1:
-        return NodeRef(id=matches[0], name=known[matches[0]])
+        return NodeRef(id=matches[0], name=names_by_id[matches[0]])
     if matches:
-        listed = ", ".join(f"{known[peer] or '-'} ({peer})" for peer in sorted(matches)[:8])
+        listed = ", ".join(f"{names_by_id[peer] or '-'} ({peer})" for peer in sorted(matches)[:8])
         raise LookupError(
-            f"{wanted!r} matches {len(matches)} nodes; specify the peer id of one: {listed}"
+            f"{name_or_id!r} matches {len(matches)} nodes; specify the peer id of one: {listed}"
         )
-    if _PEER_ID.fullmatch(wanted) and not known_only:
-        return NodeRef(id=wanted, name="")
-    names = ", ".join(sorted(name or peer for peer, name in known.items())[:16]) or "none"
-    raise LookupError(f"there is no such node: {wanted!r}; known nodes: {names}")
+    if _PEER_ID.fullmatch(name_or_id) and not known_only:
+        return NodeRef(id=name_or_id, name="")
+    names = ", ".join(sorted(name or peer for peer, name in names_by_id.items())[:16]) or "none"
+    raise LookupError(f"there is no such node: {name_or_id!r}; known nodes: {names}")
 
 
-def _matching_peers(wanted: str, known: dict[str, str]) -> list[str]:
+def _matching_peers(name_or_id: str, names_by_id: dict[str, str]) -> list[str]:
     """Return the peer ids that match: by full id, or else by name, or else by id prefix."""
-    if wanted in known:
-        return [wanted]
-    if not wanted:
+    if name_or_id in names_by_id:
+        return [name_or_id]
+    if not name_or_id:
         return []
     # `pxd status` adds the end of the id to names that several nodes have.
-    by_name = [peer for peer, name in known.items() if wanted in (name, f"{name}~{peer[-5:]}")]
-    return by_name or [peer for peer in known if peer.startswith(wanted)]
+    by_name = [
+        peer for peer, name in names_by_id.items() if name_or_id in (name, f"{name}~{peer[-5:]}")
+    ]
+    return by_name or [peer for peer in names_by_id if peer.startswith(name_or_id)]

@@ -18,7 +18,7 @@ from pxd.cluster.records import FormerMember
 from pxd.identity import write_private
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
-from pxd.serving.operations.find_node import resolve
+from pxd.serving.operations.find_node import resolve_node
 from pxd.views.operation_types import NodeRef, not_stored
 from pxd.wire import DECODE_ERRORS
 
@@ -29,7 +29,7 @@ RECONNECT_S = 15.0
 SAVE_AGAIN_S = 10.0
 
 
-class _Stored(msgspec.Struct, frozen=True):
+class _FileContents(msgspec.Struct, frozen=True):
     cluster: bytes = b""
     former: tuple[FormerMember, ...] = ()
     present: tuple[FormerMember, ...] = ()
@@ -45,9 +45,9 @@ class FormerMembers:
         """What the file holds now."""
         self._cluster_id = self._stored.cluster
         self._former = self._stored.former
-        self._awaited = self._stored.present
+        self._not_yet_seen = self._stored.present
         """The members from before this node's start that have not been seen since."""
-        self._saving = trio.Lock()
+        self._save_lock = trio.Lock()
         """Keeps `run` and `forget` from writing the file at the same time."""
 
     async def run(self) -> None:
@@ -57,17 +57,19 @@ class FormerMembers:
         while True:
             changed = self._cluster.changed.event
             if trio.current_time() >= deadline:
-                unseen = [msgspec.structs.replace(entry, at=started_at) for entry in self._awaited]
+                unseen = [
+                    msgspec.structs.replace(entry, at=started_at) for entry in self._not_yet_seen
+                ]
                 self._former = (*self._former, *unseen)
-                self._awaited = ()
-            self._update()
+                self._not_yet_seen = ()
+            self._merge_and_publish()
             try:
                 await self._save()
             except OSError as error:
                 log.error("cannot save which machines are offline: %s", error)
                 await trio.sleep(SAVE_AGAIN_S)
                 continue
-            with trio.move_on_at(deadline if self._awaited else float("inf")):
+            with trio.move_on_at(deadline if self._not_yet_seen else float("inf")):
                 await changed.wait()
 
     @property
@@ -76,24 +78,24 @@ class FormerMembers:
         states = {entry.state for entry in self._former}
         return bool(states) and states <= {"left", "forgotten"}
 
-    async def forget(self, wanted: str) -> NodeRef:
+    async def forget(self, name_or_id: str) -> NodeRef:
         """Remove a former member from all nodes' lists. Raises `AccessError`."""
-        self._update()
+        self._merge_and_publish()
         gone = {entry.id: entry for entry in self._former if entry.state != "forgotten"}
         names = {peer: entry.name for peer, entry in gone.items()}
         # A reinstalled machine may be live under the same name. Prefer the former member.
-        if wanted not in names.values():
+        if name_or_id not in names.values():
             members = self._cluster.members.items()
             names |= {peer: member.record.name for peer, member in members if member.is_live}
         try:
-            node = resolve(wanted, names, known_only=True)
+            node = resolve_node(name_or_id, names, known_only=True)
         except LookupError as error:
             raise AccessError("unknown_node", str(error)) from error
         if node.id not in gone:
             message = f"{node.name} is not offline: `pxd stop` there stops it, `pxd kick` bans it"
             raise AccessError("in_use", message)
         self._former = (make_tombstone(gone[node.id], self._cluster.now()), *self._former)
-        self._update()
+        self._merge_and_publish()
         try:
             await self._save()
         except OSError as error:
@@ -101,7 +103,7 @@ class FormerMembers:
             raise AccessError("storage", message) from error
         return node
 
-    def _update(self) -> None:
+    def _merge_and_publish(self) -> None:
         """Merge what this node and others know of former members, and publish the result."""
         cluster = self._cluster
         now = cluster.now()
@@ -109,7 +111,7 @@ class FormerMembers:
             # This node is in another cluster now, so the old one's members do not matter.
             self._cluster_id = self._access.ring.cluster
             self._former = ()
-            self._awaited = ()
+            self._not_yet_seen = ()
         others = [member for peer, member in cluster.members.items() if peer != cluster.me]
         observed = [
             make_former_member(
@@ -127,19 +129,21 @@ class FormerMembers:
         self._former = merge(
             (*self._former, *observed, *reported), live, self._access.bans.banned, now
         )
-        self._awaited = tuple(entry for entry in self._awaited if entry.id not in cluster.members)
+        self._not_yet_seen = tuple(
+            entry for entry in self._not_yet_seen if entry.id not in cluster.members
+        )
         if self._former != cluster.record.former_members:
             cluster.update(former_members=self._former)
 
     async def _save(self) -> None:
-        async with self._saving:
+        async with self._save_lock:
             present = [
                 # The time 0 is a placeholder, which `run` replaces after a restart.
                 make_former_member(member.record, "unseen", member.record.incarnation, 0.0)
                 for peer, member in sorted(self._cluster.members.items())
                 if member.is_live and peer != self._cluster.me
             ]
-            stored = _Stored(self._cluster_id, self._former, (*self._awaited, *present))
+            stored = _FileContents(self._cluster_id, self._former, (*self._not_yet_seen, *present))
             # A node that has always been alone needs no file.
             if (stored.former, stored.present) != (self._stored.former, self._stored.present):
                 data = msgspec.json.encode(stored)
@@ -147,11 +151,11 @@ class FormerMembers:
                 self._stored = stored
 
 
-def _read(path: Path) -> _Stored:
+def _read(path: Path) -> _FileContents:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_Stored)
+        return msgspec.json.decode(path.read_bytes(), type=_FileContents)
     except FileNotFoundError:
-        return _Stored()
+        return _FileContents()
     except (OSError, *DECODE_ERRORS) as error:
         log.warning("cannot read which machines were offline from %s: %s", path, error)
-        return _Stored()
+        return _FileContents()

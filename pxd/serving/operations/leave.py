@@ -35,13 +35,13 @@ class ActiveRequests:
     def __init__(self, changed: ChangeSignal) -> None:
         self.count = 0
         self._changed = changed
-        self._refusing = False
+        self._is_refusing = False
         self._must_end = trio.Event()
 
     @contextmanager
     def request(self) -> Iterator[None]:
         """Count a request while it runs. Raises `NotReady` once this node refuses new ones."""
-        if self._refusing:
+        if self._is_refusing:
             raise _leaving_error()
         self.count += 1
         try:
@@ -50,15 +50,15 @@ class ActiveRequests:
             self.count -= 1
             self._changed.notify()
 
-    def refuse(self) -> None:
+    def refuse_new(self) -> None:
         """Take no new requests from now on."""
-        self._refusing = True
+        self._is_refusing = True
 
-    def end(self) -> None:
+    def abort_running(self) -> None:
         """End the requests that still run."""
         self._must_end.set()
 
-    async def wait_over(self) -> NotReady:
+    async def wait_for_abort(self) -> NotReady:
         """Wait until running requests must end, and return the error for their clients."""
         await self._must_end.wait()
         return _leaving_error()
@@ -97,12 +97,12 @@ class GracefulShutdown:
         with self._wait_scope:
             while True:
                 changed = cluster.changed.event
-                pending = handing_over(cluster.me, cluster.plan, cluster.members)
+                pending = describe_pending_handovers(cluster.me, cluster.plan, cluster.members)
                 if not pending:
-                    self._clients.refuse()
-                    pending = _pending_requests(self._clients.count)
+                    self._clients.refuse_new()
+                    pending = _describe_pending_requests(self._clients.count)
                 if not pending:
-                    pending = _pending_offload(cluster.record)
+                    pending = _describe_pending_offload(cluster.record)
                 self._report_waiting(pending)
                 if not pending:
                     break
@@ -113,8 +113,8 @@ class GracefulShutdown:
         if self._wait_scope.cancelled_caught:
             log.warning("stopped waiting for %s", self.waits_for or "others")
         self._report_waiting("")
-        self._clients.refuse()
-        self._clients.end()
+        self._clients.refuse_new()
+        self._clients.abort_running()
 
     def _report_waiting(self, pending: str) -> None:
         if pending and pending != self.waits_for:
@@ -123,18 +123,20 @@ class GracefulShutdown:
         self.waits_for = pending
 
 
-def handing_over(me: str, plan: Plan | None, members: Members) -> str:
-    """Say what other nodes must still do to take over from `me`; empty if nothing, or if no other
-    node stays."""
-    if plan is None or not _another_node_stays(me, members):
+def describe_pending_handovers(node_id: str, plan: Plan | None, members: Members) -> str:
+    """Say what other nodes must still do to take over from `node_id`; empty if nothing, or if no
+    other node stays."""
+    if plan is None or not _another_node_stays(node_id, members):
         return ""
-    return ", ".join(filter(None, (_pending_handover(me, model, members) for model in plan.models)))
+    return ", ".join(
+        filter(None, (_describe_model_handover(node_id, model, members) for model in plan.models))
+    )
 
 
-def _pending_handover(me: str, model: ModelPlan, members: Members) -> str:
-    if _serves(me, model.pipelines, members):
+def _describe_model_handover(node_id: str, model: ModelPlan, members: Members) -> str:
+    if _is_serving(node_id, model.pipelines, members):
         return f"a plan for {model.name} without this node"
-    if not _serves(me, model.retiring, members):
+    if not _is_serving(node_id, model.retiring, members):
         return ""
     if model.state == "waiting" and not model.pipelines:
         # The others cannot serve it without this node.
@@ -146,30 +148,30 @@ def _pending_handover(me: str, model: ModelPlan, members: Members) -> str:
     return f"others to load {model.name}"
 
 
-def _serves(me: str, pipelines: tuple[PipelinePlan, ...], members: Members) -> bool:
-    """Whether `me` is part of a pipeline that serves."""
+def _is_serving(node_id: str, pipelines: tuple[PipelinePlan, ...], members: Members) -> bool:
+    """Whether `node_id` is part of a pipeline that serves."""
     return any(
         pipeline_status(pipeline, members).is_loaded
         for pipeline in pipelines
-        if me in pipeline.nodes
+        if node_id in pipeline.nodes
     )
 
 
-def _another_node_stays(me: str, members: Members) -> bool:
+def _another_node_stays(node_id: str, members: Members) -> bool:
     """Whether there is another node that is not about to leave as well."""
     return any(
         member.is_live and not member.record.leaving
         for peer, member in members.items()
-        if peer != me
+        if peer != node_id
     )
 
 
-def _pending_offload(record: NodeRecord) -> str:
+def _describe_pending_offload(record: NodeRecord) -> str:
     is_offloading = not record.running and any(stage.offloading for stage in record.stages)
     return "its KV cache to be written to disk" if is_offloading else ""
 
 
-def _pending_requests(count: int) -> str:
+def _describe_pending_requests(count: int) -> str:
     if not count:
         return ""
     requests = "a request" if count == 1 else f"{count} requests"

@@ -29,9 +29,9 @@ class NodeLogs:
         self._one_thread = trio.CapacityLimiter(1)
         network.serve(READ_LOG, self._serve)
 
-    async def read(self, wanted: str, query: LogQuery) -> LogChunk:
-        """Read from the log of the member that `wanted` names. Raises `NodeCallError`."""
-        node = find_member(wanted, self._cluster.node_names())
+    async def read(self, name_or_id: str, query: LogQuery) -> LogChunk:
+        """Read from the log of the member that `name_or_id` names. Raises `NodeCallError`."""
+        node = find_member(name_or_id, self._cluster.node_names())
         try:
             return await self._network.call(node.id, READ_LOG, query, timeout=ASK_TIMEOUT_S)
         except CallFailed as error:

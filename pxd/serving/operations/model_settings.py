@@ -1,7 +1,7 @@
 """Shows and changes the settings and aliases of models. `AccessControl` replicates them.
 
-An alias is a second name for a model. Throughout, `asked` is what the user typed, which may be an
-alias or a short form, and `name` is the model's exact name.
+An alias is a second name for a model. Throughout, `requested_name` is what the user typed, which
+may be an alias or a short form, and `name` is the model's exact name.
 """
 
 import re
@@ -42,9 +42,10 @@ class SettingsManager:
     def table(self) -> SettingsTable:
         return self._cluster.model_settings
 
-    def resolve(self, asked: str) -> str:
-        """Return the model that the alias `asked` stands for, or else `asked` itself."""
-        return resolve_alias(self._cluster, asked)
+    def resolve(self, requested_name: str) -> str:
+        """Return the model that the alias `requested_name` stands for, or else `requested_name`
+        itself."""
+        return resolve_alias(self._cluster, requested_name)
 
     def aliases(self) -> dict[str, str]:
         """Return the model of each alias that is in force."""
@@ -53,9 +54,9 @@ class SettingsManager:
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.aliases().items() if target == model]
 
-    async def show(self, asked: str) -> SettingsView:
+    async def show(self, requested_name: str) -> SettingsView:
         """Return a model's settings, and the defaults in its files. This never asks the hub."""
-        name = self._resolve_model(asked)
+        name = self._resolve_model(requested_name)
         file_settings = {}
         problem = "the machines that have them are slow"  # Stays if the timeout expires.
         with trio.move_on_after(FILES_TIMEOUT_S):
@@ -75,22 +76,22 @@ class SettingsManager:
             tools.summary,
         )
 
-    async def show_with_split_note(self, asked: str) -> SettingsView:
+    async def show_with_split_note(self, requested_name: str) -> SettingsView:
         """Like `show`, and say whether the model can be split, which may take seconds."""
-        view = await self.show(asked)
+        view = await self.show(requested_name)
         # `unread` says why the model's files could not be read.
         if view.unread:
             return view
         note = "Whether it can be split is not known yet; `pxd pin` checks that."
         with trio.move_on_after(DESCRIBE_TIMEOUT_S):
-            note = await self._split_note(view.model)
+            note = await self._explain_splittability(view.model)
         return msgspec.structs.replace(view, split_note=note)
 
-    async def _split_note(self, name: str) -> str:
+    async def _explain_splittability(self, name: str) -> str:
         """Say if a GGUF model cannot be split. It is described now, unless it has been before."""
         options = self.table.for_model(name).options
         members = self._cluster.members
-        planned = self._cluster.planned(name)
+        planned = self._cluster.get_model_plan(name)
         if planned and planned.spec.is_known:
             return split_note(name, planned.spec, options.context, members)
         copies = (copy for record in self._cluster.live_records() for copy in record.models)
@@ -104,7 +105,7 @@ class SettingsManager:
 
     async def change(
         self,
-        asked: str,
+        requested_name: str,
         values: Mapping[str, Any],
         aliases: Collection[str] = (),
         removed: Collection[str] = (),
@@ -116,8 +117,8 @@ class SettingsManager:
             aliases: The aliases to add. An alias of another model moves to this one.
             removed: The aliases to remove.
         """
-        name = self._resolve_model(asked)
-        values = checked_settings(values)
+        name = self._resolve_model(requested_name)
+        values = parse_settings(values)
         # The new model of each alias. An empty name removes the alias.
         targets = {self._find_alias_of(name, alias): "" for alias in removed}
         targets |= {self._check_new_alias(alias): name for alias in aliases}
@@ -157,23 +158,23 @@ class SettingsManager:
                 "full", f"{error}; `pxd set MODEL --unset all` frees space"
             ) from error
 
-    def _resolve_model(self, asked: str) -> str:
+    def _resolve_model(self, requested_name: str) -> str:
         """Return a model's exact name. A removed model keeps its settings, so it is found too."""
         table = self.table
         known = known_sources(self._cluster)
         with_settings = {name: name for name in (*table.models, *table.alias_targets.values())}
-        name = asked_for(self.resolve(asked), with_settings | known)
+        name = asked_for(self.resolve(requested_name), with_settings | known)
         if name is None:
-            advice = unknown_model_advice(asked, known)
-            raise ChoiceError("unknown_model", f"there is no model {asked!r}; {advice}")
+            advice = unknown_model_advice(requested_name, known)
+            raise ChoiceError("unknown_model", f"there is no model {requested_name!r}; {advice}")
         return name
 
-    def _find_alias_of(self, name: str, asked: str) -> str:
-        alias = self.table.find_alias(asked)
+    def _find_alias_of(self, name: str, requested_name: str) -> str:
+        alias = self.table.find_alias(requested_name)
         if alias is None or self.table.alias_targets[alias] != name:
             aliases = ", ".join(self.table.aliases_of(name)) or "none"
             raise ChoiceError(
-                "bad_alias", f"{asked!r} is not an alias of {name}, which has {aliases}"
+                "bad_alias", f"{requested_name!r} is not an alias of {name}, which has {aliases}"
             )
         return alias
 
@@ -192,7 +193,7 @@ class SettingsManager:
         return alias
 
 
-def checked_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+def parse_settings(values: Mapping[str, Any]) -> dict[str, Any]:
     """Validate settings with `validate_settings`, and raise `ChoiceError` for a bad one."""
     try:
         return validate_settings(values)

@@ -41,7 +41,7 @@ DELETE_TIMEOUT_S = 120.0
 SHOWN_WITHIN_S = 3.0
 """How long to wait for the members' records to show a removal."""
 RETRY_S = 10.0
-MAX_LEFT = 4
+MAX_LEFTOVER_PATHS = 4
 """How many paths that were left on disk a node reports."""
 # How often members may make this node write to its disk.
 CALLS_PER_S = 2.0
@@ -52,16 +52,16 @@ class Removal(msgspec.Struct, frozen=True):
     model: Name
 
 
-class _Deleted(msgspec.Struct, frozen=True):
+class _DeleteReply(msgspec.Struct, frozen=True):
     """A node's reply: the bytes `freed`, and the paths that it has `left` on disk."""
 
     freed: Count = 0
-    left: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_LEFT)] = ()
+    left: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_LEFTOVER_PATHS)] = ()
 
 
-CHECK: Method[Removal, _Deleted] = Method("model.removable", Removal, _Deleted)
+CHECK: Method[Removal, _DeleteReply] = Method("model.removable", Removal, _DeleteReply)
 """Fails if `DELETE` would be refused."""
-DELETE: Method[Removal, _Deleted] = Method("model.remove", Removal, _Deleted)
+DELETE: Method[Removal, _DeleteReply] = Method("model.remove", Removal, _DeleteReply)
 
 
 class ModelRemover:
@@ -70,7 +70,7 @@ class ModelRemover:
         network: Network,
         cluster: Cluster,
         downloads: Downloads,
-        choices: ServedModels,
+        served_models: ServedModels,
         unload: Callable[[str], Awaitable[object]],
         set_revision: Callable[[str, Revision, tuple[str, ...]], Awaitable[None]],
         kv_offload: Path,
@@ -88,38 +88,38 @@ class ModelRemover:
         self._network = network
         self._cluster = cluster
         self._downloads = downloads
-        self._served_models = choices
+        self._served_models = served_models
         self._rate_limit = TokenBucket(CALLS_PER_S, CALLS_AT_ONCE)
         network.serve(CHECK, self._serve_check)
         network.serve(DELETE, self._serve_delete)
 
-    async def remove(self, asked: str) -> Removed:
+    async def remove(self, requested_name: str) -> Removed:
         """Remove a model from all nodes, once its running requests have ended.
 
         Raises:
             ChoiceError: The model is unknown, built in, pinned or in use. Nothing is deleted.
         """
         cluster = self._cluster
-        name = self._resolve_model(asked)
+        name = self._resolve_model(requested_name)
         if name == DEMO_MODEL:
             raise ChoiceError("bad_model", f"{name} is built in and cannot be removed")
         self._refuse_if_pinned(name)
         await self._unload(name)
         removal = Removal(name)
         online = await self._check_removable(removal)
-        holders = self._holders(name)
+        holders = self._find_holders(name)
         # Membership soon drops a machine that is offline, and then nobody knows what it stores.
         unknown = [peer for peer in cluster.node_names() if peer not in cluster.members]
         offline = tuple(peer for peer in (*holders, *unknown) if peer not in online)[:MAX_OFFLINE]
         # Half a removal would be worse than none, so it goes on if the client leaves.
         with trio.CancelScope(shield=True):
-            replies = await self._ask_all(online, DELETE, removal, DELETE_TIMEOUT_S)
+            replies = await self._call_all(online, DELETE, removal, DELETE_TIMEOUT_S)
             self._served_models.forget_source(name)
             # An empty revision marks the model as removed.
             await self._set_revision(name, Revision(), offline)
-        done = {peer for peer, reply in replies.items() if isinstance(reply, _Deleted)}
+        done = {peer for peer, reply in replies.items() if isinstance(reply, _DeleteReply)}
         with trio.move_on_after(SHOWN_WITHIN_S):
-            while done & {*self._holders(name)}:
+            while done & {*self._find_holders(name)}:
                 await cluster.changed.event.wait()
         return Removed(
             model=name,
@@ -127,7 +127,7 @@ class ModelRemover:
                 self._describe_removal(peer, replies[peer])
                 for peer in sorted(online, key=cluster.name_of)
                 # Leave out nodes that had no copy and nothing to report.
-                if peer in holders or replies[peer] != _Deleted()
+                if peer in holders or replies[peer] != _DeleteReply()
             ],
             offline=sorted(cluster.node_names().get(peer, peer) for peer in offline),
         )
@@ -135,14 +135,14 @@ class ModelRemover:
     async def _check_removable(self, removal: Removal) -> list[str]:
         """Return the members that agree to a removal. Raise `ChoiceError` if one uses the model."""
         live = [peer for peer, member in self._cluster.members.items() if member.is_live]
-        replies = await self._ask_all(live, CHECK, removal, CHECK_TIMEOUT_S)
+        replies = await self._call_all(live, CHECK, removal, CHECK_TIMEOUT_S)
         for peer, reply in replies.items():
             if isinstance(reply, CallFailed) and reply.code == "in_use":
                 message = f"{removal.model} is in use on {self._cluster.name_of(peer)}: {reply}"
                 raise ChoiceError("in_use", message)
-        return [peer for peer in live if isinstance(replies[peer], _Deleted)]
+        return [peer for peer in live if isinstance(replies[peer], _DeleteReply)]
 
-    def _resolve_model(self, asked: str) -> str:
+    def _resolve_model(self, requested_name: str) -> str:
         """Return the exact name of a stored, downloading or pinned model. Raises `ChoiceError`."""
         cluster = self._cluster
         known = {name: cluster.sources_of(name)[0] for name in self._downloads.names}
@@ -152,28 +152,29 @@ class ModelRemover:
                 for download in record.downloads
                 if download.model not in known
             }
-            known |= {held.name: held.source or held.name for held in record.models}
+            known |= {stored.name: stored.source or stored.name for stored in record.models}
         known |= served_models(cluster.choice)
-        name = asked_for(asked, known)
+        name = asked_for(requested_name, known)
         if name is None:
             # In Ollama, removing a second name leaves the model.
-            model = resolve_alias(cluster, asked)
-            if model != asked:
-                remedy = f"`pxd set {model} --unalias {asked}` removes the alias"
-                raise ChoiceError("bad_alias", f"{asked} is an alias of {model}; {remedy}")
-            message = f"no machine has a model named {asked!r}; {suggest_names(asked, known)}"
+            model = resolve_alias(cluster, requested_name)
+            if model != requested_name:
+                remedy = f"`pxd set {model} --unalias {requested_name}` removes the alias"
+                raise ChoiceError("bad_alias", f"{requested_name} is an alias of {model}; {remedy}")
+            suggestions = suggest_names(requested_name, known)
+            message = f"no machine has a model named {requested_name!r}; {suggestions}"
             raise ChoiceError("unknown_model", message)
         return name
 
-    def _holders(self, name: str) -> list[str]:
+    def _find_holders(self, name: str) -> list[str]:
         """Return the members, including offline ones, whose records list the model."""
         return [
             peer
             for peer, member in self._cluster.members.items()
-            if any(held.name == name for held in member.record.models)
+            if any(stored.name == name for stored in member.record.models)
         ]
 
-    def _describe_removal(self, peer: str, reply: _Deleted | NetworkError) -> RemovedCopy:
+    def _describe_removal(self, peer: str, reply: _DeleteReply | NetworkError) -> RemovedCopy:
         name = self._cluster.name_of(peer)
         if isinstance(reply, NetworkError):
             return RemovedCopy(node=peer, name=name, error=str(reply) or "it is not responding")
@@ -190,9 +191,11 @@ class ModelRemover:
 
         def is_loaded() -> bool:
             stages = (stage for record in cluster.live_records() for stage in record.stages)
-            return cluster.planned(name) is not None or any(stage.model == name for stage in stages)
+            return cluster.get_model_plan(name) is not None or any(
+                stage.model == name for stage in stages
+            )
 
-        model = cluster.planned(name)
+        model = cluster.get_model_plan(name)
         is_outgoing = name in cluster.choice.outgoing
         if model and not model.on_demand and model.state != "stopped" and is_outgoing:
             message = f"{name} stays loaded until its replacement is ready; `pxd stop {name}` first"
@@ -202,7 +205,7 @@ class ModelRemover:
                 changed = cluster.changed.event
                 self._refuse_if_pinned(name)
                 # Every new request renews the keep-alive.
-                model = cluster.planned(name)
+                model = cluster.get_model_plan(name)
                 use = cluster.model_uses().get(name)
                 if model and model.on_demand and use and use.keep_alive:
                     await self._ask_to_unload(name)
@@ -213,11 +216,15 @@ class ModelRemover:
         )
         raise ChoiceError("in_use", message)
 
-    async def _ask_all(
-        self, peers: list[str], method: Method[Removal, _Deleted], removal: Removal, timeout: float
-    ) -> dict[str, _Deleted | NetworkError]:
+    async def _call_all(
+        self,
+        peers: list[str],
+        method: Method[Removal, _DeleteReply],
+        removal: Removal,
+        timeout: float,
+    ) -> dict[str, _DeleteReply | NetworkError]:
         """Call all `peers` in parallel, and return the reply or the error of each."""
-        replies: dict[str, _Deleted | NetworkError] = {}
+        replies: dict[str, _DeleteReply | NetworkError] = {}
 
         async def ask(peer: str) -> None:
             try:
@@ -231,14 +238,14 @@ class ModelRemover:
                 nursery.start_soon(ask, peer)
         return replies
 
-    async def _serve_check(self, _peer: str, removal: Removal) -> _Deleted:
+    async def _serve_check(self, _peer: str, removal: Removal) -> _DeleteReply:
         try:
             self._downloads.refuse_in_use(removal.model)
         except ChoiceError as error:
             raise CallFailed(error.code, str(error)) from error
-        return _Deleted()
+        return _DeleteReply()
 
-    async def _serve_delete(self, peer: str, removal: Removal) -> _Deleted:
+    async def _serve_delete(self, peer: str, removal: Removal) -> _DeleteReply:
         if not self._rate_limit.take(trio.current_time()):
             raise CallFailed("too-often", "too many requests; try again shortly")
         try:
@@ -247,7 +254,7 @@ class ModelRemover:
             raise CallFailed(error.code, str(error)) from error
         if freed:
             log.warning("%s removed %s from this node", self._cluster.name_of(peer), removal.model)
-        return _Deleted(freed, tuple(path[:512] for path in left[:MAX_LEFT]))
+        return _DeleteReply(freed, tuple(path[:512] for path in left[:MAX_LEFTOVER_PATHS]))
 
     async def _delete_here(self, name: str) -> Deleted:
         self._refuse_if_pinned(name)

@@ -41,13 +41,14 @@ class Restarter:
         self._network = network
         self._cluster = cluster
         self._leave = leave
-        self._checking = trio.Lock()
+        self._dry_run_lock = trio.Lock()
         """Allows one dry run at a time."""
         network.serve(RESTART, self._serve)
 
-    async def restart(self, wanted: str | None, *, now: bool) -> Restarting:
-        """Begin to restart the member that `wanted` names, or this node. Raises `NodeCallError`."""
-        node = find_member(wanted or self._cluster.me, self._cluster.node_names())
+    async def restart(self, name_or_id: str | None, *, now: bool) -> Restarting:
+        """Begin to restart the member that `name_or_id` names, or this node. Raises
+        `NodeCallError`."""
+        node = find_member(name_or_id or self._cluster.me, self._cluster.node_names())
         try:
             return await self._network.call(
                 node.id, RESTART, Restart(now), timeout=CHECK_TIMEOUT_S + 10
@@ -60,7 +61,7 @@ class Restarter:
             raise NodeCallError("unreachable", message) from error
 
     async def _serve(self, peer: str, request: Restart) -> Restarting:
-        async with self._checking:
+        async with self._dry_run_lock:
             overridden = await _dry_run_start()
         max_wait_s = self._leave(request.now)
         if max_wait_s is None:

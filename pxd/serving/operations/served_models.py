@@ -6,7 +6,7 @@ its cluster, and the model's files are prepared.
 
 A pinned model stays loaded without requests. An *outgoing* one was unpinned, but serves until its
 replacement is ready. A model's *source* is where its files come from, such as a Hugging Face id or
-a path. `asked` is a name or a source, as the user typed it.
+a path. `requested` is a name or a source, as the user typed it.
 """
 
 import logging
@@ -57,24 +57,24 @@ MAX_RETRY_S = 3600.0
 class ServedModels:
     """Changes the pinned models, and adopts other nodes' changes.
 
-    `asked` is the startup model, and `store_settings` is `SettingsManager.store`.
+    `requested` is the startup model, and `store_settings` is `SettingsManager.store`.
     """
 
     def __init__(
         self,
         cluster: Cluster,
         manager: ModelManager,
-        asked: str | None,
+        requested: str | None,
         store_settings: Callable[[str, Mapping[str, object]], Awaitable[object]],
     ) -> None:
         self._store_settings = store_settings
         self._cluster = cluster
         self._model_manager = manager
-        self._startup_model = asked or cluster.state.asked
+        self._startup_model = requested or cluster.state.asked
         """None once that model is pinned, or the user has chosen something else."""
         self._settled = trio.Event()
         """Set once this node has found its cluster, if there is a startup model."""
-        self._preparing = trio.CancelScope()
+        self._startup_scope = trio.CancelScope()
         """Cancels `_pin_startup_model`."""
         self._num_replacing = 0
         """How many commands are preparing a model that is to be the only one."""
@@ -83,15 +83,15 @@ class ServedModels:
         """Take over the latest choice, and the model last used, from the members' records."""
         record = self._cluster.record
         choice = self._cluster.choice
-        asked = self._startup_model
+        requested = self._startup_model
         has_found_cluster = record.seniority > 0
-        if asked is not None and has_found_cluster and not self._settled.is_set():
+        if requested is not None and has_found_cluster and not self._settled.is_set():
             self._settled.set()
             self._publish_preparing()
-            name = known_name(self._cluster, asked)
+            name = known_name(self._cluster, requested)
             # Other models are left to `_pin_startup_model`, which first determines their revision.
-            if name is not None and _is_plain_name(asked):
-                self._cluster.update(choice=self._choice_with_startup_model(name, asked))
+            if name is not None and _is_plain_name(requested):
+                self._cluster.update(choice=self._choice_with_startup_model(name, requested))
                 self._forget_startup_model()
                 return
         # `by` is the node that made the choice. It is empty if nobody has chosen yet.
@@ -104,7 +104,7 @@ class ServedModels:
     def _forget_startup_model(self) -> None:
         if self._startup_model is not None:
             self._startup_model = None
-            self._preparing.cancel()
+            self._startup_scope.cancel()
             self._cluster.report_problem("model", "")
             self._publish_preparing()
             self._cluster.changed.notify()
@@ -116,21 +116,21 @@ class ServedModels:
         )
 
     @contextmanager
-    def _preparing_only(self, *, wanted: bool) -> Iterator[None]:
-        """If `wanted`, keep requests that name no model from getting another during the block."""
-        if wanted:
+    def _hold_default_requests(self, *, enabled: bool) -> Iterator[None]:
+        """If `enabled`, keep requests that name no model from getting another during the block."""
+        if enabled:
             self._num_replacing += 1
         self._publish_preparing()
         try:
             yield
         finally:
-            if wanted:
+            if enabled:
                 self._num_replacing -= 1
             self._publish_preparing()
 
-    def _choice_with_startup_model(self, name: str, asked: str) -> ModelChoice:
+    def _choice_with_startup_model(self, name: str, requested: str) -> ModelChoice:
         """Return the choice with the startup model pinned."""
-        remember_source(self._cluster, name, asked)
+        remember_source(self._cluster, name, requested)
         choice = self._cluster.choice
         # Restarting with the same option must not stop models chosen since.
         if name in choice.names and choice.by:
@@ -142,7 +142,7 @@ class ServedModels:
 
     async def pin(
         self,
-        asked: str,
+        requested: str,
         *,
         only: bool = False,
         trust_code: bool | None = None,
@@ -162,18 +162,18 @@ class ServedModels:
         cluster = self._cluster
         manager = self._model_manager
         # A directory is only checked. Anything else may take an hour to fetch or make.
-        is_here = asked == DEMO_MODEL or os.path.isdir(asked)
-        with self._preparing_only(wanted=only and not is_here):
+        is_local = requested == DEMO_MODEL or os.path.isdir(requested)
+        with self._hold_default_requests(enabled=only and not is_local):
             notes: list[str] = []
             try:
-                source = await manager.models.locate(asked, hub_only=hub_only, notes=notes)
+                source = await manager.models.locate(requested, hub_only=hub_only, notes=notes)
                 if trust_code is not None:
-                    await self._trust(source, trust=trust_code)
-                async with assign_name(cluster, source, typed=asked) as name:
+                    await self._set_code_trust(source, trust=trust_code)
+                async with assign_name(cluster, source, typed=requested) as name:
                     await manager.choose(name, cluster.options_of(name))
                     left_out = (await manager.models.config(name)).left_out
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-                message = f"{shortest_unique_name(asked)} cannot be loaded: {error}"
+                message = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
             # With an entry in the table, a node that joins cannot bring other settings along.
             if name not in cluster.model_settings.models:
@@ -186,7 +186,7 @@ class ServedModels:
             result = await self._apply_choice(name, choice, left_out)
             return msgspec.structs.replace(result, notes=tuple(notes))
 
-    async def _trust(self, source: str, *, trust: bool) -> None:
+    async def _set_code_trust(self, source: str, *, trust: bool) -> None:
         """Store whether the code that comes with `source` may run on this node."""
         # A name can mean something else tomorrow, and other nodes have a say in that.
         if "/" not in source:
@@ -212,7 +212,7 @@ class ServedModels:
 
     def is_pinned(self, name: str) -> bool:
         """Whether a model is pinned, or stays loaded until its replacement is ready."""
-        model = self._cluster.planned(name)
+        model = self._cluster.get_model_plan(name)
         is_outgoing = model is not None and model.state == "outgoing"
         return name in self._cluster.choice.names or is_outgoing
 
@@ -261,7 +261,7 @@ class ServedModels:
         # `choice.outgoing` still names models that stopped long ago.
         outgoing = []
         for name in choice.outgoing:
-            planned = self._cluster.planned(name)
+            planned = self._cluster.get_model_plan(name)
             if planned and planned.state != "stopped":
                 outgoing.append(name)
         return ModelChoiceResult(model, list(choice.names), outgoing, changed, left_out, options)
@@ -269,18 +269,18 @@ class ServedModels:
     async def _pin_startup_model(self) -> None:
         """Prepare and pin the startup model. Report failures in the node's record, and retry."""
         pause = RETRY_S
-        with self._preparing:
+        with self._startup_scope:
             await self._settled.wait()
-            while (asked := self._startup_model) is not None:
+            while (requested := self._startup_model) is not None:
                 before = self._cluster.choice
                 try:
-                    source = await self._model_manager.models.locate(asked)
-                    async with assign_name(self._cluster, source, typed=asked) as name:
+                    source = await self._model_manager.models.locate(requested)
+                    async with assign_name(self._cluster, source, typed=requested) as name:
                         await self._prepare(name, source)
                         self._cluster.update(choice=self._choice_with_startup_model(name, source))
                     break
                 except (ModelError, ExecutorError, ExecutorDied, OSError, ChoiceError) as error:
-                    problem = f"{shortest_unique_name(asked)} cannot be loaded: {error}"
+                    problem = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
                 log.error("%s", problem)
                 self._cluster.report_problem("model", problem)
                 with trio.move_on_after(pause):
@@ -292,7 +292,7 @@ class ServedModels:
 
     async def _prepare(self, name: str, source: str) -> None:
         """Prepare the files that must exist before the cluster plans the startup model."""
-        if _is_copied(source):
+        if _is_built_locally(source):
             await self._model_manager.choose(name, ModelOptions())
         elif "/" in source:
             # The plan says why a model cannot be loaded, and the leader tries again.
@@ -306,7 +306,7 @@ class ServedModels:
             "last_used": (last.stamp, last.name),
         }
         if choice := self._cluster.record.choice:
-            changes["models"] = to_state(choice)
+            changes["models"] = choice_to_state(choice)
             changes["sources"] = choice.sources
             changes["local_sources"] = dict(self._cluster.local_sources)
         await self._cluster.save(**changes)
@@ -328,27 +328,28 @@ class ServedModels:
                 await event.wait()
 
 
-def _is_plain_name(asked: str) -> bool:
+def _is_plain_name(requested: str) -> bool:
     """Whether this is just a name, rather than a path, a Hugging Face id or a catalog entry."""
-    if "/" in asked or _is_copied(asked):
+    if "/" in requested or _is_built_locally(requested):
         return False
-    return not looks_like_gguf(asked) and not entry_called(asked)
+    return not looks_like_gguf(requested) and not entry_called(requested)
 
 
-def _is_copied(asked: str) -> bool:
+def _is_built_locally(requested: str) -> bool:
     """Whether this node builds the model's directory, from a GGUF file or with an adapter."""
-    if os.path.isfile(asked):
+    if os.path.isfile(requested):
         return True
-    _, adapter = split_adapter(asked)
+    _, adapter = split_adapter(requested)
     return bool(adapter)
 
 
-def to_state(choice: ModelChoice) -> identity.StoredModelChoice:
-    """Convert a choice for the state file. `from_state` relies on the order of the fields."""
+def choice_to_state(choice: ModelChoice) -> identity.StoredModelChoice:
+    """Convert a choice for the state file. `choice_from_state` relies on the order of the
+    fields."""
     return choice.stamp, choice.by, choice.names, choice.outgoing
 
 
-def from_state(state: identity.NodeState) -> ModelChoice | None:
+def choice_from_state(state: identity.NodeState) -> ModelChoice | None:
     if not state.models:
         return None
     return ModelChoice(*state.models, state.sources)

@@ -30,8 +30,8 @@ from pxd.executors.protocol import (
 )
 from pxd.models.catalog import other_files
 from pxd.models.errors import ModelError
-from pxd.serving.lost_gpus import mark_lost
-from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES
+from pxd.serving.lost_gpus import mark_gpu_lost
+from pxd.serving.pipeline.crash_loop import MAX_CRASHES, MAX_FAILED_LOADS
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 
 log = logging.getLogger("pxd.serving.stage")
@@ -102,24 +102,24 @@ class FailureHandler:
 
         if isinstance(error, GpuUnusable):
             # A quarantine would keep the model from this node's other devices too.
-            mark_lost(self._host.cluster, self._assignment.stage.device, reason)
+            mark_gpu_lost(self._host.cluster, self._assignment.stage.device, reason)
             return outcome, reason
 
         if isinstance(error, ModelRefused):
-            backoff.refused(model, now, reason)
+            backoff.record_rejection(model, now, reason)
         elif failed_health_check:
-            backoff.failed_check(model.name, now, reason)
+            backoff.record_failed_health_check(model.name, now, reason)
         else:
             # Fewer failed loads are enough, as each may take minutes.
-            limit = FAILURES if isinstance(error, ExecutorDied) else FAILED_LOADS
-            backoff.failed(
+            limit = MAX_CRASHES if isinstance(error, ExecutorDied) else MAX_FAILED_LOADS
+            backoff.record_failure(
                 model.name, now, reason, limit, lacks_files=isinstance(error, ModelError)
             )
         other_files_may_help = outcome == "exhausted" and not isinstance(error, NoMemory)
         if other_files_may_help:
-            backoff.advise(model.name, self._advice)
+            backoff.set_advice(model.name, self._advice)
             return outcome, self.append_advice(reason)
-        backoff.advise(model.name, "")
+        backoff.set_advice(model.name, "")
         return outcome, reason
 
     def _report_rejected_cut(self) -> bool:

@@ -28,7 +28,7 @@ class _PartialReport(NamedTuple):
     merged: OffloadReport
 
 
-class GroupOffload:
+class OffloadReportMerger:
     """Collects a report from each rank, and merges them."""
 
     def __init__(self, num_ranks: int) -> None:

@@ -5,14 +5,14 @@ ranks, which the daemons open and pass to their executors. Each link has a new i
 
 1. Rank 0 (`FirstRank`) waits until the others (`OtherRank`) report `ready`, and invites them.
 2. Each rank opens its sockets and has its executor join (`_run_link`). Rank 0 reports `ready`.
-3. Each rank watches its sockets, its executor and the other nodes, and calls `_break` on a failure.
+3. Each rank watches its sockets, executor and peers, and calls `_break_link` on a failure.
 4. The breaking rank tells rank 0 why, and closes its sockets. This ends all ranks' all-reduces.
 5. Each executor leaves the group (`_leave_group`), and rank 0 starts over.
 
 Invariants:
 
 - Rank 0 is `ready` only while the link holds. The rest of the pipeline sees no other rank.
-- A rank has at most one link. The first `_break` records the cause; later calls do nothing.
+- A rank has at most one link. The first `_break_link` records the cause; later calls do nothing.
 - Only an executor that dies or hangs counts against its node. The others keep their weights,
   unless they use the backend's own collective, which needs a new process.
 
@@ -47,8 +47,8 @@ from pxd.serving.pipeline.group_messages import (
     RankLeaves,
     RankOffload,
 )
-from pxd.serving.pipeline.group_offload import GroupOffload, OffloadReport
-from pxd.serving.pipeline.link_watch import is_cut, start_probes
+from pxd.serving.pipeline.group_offload import OffloadReport, OffloadReportMerger
+from pxd.serving.pipeline.link_watch import enable_keepalive_probes, is_connection_broken
 from pxd.serving.pipeline.stage import Stage
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.wire import (
@@ -65,18 +65,18 @@ JOIN_TIMEOUT_S = {"tls": 120.0, "nccl": 120.0, "ring": 30.0, "jaccl": 30.0}
 """A backend's own collective may hang when it starts. SGLang captures its graphs meanwhile."""
 LEAVE_TIMEOUT_S = 30.0
 """An executor notices a closed link at its next all-reduce."""
-WATCH_EVERY_S = 0.5
-SUSPECTED_POLLS = 4
-STOPPED_POLLS = 4
+POLL_INTERVAL_S = 0.5
+MAX_SUSPECTED_POLLS = 4
+MAX_SUSPENDED_POLLS = 4
 """For how many polls a node may be suspected, or the executor suspended. Most suspicions are
 refuted sooner, and a break costs the prefix cache. Counting polls instead of seconds leaves out the
 time in which this daemon was suspended too."""
-TELL_TIMEOUT_S = 1.0
+NOTIFY_TIMEOUT_S = 1.0
 """How long a rank tries to tell rank 0 why it breaks the group."""
 RETRY_S = (0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 FAILED_AFTER_S = 15.0
 """A group counts as failed if all ranks have loaded, but linking fails for this long."""
-WAITING = "waiting for the other ranks of its group"
+WAITING_REASON = "waiting for the other ranks of its group"
 
 
 def serve_group_calls(network: Network, stages: Mapping[tuple[str, int], Stage]) -> None:
@@ -91,12 +91,12 @@ def serve_group_calls(network: Network, stages: Mapping[tuple[str, int], Stage])
     async def leave(peer: str, request: RankLeaves) -> None:
         stage = stages.get((request.pipeline, request.device))
         if isinstance(stage, FirstRank):
-            stage.rank_leaves(peer, request.link_id, request.cause)
+            stage.on_rank_leaving(peer, request.link_id, request.cause)
 
     async def offload(peer: str, request: RankOffload) -> None:
         stage = stages.get((request.report.pipeline, request.device))
         if isinstance(stage, FirstRank):
-            await stage.take_offload(peer, request.report)
+            await stage.on_offload_report(peer, request.report)
 
     network.serve(LINK, link)
     network.serve(LEAVE, leave)
@@ -119,7 +119,7 @@ class _Rank(Stage, ABC):
         per process, and may spin forever on a rank that is gone."""
         self._link: _Link | None = None
         """The link that is open or being opened."""
-        self._cause = BreakCause("it has not been linked yet")
+        self._break_cause = BreakCause("it has not been linked yet")
         """Why the latest link ended."""
         self._invited = ChangeSignal()
         """Wakes an `OtherRank` when rank 0 has invited it."""
@@ -128,7 +128,7 @@ class _Rank(Stage, ABC):
         super().__init__(host, assignment)  # Last, because it calls `bind`.
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
-        self._break("the plan changed")
+        self._break_link("the plan changed")
         super().bind(model, pipeline)
 
     @property
@@ -158,27 +158,27 @@ class _Rank(Stage, ABC):
     async def _before_close(self, link_id: bytes, /) -> None:
         """Called when a link has ended, before its sockets close. The task may be cancelled."""
 
-    def _break(self, why: str, *, has_failed: bool = False) -> None:
+    def _break_link(self, why: str, *, has_failed: bool = False) -> None:
         """End the current link, if there is one, so that `_run_link` returns."""
         link = self._link
         if link is not None:
             self._link = None
             # Leave space for the prefixes that are added as the reason is passed on.
-            self._cause = BreakCause(why[: MAX_REASON // 2], has_failed)
+            self._break_cause = BreakCause(why[: MAX_REASON // 2], has_failed)
             link.scope.cancel()
 
     def _on_group_event(self, event: GroupEvent) -> None:
         """Handle the executor's message that it runs rank 0's steps, or has left the group."""
         if isinstance(event, Following):
             # These steps bypass this daemon, which would otherwise consider the stage idle.
-            self._host.cluster.frame_arrived()
-            self.supervisor.step_begins(has_tokens=True)
+            self._host.cluster.mark_busy()
+            self.supervisor.on_step_starting(has_tokens=True)
             return
         if event.own_failure is not None:
-            self.supervisor.step_failed(event.own_failure, event.reason)
-        self._break(event.reason, has_failed=event.own_failure is not None)
+            self.supervisor.on_step_failed(event.own_failure, event.reason)
+        self._break_link(event.reason, has_failed=event.own_failure is not None)
 
-    def _name_of(self, rank: int) -> str:
+    def _get_rank_name(self, rank: int) -> str:
         return self._host.cluster.name_of(self.group.ranks[rank].node)
 
     async def _run_link(self, executor: WorkerExecutor, link_id: bytes) -> str:
@@ -196,16 +196,16 @@ class _Rank(Stage, ABC):
                         nursery.start_soon(self._watch_sockets, link)
                         await self._join_group(executor, link)
                     except (NetworkError, ExecutorError, ExecutorDied) as error:
-                        self._break(str(error))
+                        self._break_link(str(error))
             finally:
                 if self._link is not None:
-                    # Nobody has called `_break`: the supervisor has stopped serving.
-                    has_failed = executor.has_ended or bool(self.supervisor.fault)
+                    # Nobody has called `_break_link`: the supervisor has stopped serving.
+                    has_failed = executor.has_ended or bool(self.supervisor.health_check_error)
                     why = "its engine died" if executor.has_ended else "its stage was stopped"
                     self._link = None
-                    self._cause = BreakCause(why, has_failed)
+                    self._break_cause = BreakCause(why, has_failed)
                 await self._before_close(link_id)
-        return self._cause.why
+        return self._break_cause.why
 
     async def _open_link(self, link_id: bytes) -> OpenLink:
         await self._before_link(link_id)
@@ -226,7 +226,7 @@ class _Rank(Stage, ABC):
         with trio.move_on_after(timeout_s) as scope:
             await executor.join_group(JoinGroup(link.spec, collective), link.sockets)
         if scope.cancelled_caught:
-            self._break(f"its engine did not join within {timeout_s:g} s")
+            self._break_link(f"its engine did not join within {timeout_s:g} s")
         is_unbroken = self._link is not None
         if is_unbroken:
             self._after_link()
@@ -264,19 +264,19 @@ class _Rank(Stage, ABC):
             except ExecutorDied:
                 pass  # The supervisor notices it too.
         elif not executor.has_ended:
-            self.supervisor.reload(f"because its group broke: {self._cause.why}")
+            self.supervisor.reload(f"because its group broke: {self._break_cause.why}")
         await trio.sleep_forever()
 
     async def _watch_sockets(self, link: OpenLink) -> None:
         """Break the group if a connection to another rank is cut."""
         for connection in link.sockets:
-            start_probes(connection)
+            enable_keepalive_probes(connection)
         peers = (*link.spec.peers, *link.spec.ring)
         while True:
-            await trio.sleep(WATCH_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
             for peer, connection in zip(peers, link.sockets, strict=True):
-                if is_cut(connection):
-                    self._break(f"lost the link to {peer.name}")
+                if is_connection_broken(connection):
+                    self._break_link(f"lost the link to {peer.name}")
 
     async def _watch_members(self) -> None:
         """Break the group if another rank is gone, stays suspected, or is no longer ready."""
@@ -284,19 +284,21 @@ class _Rank(Stage, ABC):
         suspected_polls = 0
         others = {rank.node for rank in self.group.ranks} - {self.assignment.stage.node}
         while True:
-            await trio.sleep(WATCH_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
             members = {node: cluster.members.get(node) for node in sorted(others)}
-            silent = {
+            unresponsive = {
                 node: member
                 for node, member in members.items()
                 if member is None or member.state != "alive"
             }
-            any_gone = any(member is None or not member.is_live for member in silent.values())
-            suspected_polls = suspected_polls + 1 if silent else 0
-            if any_gone or suspected_polls >= SUSPECTED_POLLS:
-                self._break(f"{', '.join(map(cluster.name_of, silent))} is not responding")
-            elif not silent and not self._others_are_ready():
-                self._break("another rank is no longer ready")
+            any_gone = any(member is None or not member.is_live for member in unresponsive.values())
+            suspected_polls = suspected_polls + 1 if unresponsive else 0
+            if any_gone or suspected_polls >= MAX_SUSPECTED_POLLS:
+                self._break_link(
+                    f"{', '.join(map(cluster.name_of, unresponsive))} is not responding"
+                )
+            elif not unresponsive and not self._others_are_ready():
+                self._break_link("another rank is no longer ready")
 
     def _others_are_ready(self) -> bool:
         """Whether the other ranks report `ready`. Only rank 0 checks that."""
@@ -306,13 +308,13 @@ class _Rank(Stage, ABC):
         """Kill the executor if it stays suspended, and break the group if a step is overdue."""
         stopped_polls = 0
         while True:
-            await trio.sleep(WATCH_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
             stopped_polls = stopped_polls + 1 if executor.is_stopped else 0
-            if stopped_polls >= STOPPED_POLLS:
+            if stopped_polls >= MAX_SUSPENDED_POLLS:
                 executor.kill_as_hung("it was suspended while its group needed it")
             elif executor.is_overdue:
                 # An executor that only waits for another rank then replies, and is not killed.
-                self._break("a step took far too long", has_failed=True)
+                self._break_link("a step took far too long", has_failed=True)
 
 
 class FirstRank(_Rank):
@@ -328,13 +330,13 @@ class FirstRank(_Rank):
         if self.supervisor.executor is not None:
             self._report_loaded()
         super().bind(model, pipeline)
-        self._offload = GroupOffload(len(self.group.ranks))
+        self._offload_merger = OffloadReportMerger(len(self.group.ranks))
 
     def _report_loaded(self) -> None:
         """Report that rank 0 waits for its group. It becomes `ready` only in `_after_link`."""
         self._is_linked = False
         if self.reporter.report.state != "restarting":
-            self.reporter.set(state="loading", reason=WAITING)
+            self.reporter.update(state="loading", reason=WAITING_REASON)
 
     async def _keep_linked(self, executor: WorkerExecutor) -> None:
         """Link the group again after each break. Only links that never came up add backoff."""
@@ -378,12 +380,12 @@ class FirstRank(_Rank):
         log.warning("the group of %s cannot be linked: %s", self.assignment, why)
         if self._has_joined and self._has_native_collective:
             # All ranks now reload, so only this count tells the leader to plan TLS instead.
-            self.reporter.set(breaks=self.reporter.report.breaks + 1)
+            self.reporter.update(breaks=self.reporter.report.breaks + 1)
         if trio.current_time() >= failing_since + FAILED_AFTER_S:
             reason = f"its group cannot be linked: {why}"
-            self.reporter.set(state="failed", reason=reason[:MAX_REASON])
+            self.reporter.update(state="failed", reason=reason[:MAX_REASON])
 
-    def _other_reports(self) -> list[StageReport | None]:
+    def _get_other_rank_reports(self) -> list[StageReport | None]:
         """Return the reports from rank 1 on; None where there is none, or the node is silent."""
         members = self._host.cluster.members
         pipeline_id = self.assignment.pipeline.id
@@ -397,7 +399,7 @@ class FirstRank(_Rank):
         return reports
 
     def _others_are_ready(self) -> bool:
-        return all(report and report.state == "ready" for report in self._other_reports())
+        return all(report and report.state == "ready" for report in self._get_other_rank_reports())
 
     async def _wait_for_others(self) -> bool:
         """Wait until the other ranks have loaded. Return whether that took any waiting."""
@@ -413,9 +415,9 @@ class FirstRank(_Rank):
         Each kind shards a layer differently, so the all-reduces would give wrong sums.
         """
         executor = self.reporter.report.executor
-        for rank, report in enumerate(self._other_reports(), 1):
+        for rank, report in enumerate(self._get_other_rank_reports(), 1):
             if report is not None and report.executor != executor:
-                return f"{self._name_of(rank)} runs {report.executor}, not {executor}"
+                return f"{self._get_rank_name(rank)} runs {report.executor}, not {executor}"
         return None
 
     async def _before_link(self, link_id: bytes) -> None:
@@ -425,29 +427,29 @@ class FirstRank(_Rank):
             try:
                 await self._host.network.call(rank.node, LINK, request, timeout=CALL_TIMEOUT_S)
             except NetworkError as error:
-                raise NetworkError(f"{self._name_of(number)}: {error}") from error
+                raise NetworkError(f"{self._get_rank_name(number)}: {error}") from error
 
     def _after_link(self) -> None:
         log.info("the group of %s is linked", self.assignment)
         self._is_linked = True
         self._was_linked = True
-        self._offload = GroupOffload(len(self.group.ranks))
-        self.reporter.set(state="ready", reason="")
+        self._offload_merger = OffloadReportMerger(len(self.group.ranks))
+        self.reporter.update(state="ready", reason="")
 
-    def rank_leaves(self, peer: str, link_id: bytes, cause: BreakCause) -> None:
+    def on_rank_leaving(self, peer: str, link_id: bytes, cause: BreakCause) -> None:
         """Break the group for another rank's `cause`. Knowing `link_id` proves `peer` is a rank."""
         if self._link is not None and self._link.id == link_id:
             why = f"{self._host.cluster.name_of(peer)}: {cause.why}"
-            self._break(why, has_failed=cause.has_failed)
+            self._break_link(why, has_failed=cause.has_failed)
 
-    def _break(self, why: str, *, has_failed: bool = False) -> None:
-        super()._break(why, has_failed=has_failed)
+    def _break_link(self, why: str, *, has_failed: bool = False) -> None:
+        super()._break_link(why, has_failed=has_failed)
         if self._is_linked:
             self._is_linked = False
             log.warning("the group of %s broke: %s", self.assignment, why)
-            self.reporter.set(
+            self.reporter.update(
                 state="restarting" if has_failed else "relinking",
-                reason=f"its group broke: {self._cause.why}",
+                reason=f"its group broke: {self._break_cause.why}",
                 breaks=self.reporter.report.breaks + 1,
             )
 
@@ -459,23 +461,23 @@ class FirstRank(_Rank):
     ) -> None:
         if code == "session-closed":
             # The executor knows only that the link closed. Tell the head why.
-            if self._cause.has_failed:
+            if self._break_cause.has_failed:
                 code = "executor-died"
-            reason = f"its group broke: {self._cause.why}"
+            reason = f"its group broke: {self._break_cause.why}"
         await super()._nack(step, code, reason, requests)
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            located = msgspec.structs.replace(report, device=self.assignment.stage.device)
-            await self.take_offload(self.assignment.stage.node, located)
+            device_report = msgspec.structs.replace(report, device=self.assignment.stage.device)
+            await self.on_offload_report(self.assignment.stage.node, device_report)
 
-    async def take_offload(self, peer: str, report: OffloadReport) -> None:
+    async def on_offload_report(self, peer: str, report: OffloadReport) -> None:
         """Merge a rank's report, and send the result to the head once all ranks have reported."""
         ranks = [(rank.node, rank.device) for rank in self.group.ranks]
         sender = peer, report.device
         if sender not in ranks:
             return
-        merged = self._offload.add(ranks.index(sender), report)
+        merged = self._offload_merger.add(ranks.index(sender), report)
         if merged is not None:
             await self._send_to_head(
                 msgspec.structs.replace(merged, device=self.assignment.stage.device)
@@ -486,7 +488,7 @@ class OtherRank(_Rank):
     """A rank whose executor gets its steps from rank 0. It is `ready` once it has loaded."""
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
-        self._invitation: bytes | None = None
+        self._pending_link_id: bytes | None = None
         """The id of the link that rank 0 has asked for, until this rank opens it."""
         super().bind(model, pipeline)
 
@@ -494,16 +496,16 @@ class OtherRank(_Rank):
         """Replace any current link with a new one. Raises `CallFailed` if not loaded yet."""
         if self.supervisor.executor is None:
             raise CallFailed("not-ready", "its engine has not loaded yet")
-        self._break("rank 0 is reconnecting")
-        self._invitation = link_id
+        self._break_link("rank 0 is reconnecting")
+        self._pending_link_id = link_id
         self._invited.notify()
 
     async def _keep_linked(self, executor: WorkerExecutor) -> None:
         while True:
-            while self._invitation is None:
+            while self._pending_link_id is None:
                 await self._invited.event.wait()
-            link_id = self._invitation
-            self._invitation = None
+            link_id = self._pending_link_id
+            self._pending_link_id = None
             why = await self._run_link(executor, link_id)
             log.info("stage %s has left its group: %s", self.assignment, why)
             await self._leave_group(executor)
@@ -516,23 +518,25 @@ class OtherRank(_Rank):
 
     async def _before_close(self, link_id: bytes) -> None:
         """Tell rank 0 why the link ends. Otherwise it would see only a closed socket."""
-        request = RankLeaves(self.assignment.pipeline.id, self.group.device, link_id, self._cause)
-        with trio.move_on_after(TELL_TIMEOUT_S, shield=True):
+        request = RankLeaves(
+            self.assignment.pipeline.id, self.group.device, link_id, self._break_cause
+        )
+        with trio.move_on_after(NOTIFY_TIMEOUT_S, shield=True):
             try:
                 await self._host.network.call(
-                    self.group.node, LEAVE, request, timeout=TELL_TIMEOUT_S
+                    self.group.node, LEAVE, request, timeout=NOTIFY_TIMEOUT_S
                 )
             except NetworkError as error:
                 log.debug("rank 0 does not learn why its group breaks: %s", error)
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            located = msgspec.structs.replace(report, device=self.assignment.stage.device)
-            request = RankOffload(self.group.device, located)
+            device_report = msgspec.structs.replace(report, device=self.assignment.stage.device)
+            request = RankOffload(self.group.device, device_report)
             try:
                 await self._host.network.call(
                     self.group.node, OFFLOAD, request, timeout=CALL_TIMEOUT_S
                 )
             except NetworkError as error:
                 # The head would keep waiting for the lost report.
-                self._break(f"cannot reach {self._name_of(0)}: {error}")
+                self._break_link(f"cannot reach {self._get_rank_name(0)}: {error}")

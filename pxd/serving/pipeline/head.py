@@ -44,7 +44,7 @@ from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.stage_report import HeadReport
-from pxd.serving.pipeline.step_limits import ActiveTenants, step_limits
+from pxd.serving.pipeline.step_limits import ActiveTenants, compute_step_limits
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.views.causes import explain_stages
@@ -67,19 +67,19 @@ log = logging.getLogger("pxd.serving.head")
 STEP_DEADLINE_S = 300.0
 """The session ends if a step, or a copy of KV blocks, takes longer than this."""
 
-RESTORE_S = 3.0
+OFFLOAD_INDEX_WAIT_S = 3.0
 """How long a session waits, after its first step, to learn which blocks the stages have offloaded.
 The requests that resume in it would otherwise compute those again."""
 
-CAUTION_S = 600.0
+CRASH_WINDOW_S = 600.0
 """New sessions begin with smaller steps for this long after an executor died in a step. Such an
 executor has often run out of memory, though systems seldom say so."""
-MAX_CAUTION = 3
+MAX_COUNTED_CRASHES = 3
 """How many recent deaths count. Each makes the steps smaller still."""
 
-MAX_TOKENS = 1 << 23
+TOKEN_QUOTA = 1 << 23
 """The max tokens of all requests together, as submitted. A token takes about 36 bytes."""
-MIN_TOKENS = 1 << 10
+MIN_QUOTA_TOKENS = 1 << 10
 """The min tokens that a request counts for."""
 
 
@@ -88,18 +88,18 @@ class _ActiveRequest:
 
     def __init__(self, ingress: str, submission: Submission, now: float) -> None:
         self.ingress = ingress
-        self.request = submission.request
+        self.name = submission.request
         self.tenant = submission.tenant
-        self.source = submission.tenant or ingress
+        self.quota_holder = submission.tenant or ingress
         """Whose share of the quota the request uses."""
-        self.waits_since: float | None = now
+        self.queued_at: float | None = now
         """None once the request has been in a step."""
-        self.index = submission.generated
+        self.num_output_tokens = submission.generated
         """The index of the next token within the output."""
-        self.prefilled = 0
+        self.num_prefilled_tokens = 0
         """The number of prefilled tokens in the last heartbeat."""
         num_tokens = len(submission.tokens) + len(scored_tokens(submission.task))
-        self.tokens = max(num_tokens, MIN_TOKENS)
+        self.num_quota_tokens = max(num_tokens, MIN_QUOTA_TOKENS)
 
 
 class Head:
@@ -115,47 +115,48 @@ class Head:
         pipeline: PipelinePlan,
         stages: StageHost,
         outbox: Outbox,
-        waited: Callable[[float], None],
+        record_queue_time: Callable[[float], None],
         images: ImageRunner,
     ) -> None:
-        """`waited` is called with the seconds that each request waited for its first step."""
+        """`record_queue_time` is called with the seconds that each request waited for its first
+        step."""
         self.pipeline = pipeline
-        self._record_queue_time = waited
+        self._record_queue_time = record_queue_time
         self.cancel_scope = trio.CancelScope()
         self._stages = stages
         self._outbox = outbox
         self._images = images
-        self._pacer = OffloadPacer(pipeline.id, stages)
+        self._offload_pacer = OffloadPacer(pipeline.id, stages)
         self._pipeline_status: PipelineStatus | None = None
         """What the stages last reported; None until the first `on_change`."""
         self._frames: deque[tuple[str, ToHead]] = deque()
         """Frames from the stages that `run` has yet to handle, each with its sender."""
         self._wake = trio.Event()
-        self._death_times: deque[float] = deque(maxlen=MAX_CAUTION)
+        self._death_times: deque[float] = deque(maxlen=MAX_COUNTED_CRASHES)
 
         # The current session.
         self._scheduler: Scheduler | None = None
         """None between sessions."""
         self._session_id = 0
         self._encoding_scope = trio.CancelScope()
-        self._is_full = False
+        self._has_backlog = False
         """Whether the latest step left requests waiting. New ones always wait for a step."""
-        self._restores_until: float | None = None
-        """When `RESTORE_S` is over; None before the session's first step."""
+        self._offload_index_deadline: float | None = None
+        """When `OFFLOAD_INDEX_WAIT_S` is over; None before the session's first step."""
         self._timings = PipelineTimings(len(self.pipeline.stages))
-        self._oldest_copy: int | None = None
+        self._oldest_copy_id: int | None = None
         """The id of the oldest unfinished copy of KV blocks."""
         self._oldest_copy_since = 0.0
 
         # The requests.
         self._next_request_id = 0
-        self._clients: dict[int, _ActiveRequest] = {}
+        self._requests: dict[int, _ActiveRequest] = {}
         """By request id."""
         self._request_ids: dict[tuple[str, str], int] = {}
         """By ingress and request name."""
-        self._quota = Quota(MAX_TOKENS)
+        self._quota = Quota(TOKEN_QUOTA)
         self._tenants = ActiveTenants()
-        self._suspect_id: int | None = None
+        self._crash_suspect_id: int | None = None
         """The request that may have crashed an executor, until it gets a token here."""
 
     async def run(self) -> None:
@@ -168,21 +169,21 @@ class Head:
     async def _run_steps(self, nursery: trio.Nursery) -> None:
         while True:
             self._wake = trio.Event()
-            began = trio.current_time()
+            iteration_started_at = trio.current_time()
             generated = self._handle_next_frame()
-            if self._clients:
-                self._pacer.note_busy()
+            if self._requests:
+                self._offload_pacer.mark_busy()
             self._check_deadlines()
             while (scheduled := self._schedule()) is not None:
                 step, body = scheduled
-                await self._stages.begin(self.pipeline.stages[0].device, step, body)
+                await self._stages.submit_local_step(self.pipeline.stages[0].device, step, body)
             # Deliver tokens only now, so that the stages already work on the next step.
             for result in generated:
                 self._deliver(result)
-            self._pacer.report(self._scheduler)
+            self._offload_pacer.publish_pending(self._scheduler)
             self._start_next_image(nursery)
             if not self._frames:
-                with trio.move_on_at(self._next_wakeup(began)):
+                with trio.move_on_at(self._next_wakeup(iteration_started_at)):
                     await self._wake.wait()
 
     def _start_next_image(self, nursery: trio.Nursery) -> None:
@@ -190,12 +191,18 @@ class Head:
         if scheduler is None:
             return
         if job := scheduler.next_image():
-            client = self._clients[job.request.number]
+            active_request = self._requests[job.request.number]
             self._encoding_scope = trio.CancelScope()
-            nursery.start_soon(self._encode_image, scheduler, job, client, self._encoding_scope)
+            nursery.start_soon(
+                self._encode_image, scheduler, job, active_request, self._encoding_scope
+            )
 
     async def _encode_image(
-        self, scheduler: Scheduler, job: ImageJob, client: _ActiveRequest, session: trio.CancelScope
+        self,
+        scheduler: Scheduler,
+        job: ImageJob,
+        active_request: _ActiveRequest,
+        session: trio.CancelScope,
     ) -> None:
         """Encode an image while steps go on. `close_session` cancels the scope `session`."""
         with session:
@@ -204,7 +211,9 @@ class Head:
             # Steps are slower beside the encoder, so they are not timed until it is done.
             timings.encoding_until = math.inf
             try:
-                size = await self._images.encode(job, client.ingress, client.request, client.tenant)
+                size = await self._images.encode(
+                    job, active_request.ingress, active_request.name, active_request.tenant
+                )
             except ImageFailed as error:
                 scheduler.image_cache.abort_job()
                 scheduler.cancel(job.request.number)
@@ -230,7 +239,7 @@ class Head:
             results = self._scheduler.step_done(frame.step, frame.tokens)
             now = trio.current_time()
             running = self._scheduler.num_running
-            self._timings.returned(frame.step, results, now, running=running)
+            self._timings.on_step_returned(frame.step, results, now, running=running)
             return results
         if isinstance(frame, (CopyDone, OffloadedBlocks)):
             self._handle_offload_report(self._scheduler, peer, frame)
@@ -255,24 +264,24 @@ class Head:
         """Handle a stage's failure, which ends either one step or the whole session."""
         if frame.code in ("executor-died", "session-closed"):
             # The stage has lost its KV cache. `on_change` opens the next session.
-            self.close_session(Failure.of(frame.code, frame.reason))
+            self.close_session(Failure.from_detail(frame.code, frame.reason))
         elif frame.code == "frames-lost" or not scheduler.survives_loss_of(frame.step):
             # A reply may never come. That matters only if the head is waiting for one.
-            awaits_frames = self._timings.in_flight or scheduler.kv_cache.offload.is_copying
+            awaits_frames = self._timings.num_in_flight or scheduler.kv_cache.offload.is_copying
             if awaits_frames:
-                self.close_session(Failure.of(frame.code, frame.reason))
+                self.close_session(Failure.from_detail(frame.code, frame.reason))
                 # The stages are as ready as before, so no change of a record will open a session.
                 if self._pipeline_status is not None:
                     self._open_session(self._pipeline_status)
         else:
-            self._step_failed(scheduler, frame)
+            self._handle_failed_step(scheduler, frame)
 
-    def _step_failed(self, scheduler: Scheduler, frame: Nack) -> None:
+    def _handle_failed_step(self, scheduler: Scheduler, frame: Nack) -> None:
         """Report a failed step to the scheduler, and fail the requests that it gives up on."""
-        self._timings.failed(frame.step)
+        self._timings.on_step_failed(frame.step)
         out_of_memory = frame.code == "out-of-memory"
         failed = scheduler.step_failed(frame.step, frame.requests, out_of_memory=out_of_memory)
-        failure = Failure.of(frame.code, frame.reason)
+        failure = Failure.from_detail(frame.code, frame.reason)
         if out_of_memory and not failed:
             log.warning(
                 "pipeline %s continues with smaller steps: %s", self.pipeline.id, failure.message
@@ -287,44 +296,49 @@ class Head:
         if scheduler is None:
             return None
         # The first step goes out at once, as it announces the session to the stages. Later ones
-        # wait for the stages' lists of offloaded blocks; see `RESTORE_S`.
-        if self._restores_until is None:
-            self._restores_until = now + RESTORE_S
-        elif now < self._restores_until and scheduler.kv_cache.offload.is_awaiting_slot_reports:
+        # wait for the stages' lists of offloaded blocks; see `OFFLOAD_INDEX_WAIT_S`.
+        if self._offload_index_deadline is None:
+            self._offload_index_deadline = now + OFFLOAD_INDEX_WAIT_S
+        elif (
+            now < self._offload_index_deadline
+            and scheduler.kv_cache.offload.is_awaiting_slot_reports
+        ):
             return None
-        limits = step_limits(
+        limits = compute_step_limits(
             self._timings,
             scheduler,
             speculate=self._stages.settings.speculate,
-            shared=self._tenants.count(now) > 1,
-            stores=self._pacer.stores(scheduler),
+            is_multi_tenant=self._tenants.count_active(now) > 1,
+            stores=self._offload_pacer.choose_blocks_to_store(scheduler),
         )
         step = scheduler.schedule(limits)
         if step is None:
             return None
-        self._is_full = scheduler.num_waiting > 0
+        self._has_backlog = scheduler.num_waiting > 0
         now = trio.current_time()
-        self._timings.sent(step.number, step.rows, now, scores=step.num_scored > 0)
+        self._timings.on_step_sent(
+            step.number, step.rows, now, has_prompt_logprobs=step.num_scored > 0
+        )
         for new_request in step.new_requests:
-            client = self._clients.get(new_request.request)
-            if client is not None and client.waits_since is not None:
-                self._record_queue_time(now - client.waits_since)
-                client.waits_since = None
+            active_request = self._requests.get(new_request.request)
+            if active_request is not None and active_request.queued_at is not None:
+                self._record_queue_time(now - active_request.queued_at)
+                active_request.queued_at = None
         return step.to_frame(self.pipeline.id, self._session_id)
 
     def _deliver(self, result: Generated) -> None:
         """Send a request's new tokens, or its failure, to its ingress."""
-        client = self._clients.get(result.request)
-        if client is None:
+        active_request = self._requests.get(result.request)
+        if active_request is None:
             return
         if result.failure:
             self._fail_request(result.request, result.failure)
             return
         self._outbox.put(
-            client.ingress,
+            active_request.ingress,
             Output(
-                request=client.request,
-                index=client.index,
+                request=active_request.name,
+                index=active_request.num_output_tokens,
                 tokens=result.tokens,
                 logprobs=result.logprobs,
                 finish=result.finish,
@@ -332,38 +346,44 @@ class Head:
                 vector=result.vector,
             ),
         )
-        client.index += len(result.tokens)
-        if result.tokens and result.request == self._suspect_id:
-            self._suspect_id = None
+        active_request.num_output_tokens += len(result.tokens)
+        if result.tokens and result.request == self._crash_suspect_id:
+            self._crash_suspect_id = None
         if result.finish is not None:
             self._remove_request(result.request)
 
     def _fail_request(self, request_id: int, failure: Failure) -> None:
-        client = self._remove_request(request_id)
-        if client is not None:
-            output = Output(request=client.request, index=client.index, failure=failure)
-            self._outbox.put(client.ingress, output)
+        active_request = self._remove_request(request_id)
+        if active_request is not None:
+            output = Output(
+                request=active_request.name, index=active_request.num_output_tokens, failure=failure
+            )
+            self._outbox.put(active_request.ingress, output)
 
     def _remove_request(self, request_id: int) -> _ActiveRequest | None:
         """Remove a request and free its quota. The caller removes it from the scheduler."""
-        client = self._clients.pop(request_id, None)
-        if client is not None:
-            del self._request_ids[client.ingress, client.request]
-            self._quota.release(client.source, client.tokens)
-            self._tenants.ended(client.tenant, trio.current_time())
-            self._pacer.note_busy()
-        return client
+        active_request = self._requests.pop(request_id, None)
+        if active_request is not None:
+            del self._request_ids[active_request.ingress, active_request.name]
+            self._quota.release(active_request.quota_holder, active_request.num_quota_tokens)
+            self._tenants.on_request_ended(active_request.tenant, trio.current_time())
+            self._offload_pacer.mark_busy()
+        return active_request
 
-    def _next_wakeup(self, began: float) -> float:
-        """Return when the loop must wake up. Its last pass handled all timers up to `began`."""
+    def _next_wakeup(self, iteration_started_at: float) -> float:
+        """Return when the loop must wake up. Its last pass handled all timers up to
+        `iteration_started_at`."""
         request_deadline = self._scheduler.next_deadline if self._scheduler else math.inf
         # Poll a few times per deadline, so that a stuck step is noticed without any event.
         next_check = trio.current_time() + STEP_DEADLINE_S / 4
         wake_at = min(request_deadline, next_check)
-        if self._restores_until is not None and self._restores_until > began:
-            wake_at = min(wake_at, self._restores_until)
-        if not self._clients and self._pacer.pause_at > began:
-            wake_at = min(wake_at, self._pacer.pause_at)
+        if (
+            self._offload_index_deadline is not None
+            and self._offload_index_deadline > iteration_started_at
+        ):
+            wake_at = min(wake_at, self._offload_index_deadline)
+        if not self._requests and self._offload_pacer.idle_at > iteration_started_at:
+            wake_at = min(wake_at, self._offload_pacer.idle_at)
         return wake_at
 
     def _check_deadlines(self) -> None:
@@ -377,14 +397,17 @@ class Head:
             for request_id in scheduler.expire(now):
                 state = "queued" if request_id in queued else "running"
                 self._fail_request(
-                    request_id, Failure.of("deadline", f"it timed out while {state}")
+                    request_id, Failure.from_detail("deadline", f"it timed out while {state}")
                 )
         # Restart the copy timer unless the same copy is still the oldest.
         copy = scheduler.kv_cache.offload.oldest_event
-        if copy is None or copy != self._oldest_copy:
-            self._oldest_copy = copy
+        if copy is None or copy != self._oldest_copy_id:
+            self._oldest_copy_id = copy
             self._oldest_copy_since = now
-        if max(self._timings.longest(now), now - self._oldest_copy_since) > STEP_DEADLINE_S:
+        if (
+            max(self._timings.get_oldest_step_age(now), now - self._oldest_copy_since)
+            > STEP_DEADLINE_S
+        ):
             message = f"a step or a copy took longer than {STEP_DEADLINE_S:g} s"
             self.close_session(Failure("session-closed", message))
 
@@ -403,26 +426,26 @@ class Head:
 
         request_id = self._next_request_id
         now = trio.current_time()
-        client = _ActiveRequest(ingress, submission, now)
-        if not self._quota.acquire(client.source, client.tokens):
+        active_request = _ActiveRequest(ingress, submission, now)
+        if not self._quota.acquire(active_request.quota_holder, active_request.num_quota_tokens):
             raise CallFailed("overloaded", "this pipeline has too many requests")
-        request = _engine_request(submission, request_id, client.source, now)
+        request = _to_engine_request(submission, request_id, active_request.quota_holder, now)
         try:
             scheduler.add(request)
         except (NeverFits, QueueFull) as error:
-            self._quota.release(client.source, client.tokens)
+            self._quota.release(active_request.quota_holder, active_request.num_quota_tokens)
             code = "never-fits" if isinstance(error, NeverFits) else "overloaded"
             raise CallFailed(code, str(error)) from error
 
         self._next_request_id += 1
         # Only a plain prompt on an idle pipeline measures the time to first token.
-        alone = not (self._clients or submission.images or scored_tokens(submission.task))
-        self._timings.submitted(request_id, len(submission.tokens), now, alone=alone)
-        self._clients[request_id] = client
-        self._tenants.started(client.tenant)
+        alone = not (self._requests or submission.images or scored_tokens(submission.task))
+        self._timings.on_request_submitted(request_id, len(submission.tokens), now, alone=alone)
+        self._requests[request_id] = active_request
+        self._tenants.on_request_started(active_request.tenant)
         self._request_ids[ingress, submission.request] = request_id
         if submission.suspect:
-            self._suspect_id = request_id
+            self._crash_suspect_id = request_id
         self._wake.set()
 
     def _check_submission(self, ingress: str, submission: Submission) -> None:
@@ -433,7 +456,7 @@ class Head:
             raise CallFailed("not-ready", "a stage of this pipeline cannot take images")
         if (ingress, submission.request) in self._request_ids:
             raise CallFailed("duplicate", "the head already has a request with this ID")
-        if submission.suspect and self._suspect_id in self._clients:
+        if submission.suspect and self._crash_suspect_id in self._requests:
             raise CallFailed(
                 ONE_AT_A_TIME, "another request that may have crashed an engine goes first"
             )
@@ -449,20 +472,20 @@ class Head:
                 self._scheduler.cancel(request_id)
             self._wake.set()
 
-    def cancel_all_of(self, ingress: str) -> None:
+    def cancel_requests_from(self, ingress: str) -> None:
         for owner, request in list(self._request_ids):
             if owner == ingress:
                 self.cancel(owner, request)
 
     def set_stopped(self, *, is_stopped: bool) -> None:
         """Set whether the model is being unloaded, in which case its KV is offloaded at once."""
-        self._pacer.is_stopped = is_stopped
+        self._offload_pacer.is_model_unloading = is_stopped
         self._wake.set()
 
     def on_change(self, members: Members) -> None:
         """Open or close the session as the stages' reports demand."""
-        self._pacer.is_leaving = has_leaving_node(self.pipeline, members)
-        if self._pacer.is_leaving:
+        self._offload_pacer.is_node_leaving = has_leaving_node(self.pipeline, members)
+        if self._offload_pacer.is_node_leaving:
             self._wake.set()
         # Do not wait for the self-test, which needs a session itself.
         state = pipeline_status(self.pipeline, members, require_self_test=False)
@@ -472,7 +495,7 @@ class Head:
         elif not state.is_ready and self._scheduler is not None:
             reason = explain_stages(state.unready_stages)
             if "restarting" in state.states:
-                self.close_session(Failure.of("executor-died", reason))
+                self.close_session(Failure.from_detail("executor-died", reason))
             else:
                 self.close_session(Failure("session-closed", reason[:MAX_REASON]))
         elif self._scheduler is not None:
@@ -494,14 +517,16 @@ class Head:
         log.debug("pipeline %s now has a KV cache of %d tokens", self.pipeline.id, kv_tokens)
         for request_id in scheduler.resize(kv_tokens, capabilities.max_requests):
             reason = f"the KV cache has shrunk to {scheduler.kv_cache.capacity} tokens"
-            self._fail_request(request_id, Failure.of("never-fits", reason))
+            self._fail_request(request_id, Failure.from_detail("never-fits", reason))
         self._wake.set()
 
-    def connection_lost(self, peer: str) -> None:
+    def on_connection_lost(self, peer: str) -> None:
         """Close the session if frames may have been lost on the way to or from `peer`."""
         has_stage = any(stage.node == peer for stage in self.pipeline.stages)
         if self._scheduler is not None and has_stage:
-            self.close_session(Failure.of("unreachable", "the connection to a machine was lost"))
+            self.close_session(
+                Failure.from_detail("unreachable", "the connection to a machine was lost")
+            )
 
     def _open_session(self, state: PipelineStatus) -> None:
         config = SchedulerConfig(
@@ -516,7 +541,7 @@ class Head:
         self._scheduler.announce_session()
         # Random, so that it also differs from the sessions before a restart of this node.
         self._session_id = secrets.randbits(47)
-        self._restores_until = None
+        self._offload_index_deadline = None
         self._timings = PipelineTimings(len(self.pipeline.stages))
         self._wake.set()
         log.debug(
@@ -530,51 +555,55 @@ class Head:
         """Lower the token budget if executors died recently, likely from lack of memory."""
         now = trio.current_time()
         pressure = scheduler.pressure
-        recent_deaths = [died_at for died_at in self._death_times if now - died_at < CAUTION_S]
+        recent_deaths = [died_at for died_at in self._death_times if now - died_at < CRASH_WINDOW_S]
         # Shrink twice per death, because the ingress gives up on a request at its second death.
         for _ in range(2 * len(recent_deaths)):
             pressure.shrink(pressure.max_tokens, running=1)
 
     def close_session(self, failure: Failure) -> None:
         """Give every request back to its ingress, which may submit it again elsewhere."""
-        if failure.code == "executor-died" and self._timings.in_flight:
+        if failure.code == "executor-died" and self._timings.num_in_flight:
             self._death_times.append(trio.current_time())
         # Queued requests were in no step, so they did not cause the executor's death.
         queued = set(self._scheduler.queued) if self._scheduler else set()
         self._scheduler = None
         self._encoding_scope.cancel()
         self._timings = PipelineTimings(len(self.pipeline.stages))
-        self._oldest_copy = None
+        self._oldest_copy_id = None
         self._oldest_copy_since = 0.0
-        if self._clients:
+        if self._requests:
             log.warning(
                 "pipeline %s aborted %d requests: %s",
                 self.pipeline.id,
-                len(self._clients),
+                len(self._requests),
                 failure.message,
             )
         not_started = Failure("not-started", f"not started: {failure.message}"[:MAX_REASON])
-        for request_id in list(self._clients):
+        for request_id in list(self._requests):
             self._fail_request(request_id, not_started if request_id in queued else failure)
 
-    def heartbeat(self, *, only_advances: bool = False) -> None:
+    def send_heartbeats(self, *, only_if_prefill_advanced: bool = False) -> None:
         """Tell each request's ingress that the request is alive, and how far its prefill is.
 
-        `only_advances` skips the requests whose prefill has not advanced since the last time.
+        `only_if_prefill_advanced` skips the requests whose prefill has not advanced since the last
+        time.
         """
         scheduler = self._scheduler
-        for request_id, client in list(self._clients.items()):
+        for request_id, active_request in list(self._requests.items()):
             prefilled = scheduler.num_prefilled_tokens(request_id) if scheduler else 0
-            if only_advances and prefilled <= client.prefilled:
+            if only_if_prefill_advanced and prefilled <= active_request.num_prefilled_tokens:
                 continue
-            client.prefilled = prefilled
+            active_request.num_prefilled_tokens = prefilled
             image = scheduler.awaited_image(request_id) if scheduler else 0
             output = Output(
-                request=client.request, index=client.index, awaited_image=image, prefilled=prefilled
+                request=active_request.name,
+                index=active_request.num_output_tokens,
+                awaited_image=image,
+                prefilled=prefilled,
             )
-            self._outbox.put(client.ingress, output)
+            self._outbox.put(active_request.ingress, output)
 
-    def report(self) -> HeadReport:
+    def build_report(self) -> HeadReport:
         """Return the pipeline's load and speed, for this node's record."""
         scheduler = self._scheduler
         timings = self._timings
@@ -584,14 +613,14 @@ class Head:
         return HeadReport(
             running=scheduler.num_running,
             waiting=scheduler.num_waiting,
-            queued=self._is_full and scheduler.num_waiting > 0,
+            queued=self._has_backlog and scheduler.num_waiting > 0,
             stalled=timings.is_stalled(trio.current_time()),
             kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),
             metrics=timings.metrics,
         )
 
 
-def _engine_request(
+def _to_engine_request(
     submission: Submission, request_id: int, source: str, now: float
 ) -> EngineRequest:
     """Convert a submission to the scheduler's form of a request."""

@@ -46,13 +46,13 @@ class HeadHost:
 
     def reports(self) -> dict[str, HeadReport]:
         """Return the load and speed of each pipeline, by its id."""
-        return {pipeline_id: head.report() for pipeline_id, head in self._heads.items()}
+        return {pipeline_id: head.build_report() for pipeline_id, head in self._heads.items()}
 
-    def loads(self) -> tuple[tuple[int, int], ...]:
+    def count_requests_by_device(self) -> tuple[tuple[int, int], ...]:
         """Return (device, number of requests) for each busy device; see `NodeRecord.loads`."""
         loads = Counter[int]()
         for head in self._heads.values():
-            report = head.report()
+            report = head.build_report()
             loads[head.pipeline.stages[0].device] += report.running + report.waiting
         return tuple(sorted((device, load) for device, load in loads.items() if load > 0))
 
@@ -63,7 +63,7 @@ class HeadHost:
                 await trio.sleep(HEARTBEAT_S / PROGRESS_PER_HEARTBEAT)
                 is_heartbeat_due = tick == PROGRESS_PER_HEARTBEAT
                 for head in list(self._heads.values()):
-                    head.heartbeat(only_advances=not is_heartbeat_due)
+                    head.send_heartbeats(only_if_prefill_advanced=not is_heartbeat_due)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan: keep the heads that it still needs, close others, start new ones."""
@@ -77,7 +77,7 @@ class HeadHost:
             self._heads.pop(pipeline_id).cancel_scope.cancel()
         for pipeline_id in wanted.keys() - self._heads.keys():
             pipeline, model = wanted[pipeline_id]
-            record_queue_time = self._metrics.queue.labels(model.name).observe
+            record_queue_time = self._metrics.queue_time.labels(model.name).observe
             count_encoded_image = self._metrics.images_encoded.labels(model.name).inc
             images = ImageRunner(model, pipeline, self._stages, count_encoded_image)
             head = Head(pipeline, self._stages, self._outbox, record_queue_time, images)
@@ -91,16 +91,16 @@ class HeadHost:
         for head in self._heads.values():
             head.on_change(members)
 
-    def connection_lost(self, peer: str) -> None:
+    def on_connection_lost(self, peer: str) -> None:
         """Note a lost connection. Call `on_change` afterwards to open new sessions."""
         for head in self._heads.values():
-            head.connection_lost(peer)
+            head.on_connection_lost(peer)
 
-    def peer_gone(self, peer: str) -> None:
+    def on_peer_gone(self, peer: str) -> None:
         """Note that `peer` is dead, has left or has restarted, so nobody waits for its tokens."""
-        self._outbox.forget(peer)
+        self._outbox.discard_queue(peer)
         for head in self._heads.values():
-            head.cancel_all_of(peer)
+            head.cancel_requests_from(peer)
 
     async def _submit(self, peer: str, submission: Submission) -> None:
         head = self._heads.get(submission.pipeline)

@@ -25,23 +25,24 @@ class ImageFailed(Exception):
 
     def __init__(self, code: FailureCode, reason: str) -> None:
         super().__init__(reason)
-        self.failure = Failure.of(code, reason)
+        self.failure = Failure.from_detail(code, reason)
 
 
 class ImageRunner:
-    """Encodes the images of one pipeline. Calls `encoded` whenever the vision encoder has run."""
+    """Encodes the images of one pipeline. Calls `on_encoded` whenever the vision encoder has
+    run."""
 
     def __init__(
         self,
         model: ModelPlan,
         pipeline: PipelinePlan,
         stages: StageHost,
-        encoded: Callable[[], None],
+        on_encoded: Callable[[], None],
     ) -> None:
         self._model = model.name
         self._pipeline = pipeline
         self._stages = stages
-        self._on_encoded = encoded
+        self._on_encoded = on_encoded
         vision = model.cost.vision if model.cost else None
         self.cache_bytes = vision.cache_bytes if vision else MIN_CACHE_BYTES
         """The memory that the plan has for recent encodings."""

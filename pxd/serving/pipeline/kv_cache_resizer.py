@@ -23,7 +23,7 @@ from pxd.executors.protocol import (
 from pxd.serving.pipeline.memory_budget import get_kv_cache_target
 from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
-from pxd.serving.pipeline.stage_report import MEASURED_EVERY_S, StageReporter
+from pxd.serving.pipeline.stage_report import METRICS_INTERVAL_S, StageReporter
 
 log = logging.getLogger("pxd.serving.stage")
 
@@ -94,7 +94,7 @@ class KvCacheResizer:
                 if shrinking:
                     pause = SHRINK_POLL_S
                 else:
-                    pause = MEASURED_EVERY_S if clipped else math.inf
+                    pause = METRICS_INTERVAL_S if clipped else math.inf
                     self.within_budget.set()
                 self._budget_changed = trio.Event()
                 with trio.move_on_after(pause):
@@ -126,7 +126,7 @@ class KvCacheResizer:
                 max_requests=size.max_requests,
             )
             context = self._assignment.stage.context
-            self._reporter.set(capabilities=capabilities, kv_bytes=kv_bytes, context=context)
+            self._reporter.update(capabilities=capabilities, kv_bytes=kv_bytes, context=context)
 
     async def _rebuild_as_needed(self, executor: WorkerExecutor, info: StageInfo) -> None:
         """Keep a KV cache that cannot be resized in step with the plan."""
@@ -150,7 +150,7 @@ class KvCacheResizer:
                     step_tokens=before.step_tokens,
                     step_samples=before.step_samples,
                 )
-                self._reporter.set(
+                self._reporter.update(
                     capabilities=capabilities, kv_bytes=target.kv_bytes, context=target.context
                 )
         except ExecutorDied:
@@ -168,17 +168,17 @@ class KvCacheResizer:
         while True:
             self._budget_changed = trio.Event()
             target = get_kv_cache_target(self._host, self._assignment.model, self._assignment.stage)
-            if policy.is_required(target):
+            if policy.must_rebuild(target):
                 return
-            self._reporter.set(kv_bytes=target.kv_bytes, context=target.context)
+            self._reporter.update(kv_bytes=target.kv_bytes, context=target.context)
             self.within_budget.set()
             may_grow = policy.may_grow(target)
             if may_grow:
                 head = head_report(self._assignment.pipeline, self._host.cluster.members)
                 is_queueing = head is not None and head.queued
-                if policy.pays_now(target, await executor.memory(), is_queueing=is_queueing):
+                if policy.should_grow_now(target, await executor.memory(), is_queueing=is_queueing):
                     return
-            with trio.move_on_after(MEASURED_EVERY_S if may_grow else math.inf):
+            with trio.move_on_after(METRICS_INTERVAL_S if may_grow else math.inf):
                 await self._budget_changed.wait()
 
     async def _wait_for_offloading(self) -> None:
@@ -195,9 +195,9 @@ class KvCacheResizer:
     async def report_usage(self, executor: WorkerExecutor) -> None:
         """Report the executor's KV memory whenever steps may have changed it."""
         while True:
-            await trio.sleep(MEASURED_EVERY_S)
+            await trio.sleep(METRICS_INTERVAL_S)
             # The daemons of a group's other ranks do not see the steps that release blocks.
-            may_be_stale = not self._assignment.leads and self._reporter.report.kv_held
+            may_be_stale = not self._assignment.is_rank_zero and self._reporter.report.kv_held
             if not (self.is_usage_stale or may_be_stale):
                 continue
             self.is_usage_stale = False
@@ -208,4 +208,4 @@ class KvCacheResizer:
             except ExecutorError as error:
                 log.warning("stage %s does not report its memory: %s", self._assignment, error)
             else:
-                self._reporter.set(kv_held=memory.held)
+                self._reporter.update(kv_held=memory.held)

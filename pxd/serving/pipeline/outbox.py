@@ -14,8 +14,8 @@ from pxd.wire import Output
 
 log = logging.getLogger("pxd.serving.head")
 
-SEND_AGAIN_S = 0.5
-MAX_SCORES = 1 << 12
+RETRY_S = 0.5
+MAX_LOGPROBS_PER_FRAME = 1 << 12
 """The max logprobs in one frame, so that they fit into its header."""
 MAX_WAITING = 1 << 14
 """How many requests may have tokens that one ingress has not taken yet."""
@@ -30,16 +30,16 @@ class Outbox:
     def __init__(self, network: Network, nursery: trio.Nursery) -> None:
         self._network = network
         self._nursery = nursery
-        self._waiting: dict[str, dict[str, Output]] = {}
-        """By ingress and request. Each inner dict has its own `_send` task."""
+        self._queues: dict[str, dict[str, Output]] = {}
+        """By ingress and request. Each inner dict has its own `_flush_queue` task."""
 
     def put(self, ingress: str, output: Output) -> None:
         """Queue an output. A request's outputs have no gaps, and none may follow its end."""
-        waiting = self._waiting.get(ingress)
-        if waiting is None:
-            waiting = self._waiting[ingress] = {}
-            self._nursery.start_soon(self._send, ingress, waiting)
-        unsent = waiting.get(output.request)
+        queue = self._queues.get(ingress)
+        if queue is None:
+            queue = self._queues[ingress] = {}
+            self._nursery.start_soon(self._flush_queue, ingress, queue)
+        unsent = queue.get(output.request)
         if unsent is not None:
             output = replace(
                 output,
@@ -48,26 +48,26 @@ class Outbox:
                 logprobs=unsent.logprobs + output.logprobs,
                 cached=unsent.cached or output.cached,
             )
-        elif len(waiting) >= MAX_WAITING:
+        elif len(queue) >= MAX_WAITING:
             # The ingress notices the missing tokens and submits the request again.
-            _pop_oldest(waiting)
-        waiting[output.request] = output
+            _pop_oldest(queue)
+        queue[output.request] = output
 
-    def forget(self, ingress: str) -> None:
+    def discard_queue(self, ingress: str) -> None:
         """Drop all outputs for an ingress that is gone or has restarted."""
-        # The `_send` task holds the same dict, and ends when that is empty.
-        self._waiting.pop(ingress, {}).clear()
+        # The `_flush_queue` task holds the same dict, and ends when that is empty.
+        self._queues.pop(ingress, {}).clear()
 
-    async def _send(self, ingress: str, waiting: dict[str, Output]) -> None:
+    async def _flush_queue(self, ingress: str, queue: dict[str, Output]) -> None:
         """Send all waiting outputs, the oldest request first."""
         has_warned = False
-        while waiting:
-            output = _pop_oldest(waiting)
-            if len(output.logprobs) > MAX_SCORES:
+        while queue:
+            output = _pop_oldest(queue)
+            if len(output.logprobs) > MAX_LOGPROBS_PER_FRAME:
                 output, rest = _split_output(output)
-                waiting[output.request] = rest
-            # Retry until it is sent, or `forget` has dropped this queue.
-            while self._waiting.get(ingress) is waiting:
+                queue[output.request] = rest
+            # Retry until it is sent, or `discard_queue` has dropped this queue.
+            while self._queues.get(ingress) is queue:
                 try:
                     await self._network.send(ingress, output)
                     break
@@ -76,9 +76,9 @@ class Outbox:
                     if not has_warned:
                         log.warning("cannot send tokens to ingress %s: %s", ingress, error)
                     has_warned = True
-                    await trio.sleep(SEND_AGAIN_S)
-        if self._waiting.get(ingress) is waiting:
-            del self._waiting[ingress]
+                    await trio.sleep(RETRY_S)
+        if self._queues.get(ingress) is queue:
+            del self._queues[ingress]
 
 
 def _pop_oldest(outputs: dict[str, Output]) -> Output:
@@ -87,8 +87,8 @@ def _pop_oldest(outputs: dict[str, Output]) -> Output:
 
 def _split_output(output: Output) -> tuple[Output, Output]:
     """Divide an output with more log probabilities than fit into a frame."""
-    first = slice(MAX_SCORES)
-    rest = slice(MAX_SCORES, None)
+    first = slice(MAX_LOGPROBS_PER_FRAME)
+    rest = slice(MAX_LOGPROBS_PER_FRAME, None)
     return (
         replace(
             output,
@@ -99,7 +99,7 @@ def _split_output(output: Output) -> tuple[Output, Output]:
         ),
         replace(
             output,
-            index=output.index + MAX_SCORES,
+            index=output.index + MAX_LOGPROBS_PER_FRAME,
             tokens=output.tokens[rest],
             logprobs=output.logprobs[rest],
             cached=0,

@@ -11,20 +11,20 @@ class Quota:
 
     def __init__(self, limit: int) -> None:
         self._free = limit
-        self._held: dict[str, int] = {}
+        self._usage: dict[str, int] = {}
 
     def acquire(self, holder: str, amount: int) -> bool:
         """Acquire `amount`. Returns False, and acquires nothing, if that exceeds the limits."""
-        held_after = self._held.get(holder, 0) + amount
+        usage_after = self._usage.get(holder, 0) + amount
         free_after = self._free - amount
-        if held_after > free_after:
+        if usage_after > free_after:
             return False
         self._free -= amount
-        self._held[holder] = held_after
+        self._usage[holder] = usage_after
         return True
 
     def release(self, holder: str, amount: int) -> None:
         self._free += amount
-        self._held[holder] -= amount
-        if not self._held[holder]:
-            del self._held[holder]
+        self._usage[holder] -= amount
+        if not self._usage[holder]:
+            del self._usage[holder]

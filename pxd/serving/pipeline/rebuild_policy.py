@@ -23,7 +23,7 @@ class RebuildPolicy:
         self._free_bytes_at_build = free_bytes
         self._has_queued = False
 
-    def is_required(self, target: CacheTarget) -> bool:
+    def must_rebuild(self, target: CacheTarget) -> bool:
         """Whether the plan takes memory that the cache holds, or needs a longer context."""
         exceeds_limit = 0 < target.kv_bytes < self._allocated_bytes
         # Asking again for a context that did not fit last time would rebuild forever.
@@ -31,10 +31,12 @@ class RebuildPolicy:
         return exceeds_limit or needs_more or target.min_context > self._capacity_tokens
 
     def may_grow(self, target: CacheTarget) -> bool:
-        """Whether `pays_now` can become true without a change of `target`."""
+        """Whether `should_grow_now` can become true without a change of `target`."""
         return self._capacity_tokens < target.context or self._has_higher_limit(target)
 
-    def pays_now(self, target: CacheTarget, memory: MemoryReport, *, is_queueing: bool) -> bool:
+    def should_grow_now(
+        self, target: CacheTarget, memory: MemoryReport, *, is_queueing: bool
+    ) -> bool:
         """Whether the stage is idle, and a rebuild would give a cache that is worth it.
 
         A cache with too short a context grows once other programs have freed memory. Any other

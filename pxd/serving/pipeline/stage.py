@@ -1,7 +1,7 @@
 """Runs steps in the executor of one stage, and forwards their results.
 
-`feed` submits a step, `_on_result` queues its result, and `_forward_results` sends that on. Steps
-stay in order. Each holds one of `_slots` while it is in `_running` or `_results`.
+`submit_step` submits a step, `_on_result` queues its result, and `_forward_results` sends that on.
+Steps stay in order. Each holds one of `_in_flight_limit` while it is in `_running` or `_results`.
 
 A stage is a range of a model's layers, and its executor is the process that computes them. A step
 is one forward pass of a batch. Hidden states go to the next stage. Sampled tokens and failures
@@ -27,7 +27,7 @@ from pxd.executors.protocol import (
 from pxd.p2p.network import NetworkError
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter
-from pxd.serving.pipeline.supervisor import STEP_FAULTS, Supervisor
+from pxd.serving.pipeline.supervisor import EXECUTOR_FAULT_CODES, Supervisor
 from pxd.wire import (
     Buffer,
     Nack,
@@ -51,7 +51,7 @@ class _Neighbors(NamedTuple):
 
 
 def _find_neighbors(assignment: Assignment) -> _Neighbors:
-    if not assignment.leads:
+    if not assignment.is_rank_zero:
         # In a tensor-parallel group, only rank 0 exchanges steps with other stages.
         return _Neighbors(upstream_node=None, next_stage=None)
     stages = assignment.pipeline.stages
@@ -69,14 +69,14 @@ class Stage:
 
     def __init__(self, host: StageContext, assignment: Assignment) -> None:
         self._host = host
-        self.reporter = StageReporter(assignment, host.report_changed)
+        self.reporter = StageReporter(assignment, host.publish_stage_reports)
         self.supervisor = Supervisor(host, assignment, self.reporter)
         self.cancel_scope = trio.CancelScope()
         self.finished = trio.Event()
-        self._slots = trio.Semaphore(MAX_IN_FLIGHT)
+        self._in_flight_limit = trio.Semaphore(MAX_IN_FLIGHT)
         self._running: deque[tuple[Step, float]] = deque()
         """The steps that the executor has not answered yet, each with its time of arrival."""
-        # Unbounded, but `_slots` limits how many results there can be.
+        # Unbounded, but `_in_flight_limit` limits how many results there can be.
         self._send_result, self._results = trio.open_memory_channel[_Result](math.inf)
         self._latest_step: Step | None = None
         self.bind(assignment.model, assignment.pipeline)
@@ -86,7 +86,7 @@ class Stage:
         return self.supervisor.assignment
 
     @property
-    def sender(self) -> str | None:
+    def upstream_node(self) -> str | None:
         """The only node whose steps this stage accepts. For the first stage, that is this node."""
         return self._neighbors.upstream_node
 
@@ -96,7 +96,7 @@ class Stage:
         assignment = self.assignment
         self._neighbors = _find_neighbors(assignment)
         # A model that resumes after an outage takes requests at once, and is tested meanwhile.
-        untested = self._host.requires_self_test and assignment.is_first and not model.resumes
+        untested = self._host.requires_self_test and assignment.is_first_stage and not model.resumes
         self.reporter.bind(pipeline.id, untested=untested)
 
     async def run(self) -> None:
@@ -115,7 +115,7 @@ class Stage:
         nursery.start_soon(self._report_offload, executor)
 
     def _report_loaded(self) -> None:
-        self.reporter.set(state="ready", reason="")
+        self.reporter.update(state="ready", reason="")
 
     async def abort_steps(self, code: NackCode, reason: str, *, corrupt: bool = False) -> None:
         """Nack all steps in flight, because the executor has ended; see `Workload`."""
@@ -126,20 +126,20 @@ class Stage:
         for step in lost:
             await self._nack(step, code, reason)
 
-    async def feed(self, step: Step, body: Buffer) -> None:
+    async def submit_step(self, step: Step, body: Buffer) -> None:
         """Have the executor run a step; waits while `MAX_IN_FLIGHT` steps are already in flight."""
         try:
             # `acquire` would let all other tasks run before each step.
-            self._slots.acquire_nowait()
+            self._in_flight_limit.acquire_nowait()
         except trio.WouldBlock:
-            await self._slots.acquire()
+            await self._in_flight_limit.acquire()
         report = self.reporter.report
         executor = self.supervisor.executor
         if report.state != "ready" or executor is None:
-            self._slots.release()
+            self._in_flight_limit.release()
             await self._nack(step, "not-ready", report.reason or report.state)
             return
-        self.supervisor.step_begins(has_tokens=bool(step.rows))
+        self.supervisor.on_step_starting(has_tokens=bool(step.rows))
         self._latest_step = step
         self._running.append((step, trio.current_time()))
         # If the executor has died, all of its steps are nacked together.
@@ -150,27 +150,29 @@ class Stage:
         """Handle the result of the executor's oldest step."""
         if isinstance(result, ExecutorDied):
             return  # The step stays in `_running`, for `abort_steps` to nack.
-        step, arrived = self._running.popleft()
+        step, arrived_at = self._running.popleft()
         now = trio.current_time()
         if isinstance(result, Nack):
-            self.supervisor.step_failed(result.code, result.reason)
-        elif not isinstance(result, ExecutorError) and not self._host.has_encoded_since(arrived):
+            self.supervisor.on_step_failed(result.code, result.reason)
+        elif not isinstance(result, ExecutorError) and not self._host.has_encoded_image_since(
+            arrived_at
+        ):
             # Time the step, as no vision encoder has slowed it down. Its wait for the previous step
             # does not count.
-            started = max(arrived, self.supervisor.replied_at)
-            self.reporter.timings.add(step.rows, now - started)
+            started = max(arrived_at, self.supervisor.replied_at)
+            self.reporter.timings.record_step(step.rows, now - started)
         self.supervisor.replied_at = now
         self._send_result.send_nowait((step, result))
 
     async def _forward_results(self) -> None:
         """Send each step's result to the next stage or to the head."""
         async for step, result in self._results:
-            self._slots.release()
+            self._in_flight_limit.release()
             if step.pipeline != self.assignment.pipeline.id:
                 await self._nack(step, "unknown-pipeline", "this stage serves another pipeline now")
             elif isinstance(result, Nack):
                 reason = result.reason
-                if result.code in STEP_FAULTS:
+                if result.code in EXECUTOR_FAULT_CODES:
                     reason = self.supervisor.failure_handler.append_advice(reason)
                 await self._nack(step, result.code, reason, result.requests)
             elif isinstance(result, ExecutorError):
@@ -194,7 +196,7 @@ class Stage:
         except NetworkError as error:
             log.warning("the head of %s is unreachable: %s", self.assignment, error)
 
-    async def frames_lost(self, peer: str) -> None:
+    async def on_frames_lost(self, peer: str) -> None:
         """Nack the latest step if frames to `peer` may be lost, so that the head does not wait."""
         # Every stage reports failed steps and finished copies to the head.
         step = self._latest_step
@@ -227,5 +229,5 @@ class Stage:
         lost += [step for step, _ in self._running]
         self._running.clear()
         for _ in lost:
-            self._slots.release()
+            self._in_flight_limit.release()
         return lost

@@ -49,7 +49,7 @@ OpenExecutor = Callable[[Path, int, str], AbstractAsyncContextManager[WorkerExec
 """Opens an executor, given the model's directory, a device index and the kind of executor."""
 
 
-def weights_of(model: ModelPlan, stage: StagePlan) -> WeightsKey:
+def make_weights_key(model: ModelPlan, stage: StagePlan) -> WeightsKey:
     return model.name, model.variant_id, stage.start, stage.end
 
 
@@ -64,13 +64,13 @@ class Assignment(msgspec.Struct, frozen=True):
     """This rank's part of each layer; None outside a TP group."""
 
     @property
-    def leads(self) -> bool:
+    def is_rank_zero(self) -> bool:
         """Whether the stage receives and forwards steps. In a group, only rank 0 does."""
         return self.shard is None or self.shard.rank == 0
 
     @property
-    def is_first(self) -> bool:
-        return self.leads and self.stage.start == 0
+    def is_first_stage(self) -> bool:
+        return self.is_rank_zero and self.stage.start == 0
 
     @property
     def index(self) -> int:
@@ -78,7 +78,7 @@ class Assignment(msgspec.Struct, frozen=True):
         return self.pipeline.find_stage_index(self.stage.node, self.stage.device)
 
     @property
-    def skipped(self) -> int:
+    def num_skipped_layers(self) -> int:
         """How many of its first layers the stage skips, because the previous stage runs them.
 
         Stages overlap when a pipeline was put together from layers that were already loaded.
@@ -88,9 +88,9 @@ class Assignment(msgspec.Struct, frozen=True):
         return self.pipeline.stages[self.index - 1].end - self.stage.start
 
     @property
-    def loaded(self) -> LoadedKey:
+    def load_key(self) -> LoadedKey:
         stage = self.stage
-        weights = weights_of(self.model, self.stage)
+        weights = make_weights_key(self.model, self.stage)
         return stage.device, stage.host_layers, weights, self.shard, stage.collective
 
     def __str__(self) -> str:
@@ -128,14 +128,14 @@ class StageContext(ABC):
         faulty device may agree with itself."""
 
     @abstractmethod
-    def report_changed(self) -> None:
+    def publish_stage_reports(self) -> None:
         """Publish the reports of all stages."""
 
     @abstractmethod
-    def has_encoded_since(self, when: float) -> bool:
+    def has_encoded_image_since(self, when: float) -> bool:
         """Whether a vision encoder has run on this node, which slows its stages down."""
 
-    async def delete_offloaded(self, model: str) -> None:
+    async def delete_offloaded_kv(self, model: str) -> None:
         """Delete a model's KV on this node's disk, as wrong weights may have computed it."""
         await trio.to_thread.run_sync(delete_model, self.settings.files.kv_offload, model)
 

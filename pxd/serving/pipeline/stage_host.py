@@ -63,18 +63,18 @@ class StageHost(StageContext):
         self._stages: dict[StageKey, Stage] = {}
         self._plan: Plan | None = None
         self._reconciled_plan: Plan | None = None
-        """The last plan that `run` has carried out. `_progressed` announces each one."""
-        self._progressed = ChangeSignal()
+        """The last plan that `run` has carried out. `_plan_reconciled` announces each one."""
+        self._plan_reconciled = ChangeSignal()
         self._plan_changed = trio.Event()
         serve_group_calls(network, self._stages)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan. Returns at once; `run` loads the stages, and reports show progress."""
         if self._plan is not None and not set(plan.members) <= set(self._plan.members):
-            self.backoff.member_joined()
+            self.backoff.on_member_joined()
         self._plan = plan
         for model in plan.models:
-            self.backoff.planned(model)
+            self.backoff.on_model_planned(model)
         self.fallbacks.apply_plan(plan)
         self._plan_changed.set()
 
@@ -90,48 +90,48 @@ class StageHost(StageContext):
     def publish_testing(self, pipeline: str, *, is_running: bool) -> None:
         """Report `StageReport.testing` of a pipeline that begins here."""
         if stage := self._find_first_stage(pipeline):
-            stage.reporter.set(testing=is_running)
+            stage.reporter.update(testing=is_running)
 
     def publish_offloading(self, pipeline: str, *, is_pending: bool) -> None:
         """Report `StageReport.offloading` of a pipeline that begins here."""
         if stage := self._find_first_stage(pipeline):
-            stage.reporter.set(offloading=is_pending)
+            stage.reporter.update(offloading=is_pending)
 
     def _find_first_stage(self, pipeline: str) -> Stage | None:
         for (pipeline_id, _), stage in self._stages.items():
-            if pipeline_id == pipeline and stage.assignment.is_first:
+            if pipeline_id == pipeline and stage.assignment.is_first_stage:
                 return stage
         return None
 
-    async def files_damaged(self, model: str) -> None:
+    async def on_files_damaged(self, model: str) -> None:
         """Load the stages of a model again, as their weights may be wrong."""
         for stage in self._stages.values():
             if stage.assignment.model.name == model and stage.supervisor.executor is not None:
                 stage.supervisor.reload("because its files were damaged", corrupt=True)
-        await self.delete_offloaded(model)
+        await self.delete_offloaded_kv(model)
 
-    def publish(self, heads: Mapping[str, HeadReport]) -> None:
+    def publish_metrics(self, heads: Mapping[str, HeadReport]) -> None:
         """Report the state of all stages. `heads` holds the pipelines that begin here, by id. Call
         it about once a second."""
         models = self._plan.models if self._plan else ()
         retiring = {pipeline.id for model in models for pipeline in model.retiring}
         for (pipeline_id, _), stage in self._stages.items():
-            is_first = stage.assignment.is_first
+            is_first = stage.assignment.is_first_stage
             head = heads.get(pipeline_id) if is_first else None
-            stage.reporter.publish(
-                head or HeadReport(), retires=is_first and pipeline_id in retiring
+            stage.reporter.publish_metrics(
+                head or HeadReport(), is_retiring=is_first and pipeline_id in retiring
             )
             stage.supervisor.poll()
         now = trio.current_time()
-        faults = self.cluster.faults.recent(now)
+        faults = self.cluster.faults.collect_recent(now)
         # A group does not tell which of its ranks or links is slow.
         slowness: dict[Hashable, float] = {
-            stage.assignment.loaded: stage.reporter.report.slow
+            stage.assignment.load_key: stage.reporter.report.slow
             for stage in self._stages.values()
             if not stage.assignment.shard
         }
         slow = self._slowdown.update(slowness, now)
-        self.cluster.update(quarantined=self.backoff.quarantined(now), faults=faults, slow=slow)
+        self.cluster.update(quarantined=self.backoff.get_quarantines(now), faults=faults, slow=slow)
 
     def is_busy(self) -> bool:
         """Whether requests run in a pipeline that has a stage here."""
@@ -140,17 +140,17 @@ class StageHost(StageContext):
             if head is not None and head.is_live and head.record.running:
                 return True
         return any(
-            trio.current_time() - stage.supervisor.used_at < BUSY_S
+            trio.current_time() - stage.supervisor.last_used_at < BUSY_S
             for stage in self._stages.values()
         )
 
-    def has_encoded_since(self, when: float) -> bool:
+    def has_encoded_image_since(self, when: float) -> bool:
         executors = (stage.supervisor.executor for stage in self._stages.values())
         return any(
             executor is not None and executor.encoding_until > when for executor in executors
         )
 
-    def report_changed(self) -> None:
+    def publish_stage_reports(self) -> None:
         stages = tuple(stage.reporter.report for stage in self._stages.values())
         self.cluster.update(stages=stages, downgrades=self.fallbacks.downgrades)
 
@@ -160,9 +160,9 @@ class StageHost(StageContext):
         self.baselines.clear()
         self.fallbacks.reset()
         for stage in self._stages.values():
-            stage.reporter.set(breaks=0)
-            stage.supervisor.follow_fallbacks("with all fast paths enabled again")
-        self.report_changed()
+            stage.reporter.update(breaks=0)
+            stage.supervisor.reload_if_fallbacks_changed("with all fast paths enabled again")
+        self.publish_stage_reports()
         self.cluster.faults.clear()
         self._slowdown = Slowdown()
 
@@ -175,16 +175,16 @@ class StageHost(StageContext):
                 if (plan := self._plan) is not None:
                     await self._reconcile(plan, nursery)
                     self._reconciled_plan = plan
-                    self._progressed.notify()
+                    self._plan_reconciled.notify()
 
     async def wait_until_shrunk(self) -> None:
         """Wait until no stage holds more memory than the plan in force gives it."""
         while self._reconciled_plan is not self.cluster.plan:
-            await self._progressed.event.wait()
+            await self._plan_reconciled.event.wait()
         for stage in list(self._stages.values()):
             await stage.supervisor.kv_resizer.within_budget.wait()
 
-    def _assignments(self, plan: Plan) -> dict[StageKey, Assignment]:
+    def _collect_assignments(self, plan: Plan) -> dict[StageKey, Assignment]:
         """Return what the plan has this node run, by pipeline id and device."""
         if self.cluster.record.drain_forced:
             # This does not wait for a new plan: the leader may be busy or out of reach.
@@ -193,11 +193,13 @@ class StageHost(StageContext):
         for model in plan.models:
             # Spares are layers that stay loaded although no pipeline uses them now.
             for pipeline in (*model.all_pipelines, *spares_as_pipelines(model)):
-                for assignment in self._assignments_in(model, pipeline):
+                for assignment in self._iter_local_assignments(model, pipeline):
                     assignments[pipeline.id, assignment.stage.device] = assignment
         return assignments
 
-    def _assignments_in(self, model: ModelPlan, pipeline: PipelinePlan) -> Iterator[Assignment]:
+    def _iter_local_assignments(
+        self, model: ModelPlan, pipeline: PipelinePlan
+    ) -> Iterator[Assignment]:
         for stage in pipeline.stages:
             for index, rank in enumerate(stage.ranks):
                 if rank.node == self.network.peer_id:
@@ -205,7 +207,7 @@ class StageHost(StageContext):
 
     async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
         """Stop, resize and start stages until they match `plan`."""
-        wanted = self._assignments(plan)
+        wanted = self._collect_assignments(plan)
         unused = self._reassign_stages(wanted)
         missing = {key: assignment for key, assignment in wanted.items() if key not in self._stages}
         # For each stage that stays: its supervisor, and what the new plan gives it.
@@ -230,19 +232,19 @@ class StageHost(StageContext):
             stage = self._create_stage(assignment)
             self._stages[key] = stage
             nursery.start_soon(stage.run)
-        self.report_changed()
+        self.publish_stage_reports()
 
     def _reassign_stages(self, wanted: Mapping[StageKey, Assignment]) -> list[Stage]:
         """Move stages to new pipelines that need the same layers. Remove and return unused ones."""
         unused = []
         for key, stage in list(self._stages.items()):
-            if key not in wanted or stage.assignment.loaded != wanted[key].loaded:
+            if key not in wanted or stage.assignment.load_key != wanted[key].load_key:
                 unused.append(self._stages.pop(key))
         for key, assignment in wanted.items():
             if key in self._stages:
                 continue
             for stage in unused:
-                if stage.assignment.loaded == assignment.loaded:
+                if stage.assignment.load_key == assignment.load_key:
                     unused.remove(stage)
                     # Insert it first, because `bind` publishes the reports of all stages.
                     self._stages[key] = stage
@@ -253,7 +255,7 @@ class StageHost(StageContext):
     def _create_stage(self, assignment: Assignment) -> Stage:
         if not assignment.shard:
             return Stage(self, assignment)
-        if assignment.leads:
+        if assignment.is_rank_zero:
             return FirstRank(self, assignment)
         return OtherRank(self, assignment)
 
@@ -264,31 +266,33 @@ class StageHost(StageContext):
         if scope.cancelled_caught:
             log.warning("a KV cache has not shrunk in %g s; continuing anyway", SHRINK_TIMEOUT_S)
 
-    def expects(self, peer: str, frame: Frame) -> bool:
+    def should_read_body(self, peer: str, frame: Frame) -> bool:
         """Whether to read the frame's body, which may be large and must come from the previous
         stage."""
         if not isinstance(frame, Step):
             return False
         stage = self._stages.get((frame.pipeline, frame.device))
-        return stage is not None and stage.sender == peer
+        return stage is not None and stage.upstream_node == peer
 
     def executor(self, pipeline: str, device: int) -> WorkerExecutor | None:
         """Return the executor of a stage of this node; None unless its layers are loaded."""
         stage = self._stages.get((pipeline, device))
         return stage.supervisor.executor if stage is not None else None
 
-    async def begin(self, device: int, step: Step, body: Buffer) -> None:
+    async def submit_local_step(self, device: int, step: Step, body: Buffer) -> None:
         """Take a step from a head of this node, whose first stage is on `device`."""
-        await self.feed(self.network.peer_id, msgspec.structs.replace(step, device=device), body)
+        await self.receive_step(
+            self.network.peer_id, msgspec.structs.replace(step, device=device), body
+        )
 
-    async def feed(self, peer: str, step: Step, body: Buffer) -> None:
+    async def receive_step(self, peer: str, step: Step, body: Buffer) -> None:
         """Take a step from `peer`: the previous stage's node, or this node itself at the head."""
         stage = self._stages.get((step.pipeline, step.device))
         planned = self._plan.pipeline(step.pipeline) if self._plan else None
-        if stage is not None and peer != stage.sender:
+        if stage is not None and peer != stage.upstream_node:
             log.warning("dropped a step from %s, which is not the stage before this one", peer)
         elif stage is not None and memoryview(body).nbytes == step.tensor.nbytes:
-            await stage.feed(step, body)
+            await stage.submit_step(step, body)
         elif planned is None:
             log.info("dropped a step of an unknown pipeline from %s", peer)
         else:
@@ -296,7 +300,7 @@ class StageHost(StageContext):
             _, pipeline = planned
             await self.nack(pipeline.head, step, "not-ready", "the stage is not set up yet")
 
-    async def frames_lost(self, peer: str) -> None:
+    async def on_frames_lost(self, peer: str) -> None:
         """Notify the heads whose steps may have been lost on the way to `peer`."""
         for stage in tuple(self._stages.values()):
-            await stage.frames_lost(peer)
+            await stage.on_frames_lost(peer)

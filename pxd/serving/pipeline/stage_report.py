@@ -21,7 +21,7 @@ from pxd.wire import (
     NackCode,
 )
 
-MEASURED_EVERY_S = 5.0
+METRICS_INTERVAL_S = 5.0
 """Measurements are published this rarely because a record travels to every node."""
 PROGRESS_EVERY_S = 1.0
 
@@ -41,8 +41,8 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
 class StageReporter:
     """Owns a `StageReport`, and the measurements that go into it."""
 
-    def __init__(self, assignment: Assignment, changed: Callable[[], None]) -> None:
-        """`changed` is called after each change of `report`."""
+    def __init__(self, assignment: Assignment, on_change: Callable[[], None]) -> None:
+        """`on_change` is called after each change of `report`."""
         stage = assignment.stage
         self.report = StageReport(
             model=assignment.model.name,
@@ -54,12 +54,12 @@ class StageReporter:
             state="loading",
         )
         self.timings = StageTimings()
-        self._on_change = changed
+        self._on_change = on_change
         self._failed_steps = Counter[NackCode]()
         self._measured_at = -math.inf
         self._progress_at = trio.current_time()
 
-    def set(self, **changes: object) -> None:
+    def update(self, **changes: object) -> None:
         """Change fields of the report."""
         report = msgspec.structs.replace(self.report, **changes)
         if report != self.report:
@@ -68,7 +68,7 @@ class StageReporter:
 
     def bind(self, pipeline: str, *, untested: bool) -> None:
         """Switch to another pipeline, and clear the metrics of the old one."""
-        self.set(
+        self.update(
             pipeline=pipeline,
             untested=untested,
             testing=False,
@@ -84,10 +84,11 @@ class StageReporter:
     def reset_speeds(self) -> None:
         """Measure anew, because the stage runs other layers or on another executor."""
         self.timings = StageTimings()
-        self.set(decode_s=0.0, prefill_s=0.0)
+        self.update(decode_s=0.0, prefill_s=0.0)
 
-    def load_progress(self, step: LoadStep, done: float, reason: str) -> None:
-        """Report the progress of a load. `done` is the share of the whole load, from 0 to 1."""
+    def report_load_progress(self, step: LoadStep, fraction_done: float, reason: str) -> None:
+        """Report the progress of a load. `fraction_done` is the share of the whole load, from 0 to
+        1."""
         report = self.report
         if report.state == "restarting":
             reason = report.reason  # Keep the cause of the restart, which events and errors quote.
@@ -95,30 +96,30 @@ class StageReporter:
         # A record travels to every node, so small advances are worth a new version only rarely.
         is_due = trio.current_time() >= self._progress_at + PROGRESS_EVERY_S
         min_advance = 0.001 if is_due else 0.05
-        if is_new or done - report.progress >= min_advance or done >= 1.0:
+        if is_new or fraction_done - report.progress >= min_advance or fraction_done >= 1.0:
             self._progress_at = trio.current_time()
-            self.set(load_step=step, progress=min(max(done, 0.0), 1.0), reason=reason)
+            self.update(load_step=step, progress=min(max(fraction_done, 0.0), 1.0), reason=reason)
 
-    def step_failed(self, code: NackCode) -> None:
+    def count_failed_step(self, code: NackCode) -> None:
         self._failed_steps[code] += 1
 
-    def publish(self, head: HeadReport, *, retires: bool) -> None:
+    def publish_metrics(self, head: HeadReport, *, is_retiring: bool) -> None:
         """Publish the measurements of the stage and its head. Call this about once a second.
 
-        For all stages but the first, `head` is empty and `retires` is false.
+        For all stages but the first, `head` is empty and `is_retiring` is false.
         """
-        self.set(
-            slow=round(self.timings.slow, 1),
+        self.update(
+            slow=round(self.timings.slowdown, 1),
             out_of_memory=self._failed_steps["out-of-memory"],
             not_finite=self._failed_steps["not-finite"],
             kv_pressure=head.kv.pressure if head.kv else 0,
             queued=head.queued,
             stalled=head.stalled,
             # A retiring pipeline is being replaced, and the leader waits for its requests to end.
-            requests=head.running + head.waiting if retires else None,
+            requests=head.running + head.waiting if is_retiring else None,
         )
         now = trio.current_time()
-        if now < self._measured_at + MEASURED_EVERY_S:
+        if now < self._measured_at + METRICS_INTERVAL_S:
             return
         self._measured_at = now
         measured = {
@@ -130,8 +131,8 @@ class StageReporter:
             **msgspec.structs.asdict(head.metrics),
         }
         # A metric not measured (again) yet keeps its last reported value.
-        self.set(kv=head.kv, **{name: value for name, value in measured.items() if value})
+        self.update(kv=head.kv, **{name: value for name, value in measured.items() if value})
 
     def publish_test(self, *, passed: bool, warning: str) -> None:
         """Report the result of the pipeline's test; see `StageReport`."""
-        self.set(untested=not passed, warning=warning[:MAX_REASON])
+        self.update(untested=not passed, warning=warning[:MAX_REASON])

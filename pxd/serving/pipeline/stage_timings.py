@@ -7,24 +7,28 @@ A step is one forward pass, with a `Row` for each request. Times are in seconds,
 from collections.abc import Sequence
 from statistics import median
 
-from pxd.serving.pipeline.running_median import RunningMedian, _decode_median, _prefill_median
+from pxd.serving.pipeline.running_median import (
+    RunningMedian,
+    make_decode_median,
+    make_prefill_median,
+)
 from pxd.wire import Row
 
-CHUNK_POSITIONS = 64
-CHUNK_SHARE = 0.8
-"""A step measures prefill speed if its longest chunk has at least `CHUNK_POSITIONS` positions and
+MIN_CHUNK_TOKENS = 64
+MIN_CHUNK_FRACTION = 0.8
+"""A step measures prefill speed if its longest chunk has at least `MIN_CHUNK_TOKENS` positions and
 this share of the step."""
 
-SLOW = 3.0
-RECOVERED = 1.5
-"""A stage becomes slow when its steps take `SLOW` times longer than usual, and recovers below
-`RECOVERED` times."""
-JUDGED_AFTER_S = 20.0
-JUDGED_STEPS = 16
+SLOW_RATIO = 3.0
+RECOVERED_RATIO = 1.5
+"""A stage becomes slow when its steps take `SLOW_RATIO` times longer than usual, and recovers below
+`RECOVERED_RATIO` times."""
+MIN_WINDOW_S = 20.0
+MIN_WINDOW_STEPS = 16
 """How much work a stage does between two comparisons with its usual speed."""
 
 
-def _is_lone_decode(rows: Sequence[Row]) -> bool:
+def is_single_decode(rows: Sequence[Row]) -> bool:
     """Whether a step only decodes the next token of one request."""
     return len(rows) == 1 and rows[0].count == 1 and rows[0].num_samples == 1
 
@@ -40,18 +44,19 @@ class StageTimings:
     """Measures one stage, and notices when it becomes much slower than usual."""
 
     def __init__(self) -> None:
-        self.slow = 0.0
+        self.slowdown = 0.0
         """How many times longer than usual steps take; 0 if they are about normal."""
-        self._decode = _decode_median()
-        self._prefill = _prefill_median()
+        self._decode = make_decode_median()
+        self._prefill = make_prefill_median()
         # The context lengths, and the prefill chunk size, at which those times were measured.
-        self.decode_depth = _decode_median()
-        self.prefill_depth = _prefill_median()
-        self.prefill_chunk = _prefill_median()
-        self._usual_s_by_size: dict[tuple[int, int], RunningMedian] = {}
-        # Since `slow` was last updated: each step's time relative to the usual, and the total time.
-        self._ratios: list[float] = []
-        self._worked_s = 0.0
+        self.decode_depth = make_decode_median()
+        self.prefill_depth = make_prefill_median()
+        self.prefill_chunk = make_prefill_median()
+        self._baseline_by_size: dict[tuple[int, int], RunningMedian] = {}
+        # Since `slowdown` was last updated: each step's time relative to the usual, and the total
+        # time.
+        self._window_ratios: list[float] = []
+        self._window_s = 0.0
 
     @property
     def decode_s(self) -> float:
@@ -63,38 +68,38 @@ class StageTimings:
         """Seconds for each token of a long prompt."""
         return self._prefill.value
 
-    def add(self, rows: Sequence[Row], seconds: float) -> None:
+    def record_step(self, rows: Sequence[Row], seconds: float) -> None:
         """Note that a step took `seconds` from its arrival at the idle stage to its result."""
         num_tokens = sum(row.count for row in rows)
         if not num_tokens:
             return
-        similar = self._usual_s_by_size.setdefault(
-            _get_size_bucket(rows), RunningMedian(warm_up=1, needed=8, window=64)
+        baseline = self._baseline_by_size.setdefault(
+            _get_size_bucket(rows), RunningMedian(num_warmup=1, min_samples=8, window=64)
         )
-        usual = similar.value
-        ratio = seconds / usual if usual else 0.0
+        baseline_s = baseline.value
+        ratio = seconds / baseline_s if baseline_s else 0.0
         if ratio:
             self._update_slowdown(ratio, seconds)
-        if self.slow or ratio >= SLOW:
+        if self.slowdown or ratio >= SLOW_RATIO:
             # Keep the statistics of normal operation.
             return
-        similar.add(seconds)
+        baseline.add(seconds)
         longest = max(rows, key=lambda row: row.count)
-        if _is_lone_decode(rows):
+        if is_single_decode(rows):
             self._decode.add(seconds)
             self.decode_depth.add(longest.position)
-        elif longest.count >= CHUNK_POSITIONS and longest.count >= CHUNK_SHARE * num_tokens:
+        elif longest.count >= MIN_CHUNK_TOKENS and longest.count >= MIN_CHUNK_FRACTION * num_tokens:
             self._prefill.add(seconds / num_tokens)
             self.prefill_depth.add(longest.position + longest.count / 2)
             self.prefill_chunk.add(num_tokens)
 
     def _update_slowdown(self, ratio: float, seconds: float) -> None:
         """Compare a step that took `ratio` times as long as steps of its size usually do."""
-        self._ratios.append(ratio)
-        self._worked_s += seconds
-        if self._worked_s >= JUDGED_AFTER_S and len(self._ratios) >= JUDGED_STEPS:
-            slowdown = median(self._ratios)
-            threshold = RECOVERED if self.slow else SLOW
-            self.slow = slowdown if slowdown >= threshold else 0.0
-            self._ratios = []
-            self._worked_s = 0.0
+        self._window_ratios.append(ratio)
+        self._window_s += seconds
+        if self._window_s >= MIN_WINDOW_S and len(self._window_ratios) >= MIN_WINDOW_STEPS:
+            slowdown = median(self._window_ratios)
+            threshold = RECOVERED_RATIO if self.slowdown else SLOW_RATIO
+            self.slowdown = slowdown if slowdown >= threshold else 0.0
+            self._window_ratios = []
+            self._window_s = 0.0

@@ -15,11 +15,11 @@ from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import MAX_DRAFT_TOKENS
 
-PREFILL_S = 0.5
+MAX_PREFILL_S = 0.5
 """How long the prompts in one step may occupy all stages together, while others decode."""
-FIRST_PREFILL = BLOCK_TOKENS
+INITIAL_PREFILL_TOKENS = BLOCK_TOKENS
 """Prompt tokens per step until the prefill speed is known."""
-SHARED_S = 10.0
+TENANT_LINGER_S = 10.0
 """Steps stay short for this long after another tenant's request, as its next one often follows."""
 
 
@@ -30,74 +30,76 @@ class ActiveTenants:
         self._requests: Counter[str] = Counter()
         self._last_ended: dict[str, float] = {}
 
-    def started(self, tenant: str) -> None:
+    def on_request_started(self, tenant: str) -> None:
         self._requests[tenant] += 1
 
-    def ended(self, tenant: str, now: float) -> None:
+    def on_request_ended(self, tenant: str, now: float) -> None:
         self._requests[tenant] -= 1
         if self._requests[tenant] <= 0:
             del self._requests[tenant]
         self._last_ended[tenant] = now
 
-    def count(self, now: float) -> int:
-        """Forget the tenants that have been idle for `SHARED_S`, and count the others."""
+    def count_active(self, now: float) -> int:
+        """Forget the tenants that have been idle for `TENANT_LINGER_S`, and count the others."""
         self._last_ended = {
-            name: at for name, at in self._last_ended.items() if now < at + SHARED_S
+            name: at for name, at in self._last_ended.items() if now < at + TENANT_LINGER_S
         }
         return len(self._requests.keys() | self._last_ended.keys())
 
 
-def step_limits(
+def compute_step_limits(
     timings: PipelineTimings,
     scheduler: Scheduler,
     *,
     speculate: str,
-    shared: bool,
+    is_multi_tenant: bool,
     stores: OffloadMode,
 ) -> StepLimits:
     """Return the limits for the scheduler's next step.
 
     Args:
         speculate: The value of the option `--speculate`.
-        shared: Whether several tenants are active.
+        is_multi_tenant: Whether several tenants are active.
         stores: Which KV blocks the step may offload.
     """
     config = scheduler.config
     # Both are 0 if any running request is decoding.
     prefill_tokens, position = scheduler.prefill_progress
     num_stages = config.stages
-    alone = scheduler.num_running <= 1
+    is_single_request = scheduler.num_running <= 1
     # In a batch, draft tokens would slow down the other requests, and nothing measures that cost.
-    speculates = config.capabilities.can_rollback and speculate != "off" and alone
+    can_speculate = config.capabilities.can_rollback and speculate != "off" and is_single_request
     # With several tenants, prefill gets as much time as a decode, and at most halves its speed.
-    prefill_s = min(timings.token.value, PREFILL_S) if shared else PREFILL_S
-    work = timings.work_within(prefill_s / num_stages) or FIRST_PREFILL
-    if prefill_tokens and not shared:
+    prefill_s = (
+        min(timings.decode_step_time.value, MAX_PREFILL_S) if is_multi_tenant else MAX_PREFILL_S
+    )
+    work_budget = timings.estimate_work_budget(prefill_s / num_stages) or INITIAL_PREFILL_TOKENS
+    if prefill_tokens and not is_multi_tenant:
         # No decode and no other tenant is waiting, so use the chunk size that is fastest.
-        work = _raise_budget_to_best_chunk(work, timings, prefill_tokens, position)
+        work_budget = _raise_budget_to_best_chunk(work_budget, timings, prefill_tokens, position)
     return StepLimits(
-        work_budget=work,
+        work_budget=work_budget,
         # A spare step keeps stages busy while frames travel. Decodes would have to wait behind it.
         spare_steps=1 if num_stages > 1 and prefill_tokens > 0 else 0,
-        shared=shared,
-        max_draft_tokens=MAX_DRAFT_TOKENS if speculates else 0,
+        shared=is_multi_tenant,
+        max_draft_tokens=MAX_DRAFT_TOKENS if can_speculate else 0,
         speculation=timings.speculation,
         stores=stores,
     )
 
 
 def _raise_budget_to_best_chunk(
-    work: float, timings: PipelineTimings, prefill_tokens: int, position: int
+    work_budget: float, timings: PipelineTimings, prefill_tokens: int, position: int
 ) -> float:
-    """Return a budget of at least `work` that prefills the rest of a prompt most quickly."""
+    """Return a budget of at least `work_budget` that prefills the rest of a prompt most quickly."""
     work_per_token = token_work_at(position)
     chunk_tokens = timings.chunk_sizer.choose_chunk_size(
-        prefill_tokens, position, timings.token.value
+        prefill_tokens, position, timings.decode_step_time.value
     )
     # The scheduler runs at least a block, however slow the pipeline is.
-    work = max(work, max(chunk_tokens, BLOCK_TOKENS) * work_per_token)
+    work_budget = max(work_budget, max(chunk_tokens, BLOCK_TOKENS) * work_per_token)
     remaining_work = prefill_tokens * work_per_token
-    if remaining_work <= 1.5 * work:
+    if remaining_work <= 1.5 * work_budget:
         # Finish the prompt now, rather than spend a whole step on a small remainder.
-        return 2 * work
-    return work
+        return 2 * work_budget
+    return work_budget

@@ -22,7 +22,7 @@ from pxd.wire import (
     Task,
     Timeout,
     TokenId,
-    in_order,
+    are_spans_ordered,
 )
 
 ONE_AT_A_TIME = "one-at-a-time"
@@ -57,7 +57,9 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     """The head fetches the files that it needs from the ingress; see `image_files`."""
 
     def __post_init__(self) -> None:
-        if self.images and not (in_order(self.images) and self.images[-1].end < len(self.tokens)):
+        if self.images and not (
+            are_spans_ordered(self.images) and self.images[-1].end < len(self.tokens)
+        ):
             raise ValueError("images must be in order, and end before the last token")
 
 

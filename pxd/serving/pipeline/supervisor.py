@@ -48,7 +48,7 @@ from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.store.integrity import WeightStamps
 from pxd.scheduler.capabilities import Capabilities
-from pxd.serving.lost_gpus import mark_working
+from pxd.serving.lost_gpus import mark_gpu_working
 from pxd.serving.model_manager.check_results import key_of
 from pxd.serving.model_manager.threads import in_thread
 from pxd.serving.pipeline.failure_handler import FailureHandler, LoadAttempt
@@ -70,13 +70,13 @@ RETRY_FAILED_S = 30.0
 BACKOFF_S = (0.2, 1.0, 2.0, 5.0, 10.0, 30.0)
 """The pauses after consecutive deaths. They start over after a cycle of `STABLE_AFTER_S`."""
 STABLE_AFTER_S = 60.0
-FAILED_CHECK = "its engine failed a health check: "
+HEALTH_CHECK_PREFIX = "its engine failed a health check: "
 CHECK_EVERY_S = 60.0
 """The time between two health checks of a stage that is in use."""
 CHECK_AFTER_FAILURE_S = 1.0
 """The time between two health checks of a stage whose steps fail."""
 WATCH_FILES_S = 1.0
-STEP_FAULTS = ("executor-failed", "not-finite")
+EXECUTOR_FAULT_CODES = ("executor-failed", "not-finite")
 """The codes of failed steps that may point to a faulty device or fast path."""
 
 
@@ -130,16 +130,17 @@ class Supervisor:
         self.assignment = assignment
         self.executor: WorkerExecutor | None = None
         """None unless the layers are loaded."""
-        self.fault: str | None = None
+        self.health_check_error: str | None = None
         """Why the executor has failed a health check, if it has."""
         self.replied_at = 0.0
         """When the executor last finished a command, and so began the next."""
-        self.used_at = -math.inf
+        self.last_used_at = -math.inf
         """When the executor last got a step with tokens."""
         self._attempt: LoadAttempt | None = None
         """The current load; None while the files are being fetched."""
         self._serving_scope = trio.CancelScope()
-        """Cancel it to end the cycle, after setting either `fault` or `_reload_reason`."""
+        """Cancel it to end the cycle, after setting either `health_check_error` or
+        `_reload_reason`."""
         self._reload_reason: str | None = None
         """Completes the sentence "it is reloading ..."; None unless a reload is under way."""
         self._may_be_corrupt = False
@@ -157,10 +158,10 @@ class Supervisor:
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Serve this pipeline from now on, with the layers already loaded."""
         self.assignment = msgspec.structs.replace(self.assignment, model=model, pipeline=pipeline)
-        skipped = self.assignment.skipped
+        skipped = self.assignment.num_skipped_layers
         if skipped != self._reporter.report.skipped:
             self._reporter.reset_speeds()
-            self._reporter.set(skipped=skipped)
+            self._reporter.update(skipped=skipped)
             if self.executor is not None:
                 with contextlib.suppress(ExecutorDied):
                     self.executor.skip_to(self.assignment.stage.start + skipped)
@@ -187,24 +188,24 @@ class Supervisor:
         self._may_be_corrupt |= corrupt
         self._serving_scope.cancel()
 
-    def step_begins(self, *, has_tokens: bool) -> None:
+    def on_step_starting(self, *, has_tokens: bool) -> None:
         """Record a step. Call this before submitting it, so that a due health check runs first."""
         self.kv_resizer.is_usage_stale = True
         if has_tokens:
-            self.used_at = trio.current_time()
+            self.last_used_at = trio.current_time()
             self._step_arrived.set()
             self._health_check_timer.request_check(CHECK_EVERY_S)
             self._check_health_if_due()
 
-    def step_failed(self, code: NackCode, reason: str) -> None:
+    def on_step_failed(self, code: NackCode, reason: str) -> None:
         """Count a failed step. If the executor may be at fault, check its health soon."""
-        self._reporter.step_failed(code)
-        if code in STEP_FAULTS and self._attempt is not None:
+        self._reporter.count_failed_step(code)
+        if code in EXECUTOR_FAULT_CODES and self._attempt is not None:
             # A health check shows whether the device has failed, or only such steps do.
             self._health_check_timer.request_check(CHECK_AFTER_FAILURE_S)
             self._attempt.step_error = reason or code
 
-    def follow_fallbacks(self, why: str) -> None:
+    def reload_if_fallbacks_changed(self, why: str) -> None:
         """Reload if the fallbacks now select another executor or other fast paths."""
         if not self.executor or not self._attempt:
             return
@@ -214,7 +215,7 @@ class Supervisor:
     def poll(self) -> None:
         """Report whether kernels compile, and start a due health check. Call this every second."""
         process = self._attempt.process if self._attempt else None
-        self._reporter.set(compiling=bool(process and process.compiling))
+        self._reporter.update(compiling=bool(process and process.compiling))
         self._check_health_if_due()
 
     def _check_health_if_due(self) -> None:
@@ -230,7 +231,7 @@ class Supervisor:
             reason = f"{result.damaged_blocks} damaged block(s) of its offloaded KV were dropped"
             self._host.cluster.faults.add(self.assignment.model.name, "kv-file", reason)
         if result.fault:
-            self.fault = result.fault
+            self.health_check_error = result.fault
             self._serving_scope.cancel()
             return
         attempt = self._attempt
@@ -239,13 +240,13 @@ class Supervisor:
             failure = ExecutorFailure("steps", attempt.step_error, attempt.active_fast_paths)
             attempt.step_error = None
             if self.failure_handler.try_fallback(attempt, failure) != "retry":
-                self.follow_fallbacks("because its steps keep failing")
+                self.reload_if_fallbacks_changed("because its steps keep failing")
 
     async def run(self, workload: Workload) -> None:
         """Load, serve and restart, until cancelled."""
         num_failures = 0
         while True:
-            began = trio.current_time()
+            started_at = trio.current_time()
             self._attempt = None
             try:
                 await self._load_and_serve(workload)
@@ -257,22 +258,24 @@ class Supervisor:
                 error = ExecutorError(f"{type(failure).__name__}: {failure}")
 
             died = isinstance(error, ExecutorDied)
-            reason = f"its engine died: {error}" if died and not self.fault else str(error)
-            failed_health_check = self.fault is not None
+            reason = (
+                f"its engine died: {error}" if died and not self.health_check_error else str(error)
+            )
+            failed_health_check = self.health_check_error is not None
             outcome, reason = self.failure_handler.handle(
                 self._attempt, error, reason, failed_health_check=failed_health_check
             )
-            self.fault = None
+            self.health_check_error = None
             if outcome == "fall-back":
                 # Unlike a restart, this does not count against the requests that were running.
                 self._reload_reason = "with a fallback"
-                self._reporter.set(
+                self._reporter.update(
                     state="loading", progress=0.0, reason="", capabilities=Capabilities()
                 )
                 await workload.abort_steps("not-ready", reason, corrupt=failed_health_check)
                 continue
 
-            was_stable = trio.current_time() - began > STABLE_AFTER_S
+            was_stable = trio.current_time() - started_at > STABLE_AFTER_S
             num_failures = 1 if was_stable else num_failures + 1
             backoff_s = BACKOFF_S[min(num_failures, len(BACKOFF_S)) - 1]
             pause = backoff_s if died else RETRY_FAILED_S
@@ -281,14 +284,14 @@ class Supervisor:
             await workload.abort_steps("executor-died", reason, corrupt=failed_health_check)
             await trio.sleep(pause)
             if not died:
-                self._reporter.set(state="loading", progress=0.0, reason="")
+                self._reporter.update(state="loading", progress=0.0, reason="")
 
     def _report_failure(self, reason: str, *, died: bool) -> None:
         """Publish "restarting" if the process `died`, and "failed" after any other error."""
         num_restarts = self._reporter.report.restarts
         if died:
             num_restarts += 1
-        self._reporter.set(
+        self._reporter.update(
             state="restarting" if died else "failed",
             progress=0.0,
             load_step=None,
@@ -298,7 +301,7 @@ class Supervisor:
         )
 
     @property
-    def _files(self) -> tuple[str, str, int, int]:
+    def _model_source_args(self) -> tuple[str, str, int, int]:
         """The arguments that name the stage's files for `ModelSource`. Variants share files."""
         model = self.assignment.model
         stage = self.assignment.stage
@@ -312,7 +315,7 @@ class Supervisor:
         attempt = self._attempt = LoadAttempt(selection)
         if selection.executor != self._reporter.report.executor:
             self._reporter.reset_speeds()
-        self._reporter.set(executor=selection.executor, fast_paths=selection.passed_over)
+        self._reporter.update(executor=selection.executor, fast_paths=selection.passed_over)
         try:
             opened = self._host.open_executor(
                 model_dir, self.assignment.stage.device, selection.executor
@@ -330,30 +333,30 @@ class Supervisor:
         finally:
             self.kv_resizer.within_budget.set()
 
-        self._reporter.set(state="loading", progress=0.0, capabilities=Capabilities())
+        self._reporter.update(state="loading", progress=0.0, capabilities=Capabilities())
         why = f"it is reloading {self._reload_reason}"
         await workload.abort_steps("not-ready", why, corrupt=self._may_be_corrupt)
         if self._may_be_corrupt:
-            await self._host.delete_offloaded(self.assignment.model.name)
+            await self._host.delete_offloaded_kv(self.assignment.model.name)
 
     async def _fetch_files(self) -> Path:
         """Return a directory with the stage's files, which match their digests."""
 
-        def progress(step: LoadStep, done: float, doing: str = "") -> None:
-            self._report_progress(step, done * FETCH_SHARE, doing)
+        def progress(step: LoadStep, done: float, activity: str = "") -> None:
+            self._report_progress(step, done * FETCH_SHARE, activity)
 
         models = self._host.models
         # Requests start no downloads, so a model that is loaded on demand does not use the hub.
         hub = not self._host.cluster.is_on_demand(self.assignment.model.name)
-        await models.directory(*self._files, partial(progress, "fetch"), hub=hub)
+        await models.directory(*self._model_source_args, partial(progress, "fetch"), hub=hub)
         verifying = partial(progress, "verify")
         return await models.fetch_verified(
-            *self._files, verifying, hub=hub, again=self._may_be_corrupt
+            *self._model_source_args, verifying, hub=hub, again=self._may_be_corrupt
         )
 
-    def _report_progress(self, step: LoadStep, done: float, doing: str = "") -> None:
-        reason = f"again, {self._reload_reason}" if self._reload_reason else doing
-        self._reporter.load_progress(step, done, reason)
+    def _report_progress(self, step: LoadStep, done: float, activity: str = "") -> None:
+        reason = f"again, {self._reload_reason}" if self._reload_reason else activity
+        self._reporter.report_load_progress(step, done, reason)
 
     def _select_executor(self) -> Selection:
         """Return the executor and the fast paths that a load would use now."""
@@ -362,14 +365,16 @@ class Supervisor:
         device = devices[index] if index < len(devices) else Device()
         return self._host.fallbacks.select(self.assignment.model, device)
 
-    def _findings_key(self, selection: Selection, weights: WeightStamps, working_bytes: int) -> str:
+    def _make_validation_key(
+        self, selection: Selection, weights: WeightStamps, working_bytes: int
+    ) -> str:
         """Return the cache key of the stage's `ValidationResults`. It covers all that they depend
         on."""
         assignment = self.assignment
         record = self._host.cluster.record
         files = assignment.model.spec.revision, list(weights.stamps.values())
         machine = record.software, [device.name for device in record.devices]
-        return key_of(files, assignment.loaded, working_bytes, selection.code_path_key, machine)
+        return key_of(files, assignment.load_key, working_bytes, selection.code_path_key, machine)
 
     async def _load(
         self, executor: WorkerExecutor, selection: Selection, model_dir: Path, weights: WeightStamps
@@ -382,40 +387,40 @@ class Supervisor:
         limits = get_memory_limits(self._host, self.assignment)
         model = self.assignment.model
         stage = self.assignment.stage
-        findings_store = self._host.models.check_results
-        key = self._findings_key(selection, weights, limits.working_bytes)
-        stored_findings = ValidationResults()
+        result_store = self._host.models.check_results
+        key = self._make_validation_key(selection, weights, limits.working_bytes)
+        stored_results = ValidationResults()
         if not self._may_be_corrupt:
-            stored_findings = await findings_store.get(key, ValidationResults) or stored_findings
+            stored_results = await result_store.get(key, ValidationResults) or stored_results
 
-        spec = self._build_load_spec(model, stage, model_dir, selection, limits, stored_findings)
+        spec = self._build_load_spec(model, stage, model_dir, selection, limits, stored_results)
         info = await executor.load(
             spec, lambda done: self._report_progress("load", FETCH_SHARE + done * (1 - FETCH_SHARE))
         )
 
         await self._check_files_unchanged(model, model_dir)
         self._check_fault_is_gone(selection, info)
-        if not matches_baseline(info.findings.baseline, stored_findings.baseline):
+        if not matches_baseline(info.findings.baseline, stored_results.baseline):
             # Something has changed that the key does not cover: a driver, or data on a bad disk.
             log.warning("stage %s computes different values than at its last load", self.assignment)
             self.reload("with all checks, because its results changed", corrupt=True)
             return None
         if (
-            info.findings.outcomes != stored_findings.outcomes
-            or stored_findings == ValidationResults()
+            info.findings.outcomes != stored_results.outcomes
+            or stored_results == ValidationResults()
         ):
-            await findings_store.put(key, info.findings)
+            await result_store.put(key, info.findings)
 
         self.executor = executor
         self._reload_reason = None
         self._may_be_corrupt = False
         self._health_check_timer.reset()
-        if skipped := self.assignment.skipped:
+        if skipped := self.assignment.num_skipped_layers:
             executor.skip_to(stage.start + skipped)
         log.info("stage %s is ready (executor pid %d)", self.assignment, executor.pid)
-        mark_working(self._host.cluster, stage.device)
+        mark_gpu_working(self._host.cluster, stage.device)
         self._host.fallbacks.record_loaded(model, selection)
-        self._reporter.set(
+        self._reporter.update(
             load_step=None,
             progress=1.0,
             capabilities=info.capabilities,
@@ -433,7 +438,7 @@ class Supervisor:
         model_dir: Path,
         selection: Selection,
         limits: MemoryLimits,
-        stored_findings: ValidationResults,
+        stored_results: ValidationResults,
     ) -> LoadSpec:
         settings = self._host.settings
         target = get_kv_cache_target(self._host, self.assignment.model, stage)
@@ -456,7 +461,7 @@ class Supervisor:
             offload_owner=(model.name, stage.device),
             shard=self.assignment.shard,
             collective=stage.collective,
-            findings=stored_findings,
+            findings=stored_results,
             left_out=selection.left_out,
             is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
         )
@@ -465,18 +470,20 @@ class Supervisor:
         """Raise `ModelError` if the files were replaced during the load, which may mix layers."""
         # This raises if no directory has the planned files any more.
         directory = await self._host.models.directory(
-            *self._files, lambda _done, _doing="": None, hub=False
+            *self._model_source_args, lambda _done, _doing="": None, hub=False
         )
         # Another directory may also just be a second copy of the same weights.
-        if directory != model_dir and await _fingerprint(model_dir) != model.spec.fingerprint:
+        if directory != model_dir and await _read_fingerprint(model_dir) != model.spec.fingerprint:
             raise ModelError(f"the files of {model.name} were replaced while they were loaded")
 
     def _check_fault_is_gone(self, selection: Selection, info: StageInfo) -> None:
         """After a failed health check, raise `ExecutorDied` if the new process is wrong too."""
-        expected = self._host.baselines.get((self.assignment.loaded, selection.code_path_key))
+        expected = self._host.baselines.get((self.assignment.load_key, selection.code_path_key))
         if not matches_baseline(info.findings.baseline, expected):
-            self.fault = "a test computation gives a different result than before the restart"
-            raise ExecutorDied(FAILED_CHECK + self.fault)
+            self.health_check_error = (
+                "a test computation gives a different result than before the restart"
+            )
+            raise ExecutorDied(HEALTH_CHECK_PREFIX + self.health_check_error)
 
     async def _serve(
         self,
@@ -497,11 +504,11 @@ class Supervisor:
             nursery.start_soon(self.kv_resizer.run, executor, info)
             exit_reason = await executor.wait_died()
             nursery.cancel_scope.cancel()
-        if self.fault:
-            self._host.baselines[self.assignment.loaded, selection.code_path_key] = (
+        if self.health_check_error:
+            self._host.baselines[self.assignment.load_key, selection.code_path_key] = (
                 info.findings.baseline
             )
-            raise ExecutorDied(FAILED_CHECK + self.fault)
+            raise ExecutorDied(HEALTH_CHECK_PREFIX + self.health_check_error)
         if not self._reload_reason:
             raise ExecutorDied(exit_reason)
 
@@ -527,7 +534,7 @@ class Supervisor:
                 self.executor.submit(step, b"", lambda _: None)
 
 
-async def _fingerprint(directory: Path) -> str | None:
+async def _read_fingerprint(directory: Path) -> str | None:
     """Return the fingerprint of the model in a directory; None if its files cannot be read."""
     try:
         return (await trio.to_thread.run_sync(describe_files, directory)).fingerprint

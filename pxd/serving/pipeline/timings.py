@@ -21,13 +21,13 @@ from pxd.scheduler.chunk_size import ChunkSizer
 from pxd.scheduler.requests import Generated
 from pxd.scheduler.speculation_policy import SpeculationPolicy
 from pxd.serving.pipeline.pipeline_speed import PipelineSpeed
-from pxd.serving.pipeline.running_median import RunningMedian, _decode_median
-from pxd.serving.pipeline.stage_timings import _is_lone_decode
+from pxd.serving.pipeline.running_median import RunningMedian, make_decode_median
+from pxd.serving.pipeline.stage_timings import is_single_decode
 from pxd.wire import Row
 
-PREFILL_POSITIONS = 32
+MIN_PREFILL_TOKENS = 32
 """At the head, a step counts as prefill if one of its rows has this many tokens."""
-RATE_STEPS = 256
+THROUGHPUT_WINDOW_STEPS = 256
 """Throughput is measured over this many latest steps."""
 
 STALLED_S = 3.0
@@ -82,65 +82,70 @@ class PipelineTimings:
     """
 
     def __init__(self, stages: int = 1) -> None:
-        self._sent: dict[int, _SentStep] = {}
+        self._in_flight: dict[int, _SentStep] = {}
         """The steps in flight, by id."""
-        self._returned_at = -math.inf
+        self._last_returned_at = -math.inf
         self._watchdog = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
-        self._lone_step: int | None = None
+        self._lone_step_id: int | None = None
         self._lone_draft_tokens = 0
         self._lone_prompt: _LonePrompt | None = None
-        self.token = _decode_median()
+        self.decode_step_time = make_decode_median()
         """Seconds for a plain decode step of a single request."""
         self.speculation = SpeculationPolicy()
         self._speed = PipelineSpeed()
         self._num_decoding = 0
         """How many requests ran when the last step returned; 0 unless all steps only decoded."""
-        self._seconds_per_work = RunningMedian(warm_up=1, needed=3, window=5)
+        self._seconds_per_work = RunningMedian(num_warmup=1, min_samples=3, window=5)
         self.chunk_sizer = ChunkSizer(stages)
-        self._recent_steps: deque[tuple[float, int]] = deque(maxlen=RATE_STEPS)
+        self._recent_steps: deque[tuple[float, int]] = deque(maxlen=THROUGHPUT_WINDOW_STEPS)
         """The seconds and the output tokens of each of the latest steps."""
         self.encoding_until = -math.inf
         """When an image was last being encoded; infinity while one is. Steps beside the vision
         encoder are slower than usual, and are not measured."""
 
     @property
-    def in_flight(self) -> int:
+    def num_in_flight(self) -> int:
         """How many steps are in flight."""
-        return len(self._sent)
+        return len(self._in_flight)
 
-    def submitted(self, request: int, prompt: int, now: float, *, alone: bool) -> None:
+    def on_request_submitted(self, request: int, prompt: int, now: float, *, alone: bool) -> None:
         """Note a new request with `prompt` tokens; `alone` if the head had no other."""
         self._lone_prompt = _LonePrompt(request, prompt, now) if alone else None
 
-    def sent(self, step: int, rows: Sequence[Row], now: float, *, scores: bool = False) -> None:
-        """Record that a step was sent. `scores` says that it computes prompt logprobs."""
+    def on_step_sent(
+        self, step: int, rows: Sequence[Row], now: float, *, has_prompt_logprobs: bool = False
+    ) -> None:
+        """Record that a step was sent. `has_prompt_logprobs` says that it computes prompt
+        logprobs."""
         decode_context = None
-        if rows and not scores and all(row.num_samples == row.count for row in rows):
+        if rows and not has_prompt_logprobs and all(row.num_samples == row.count for row in rows):
             decode_context = sum(row.position for row in rows) // len(rows)
-        self._lone_draft_tokens = 0 if scores else _lone_draft_tokens(rows)
-        alone = not self._sent and (_is_lone_decode(rows) or self._lone_draft_tokens != 0)
-        self._lone_step = step if alone else None
+        self._lone_draft_tokens = 0 if has_prompt_logprobs else _lone_draft_tokens(rows)
+        alone = not self._in_flight and (is_single_decode(rows) or self._lone_draft_tokens != 0)
+        self._lone_step_id = step if alone else None
         prefill_tokens = 0
-        if decode_context is None and any(row.count >= PREFILL_POSITIONS for row in rows):
+        if decode_context is None and any(row.count >= MIN_PREFILL_TOKENS for row in rows):
             prefill_tokens = sum(row.count for row in rows)
-        self._sent[step] = _SentStep(now, round(total_work(rows)), decode_context, prefill_tokens)
+        self._in_flight[step] = _SentStep(
+            now, round(total_work(rows)), decode_context, prefill_tokens
+        )
 
-    def failed(self, step: int) -> None:
-        self._sent.pop(step, None)
+    def on_step_failed(self, step: int) -> None:
+        self._in_flight.pop(step, None)
 
-    def returned(
+    def on_step_returned(
         self, step: int, results: Sequence[Generated], now: float, *, running: int = 1
     ) -> None:
         """Record that a step has returned. `running` is how many requests go on after it."""
-        if step not in self._sent:
+        if step not in self._in_flight:
             return
         num_tokens = sum(len(result.tokens) for result in results)
-        only_decodes = all(sent.decode_context is not None for sent in self._sent.values())
+        only_decodes = all(sent.decode_context is not None for sent in self._in_flight.values())
         num_decoding = running if only_decodes else 0
-        sent = self._sent.pop(step)
+        sent = self._in_flight.pop(step)
         if sent.sent_at < self.encoding_until:
             # The vision encoder has slowed this step down.
-            self._returned_at = now
+            self._last_returned_at = now
             self._num_decoding = 0
             self._lone_prompt = None
             return
@@ -148,17 +153,19 @@ class PipelineTimings:
         # The time between two returns measures decode speed only if the load stayed the same.
         if num_decoding and num_decoding == self._num_decoding:
             assert sent.decode_context is not None
-            self._speed.decoded(running, num_tokens, now - self._returned_at, sent.decode_context)
+            self._speed.record_decode_step(
+                running, num_tokens, now - self._last_returned_at, sent.decode_context
+            )
         self._num_decoding = num_decoding
 
         # Steps overlap, so each counts only from the return of the one before.
-        seconds = now - max(sent.sent_at, self._returned_at)
-        was_idle = sent.sent_at >= self._returned_at
-        self._returned_at = now
+        seconds = now - max(sent.sent_at, self._last_returned_at)
+        was_idle = sent.sent_at >= self._last_returned_at
+        self._last_returned_at = now
         self._watchdog.record(sent.work, seconds)
         if sent.work:
             self._recent_steps.append((seconds, num_tokens))
-        if step == self._lone_step:
+        if step == self._lone_step_id:
             self._record_lone_step(results, now - sent.sent_at)
         if sent.prefill_tokens:
             self._seconds_per_work.add(seconds / sent.work)
@@ -179,29 +186,29 @@ class PipelineTimings:
                 result.request, self._lone_draft_tokens, num_tokens, seconds, mtp
             )
         if not self._lone_draft_tokens:
-            self.token.add(seconds)
+            self.decode_step_time.add(seconds)
 
     def _record_first_token(
         self, prompt: _LonePrompt, results: Sequence[Generated], now: float
     ) -> None:
         for result in results:
             if result.request == prompt.request_id:
-                self._speed.first_token(prompt.num_tokens, result.cached, now - prompt.submitted_at)
+                self._speed.record_ttft(prompt.num_tokens, result.cached, now - prompt.submitted_at)
                 self._lone_prompt = None
 
-    def longest(self, now: float) -> float:
+    def get_oldest_step_age(self, now: float) -> float:
         """Return how many seconds the oldest step has been in flight."""
-        return now - min((step.sent_at for step in self._sent.values()), default=now)
+        return now - min((step.sent_at for step in self._in_flight.values()), default=now)
 
     def is_stalled(self, now: float) -> bool:
         """Whether a step takes far longer than earlier ones did."""
-        if not self._sent:
+        if not self._in_flight:
             return False
-        oldest = min(self._sent.values(), key=lambda step: (step.sent_at, step.work))
-        started = max(oldest.sent_at, self._returned_at, self.encoding_until)
+        oldest = min(self._in_flight.values(), key=lambda step: (step.sent_at, step.work))
+        started = max(oldest.sent_at, self._last_returned_at, self.encoding_until)
         return now - started > self._watchdog.timeout_s(oldest.work)
 
-    def work_within(self, seconds: float) -> float | None:
+    def estimate_work_budget(self, seconds: float) -> float | None:
         """How much prefill a stage can do in `seconds`, in the unit of `total_work`; None if not
         known yet."""
         return seconds / self._seconds_per_work.value if self._seconds_per_work.value else None
@@ -210,14 +217,14 @@ class PipelineTimings:
     def metrics(self) -> HeadMetrics:
         seconds = sum(seconds for seconds, _ in self._recent_steps)
         tokens = sum(tokens for _, tokens in self._recent_steps)
-        alone = self._speed.decode(1)
-        prefill = self._speed.prefill
-        concurrency = self._speed.max_requests if self._speed.max_requests > 1 else 0
+        alone = self._speed.get_decode_time(1)
+        prefill = self._speed.prefill_time
+        concurrency = self._speed.max_concurrency if self._speed.max_concurrency > 1 else 0
         return HeadMetrics(
             token_s=alone.seconds,
             token_context=alone.tokens,
             concurrent_requests=concurrency,
-            concurrent_token_s=self._speed.decode(concurrency).seconds,
+            concurrent_token_s=self._speed.get_decode_time(concurrency).seconds,
             ttft_s=prefill.seconds * prefill.tokens,
             ttft_tokens=prefill.tokens,
             tokens_per_s=tokens / seconds if seconds else 0.0,

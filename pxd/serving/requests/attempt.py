@@ -24,7 +24,7 @@ log = logging.getLogger("pxd.serving.ingress")
 # The estimated memory of a buffered output: the object, each token, and each log probability.
 OUTPUT_BYTES = 240
 TOKEN_BYTES = 40
-SCORE_BYTES = 120
+LOGPROB_BYTES = 120
 
 Incarnations = tuple[tuple[float, int], ...]
 """For each stage or rank, when its node started and how often its executor has restarted."""
@@ -38,60 +38,60 @@ class RequestAttempt:
         name: str,
         model: str,
         pipeline: PipelinePlan,
-        tokens: int,
+        num_tokens: int,
         members: Members,
-        unread: Quota,
-        holder: str = "",
+        buffer_quota: Quota,
+        quota_holder: str = "",
     ) -> None:
         """Start an attempt.
 
         Args:
             name: The request's name at the head. Each attempt has a new one.
-            tokens: The context that the request needs now.
-            unread: Limits the bytes that all attempts of this node buffer for their clients.
-            holder: Whose share of `unread` to use. If empty, the attempt has its own share.
+            num_tokens: The context that the request needs now.
+            buffer_quota: Limits the bytes that all attempts of this node buffer for their clients.
+            quota_holder: Whose share of `buffer_quota` to use. If empty, the attempt has its own.
         """
         self.name = name
         self.model = model
-        self.pipeline = pipeline.id
+        self.pipeline_id = pipeline.id
         self.head = pipeline.head
         self.nodes = pipeline.nodes
-        self.tokens = tokens
-        self.incarnations = _incarnations(pipeline, members)
+        self.num_tokens = num_tokens
+        self.incarnations = _get_incarnations(pipeline, members)
         """The executors' incarnations at the start. Two attempts that failed with the same ones saw
         the same death."""
-        self.began = trio.current_time()
-        self.heard = self.began
+        self.started_at = trio.current_time()
+        self.last_message_at = self.started_at
         """When the head last sent anything."""
-        self.submitting = trio.CancelScope()
+        self.submit_scope = trio.CancelScope()
         """Surrounds the call to the head. `fail` cancels it."""
         self.has_token = False
-        self.lost = False
+        self.is_closed = False
         """Whether the attempt has failed or was closed. Further outputs are dropped."""
         self.can_fail_over = True
         """Whether the request may move to another pipeline if a node seems unresponsive."""
-        self.progress = AttemptProgress(self.began)
+        self.progress = AttemptProgress(self.started_at)
         self.on_end: Callable[[], None] = lambda: None
         """Called once the head has nothing left to compute, before the client has read it all."""
-        self.files: Mapping[bytes, bytes] = {}
+        self.image_files: Mapping[bytes, bytes] = {}
         """The request's images by digest, for its head to fetch."""
-        self._unread_quota = unread
-        self._quota_holder = holder or name
-        self.arrived = self.began
+        self._buffer_quota = buffer_quota
+        self._quota_holder = quota_holder or name
+        self.last_output_arrived_at = self.started_at
         """When the output that was taken last arrived."""
         self._send, self._outputs = trio.open_memory_channel[tuple[float, Output]](math.inf)
 
     def put(self, output: Output) -> None:
         """Queue an output for `get`. If the client reads slowly and others need the buffer, the
         attempt fails and its queue is dropped."""
-        if self.lost:
+        if self.is_closed:
             return
         if output.awaited_image:
             self.progress.show_image_encoding(output.awaited_image)
         else:
             self.progress.clear_image_encoding()
             if output.prefilled:
-                self.progress.show_prefill(output.prefilled / self.tokens)
+                self.progress.show_prefill(output.prefilled / self.num_tokens)
         if self._reserve_buffer(output):
             self._send.send_nowait((trio.current_time(), output))
             if output.finish is not None or output.failure is not None:
@@ -99,18 +99,18 @@ class RequestAttempt:
         else:
             log.warning("request %s aborted: its client reads too slowly", self.name)
             self._drop_outputs()
-            self.fail(Failure.of("too-slow", "the client reads the response too slowly"))
+            self.fail(Failure.from_detail("too-slow", "the client reads the response too slowly"))
 
     def _reserve_buffer(self, output: Output) -> bool:
         if output.failure is not None:
             return True  # Failures need no quota, so they always get through.
-        return self._unread_quota.acquire(self._quota_holder, size_of(output))
+        return self._buffer_quota.acquire(self._quota_holder, estimate_output_bytes(output))
 
     def fail(self, failure: Failure) -> None:
         """End the attempt with an error, after the outputs that are already queued."""
-        if not self.lost:
-            self.lost = True
-            self.submitting.cancel()
+        if not self.is_closed:
+            self.is_closed = True
+            self.submit_scope.cancel()
             self.on_end()
             output = Output(request=self.name, index=0, failure=failure)
             self._send.send_nowait((trio.current_time(), output))
@@ -124,14 +124,14 @@ class RequestAttempt:
 
     def _mark_read(self, arrived: float, output: Output) -> Output:
         """Release the quota of an output that has left the queue, and note when it arrived."""
-        self.arrived = arrived
+        self.last_output_arrived_at = arrived
         if output.failure is None:
-            self._unread_quota.release(self._quota_holder, size_of(output))
+            self._buffer_quota.release(self._quota_holder, estimate_output_bytes(output))
         return output
 
     def close(self) -> None:
         """Drop all queued and future outputs, and release their quota."""
-        self.lost = True
+        self.is_closed = True
         self._drop_outputs()
 
     def _drop_outputs(self) -> None:
@@ -140,14 +140,14 @@ class RequestAttempt:
                 self.get_nowait()
 
 
-def size_of(output: Output) -> int:
+def estimate_output_bytes(output: Output) -> int:
     """Estimate the memory of an output in bytes."""
     num_scores = sum(1 + len(logprobs.top) for logprobs in output.logprobs)
     token_bytes = TOKEN_BYTES * len(output.tokens)
-    return OUTPUT_BYTES + token_bytes + SCORE_BYTES * num_scores + len(output.vector)
+    return OUTPUT_BYTES + token_bytes + LOGPROB_BYTES * num_scores + len(output.vector)
 
 
-def _incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
+def _get_incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
     incarnations = []
     for stage in pipeline.stages:
         for rank in stage.ranks:

@@ -19,12 +19,13 @@ class RequestContext:
         self,
         generation: Generation,
         client: str,
-        limit: float,
+        max_timeout_s: float,
         session: str,
         tenant: Tenant,
         notice: WaitNotice,
     ) -> None:
-        """Start the clock. `limit` is the daemon's max seconds, which a client can only lower."""
+        """Start the clock. `max_timeout_s` is the daemon's max seconds, which a client can only
+        lower."""
         self.priority = generation.priority
         self.client = client
         self.session = session
@@ -32,12 +33,14 @@ class RequestContext:
         self.notice = notice
         self.has_timeout = generation.timeout is not None
         """Whether the client set its own time limit. Then it waits that long for a pipeline."""
-        self._timeout_s = limit if generation.timeout is None else min(generation.timeout, limit)
-        self.began = trio.current_time()
-        self.deadline = self.began + self._timeout_s
+        self._timeout_s = (
+            max_timeout_s if generation.timeout is None else min(generation.timeout, max_timeout_s)
+        )
+        self.started_at = trio.current_time()
+        self.deadline = self.started_at + self._timeout_s
 
     @property
-    def left(self) -> float:
+    def seconds_left(self) -> float:
         """Seconds until the deadline; 0 or less once it has passed."""
         return self.deadline - trio.current_time()
 
@@ -46,7 +49,7 @@ class RequestContext:
         """The deadline if the client has set it; else infinite."""
         return self.deadline if self.has_timeout else math.inf
 
-    def exceeded(self, reason: str) -> DeadlineExceeded:
+    def make_timeout_error(self, reason: str) -> DeadlineExceeded:
         """Return the error for a request that has missed its deadline."""
         return DeadlineExceeded(
             f"the request did not finish within {self._timeout_s:g} s: {reason}"

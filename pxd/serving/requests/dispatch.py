@@ -26,9 +26,9 @@ from pxd.wire import Cancel, Failure, Output
 log = logging.getLogger("pxd.serving.ingress")
 
 SUBMIT_TIMEOUT_S = 10.0
-MAX_REFUSING = 64
+MAX_ORPHAN_CANCELLATIONS = 64
 """The max concurrent cancellations of requests that no attempt waits for."""
-MAX_UNREAD = 64 << 20
+MAX_BUFFERED_BYTES = 64 << 20
 """The max bytes of output that clients have not read yet."""
 
 
@@ -52,7 +52,7 @@ class Dispatch:
         self._crash_suspect_locks: dict[str, trio.Semaphore] = {}
         self.attempts: dict[str, RequestAttempt] = {}
         """The open attempts, by the name that their head knows them by."""
-        self.unread = Quota(MAX_UNREAD)
+        self.buffer_quota = Quota(MAX_BUFFERED_BYTES)
         self.throttle = Throttle()
         self.lost_answers = LostAnswerLog(cluster)
         self._num_orphan_cancellations = 0
@@ -69,37 +69,41 @@ class Dispatch:
     def router(self, model: str) -> Router:
         return self._routers.setdefault(model, Router())
 
-    def suspects(self, model: str) -> trio.Semaphore:
+    def get_crash_suspect_lock(self, model: str) -> trio.Semaphore:
         """Return the lock for submitting a model's requests that may have crashed an executor.
 
         A head accepts only one such request at a time.
         """
         return self._crash_suspect_locks.setdefault(model, trio.Semaphore(1))
 
-    def choose(
-        self, name: str, model: ModelPlan, hints: RoutingHints, tokens: int, holder: str
+    def route_and_open_attempt(
+        self, name: str, model: ModelPlan, hints: RoutingHints, num_tokens: int, quota_holder: str
     ) -> tuple[RequestAttempt, PipelinePlan]:
-        """Open an attempt at the best pipeline for a request that needs `tokens` positions.
+        """Open an attempt at the best pipeline for a request that needs `num_tokens` positions.
         Raises `NotReady`.
 
-        `name` identifies the attempt, and `holder` says whose share of `unread` buffers its output.
+        `name` identifies the attempt, and `quota_holder` says whose share of `buffer_quota` buffers
+        its output.
         """
         members = self.cluster.members
         now = trio.current_time()
         router = self.router(model.name)
-        pipeline = pick_pipeline(router, model, members, hints, tokens=tokens, now=now)
-        return self.open(name, model.name, pipeline, tokens, holder), pipeline
+        pipeline = pick_pipeline(router, model, members, hints, tokens=num_tokens, now=now)
+        return self.open_attempt(name, model.name, pipeline, num_tokens, quota_holder), pipeline
 
-    def open(
-        self, name: str, model: str, pipeline: PipelinePlan, tokens: int, holder: str = ""
+    def open_attempt(
+        self, name: str, model: str, pipeline: PipelinePlan, num_tokens: int, quota_holder: str = ""
     ) -> RequestAttempt:
-        """Start to receive the output of the request `name` from `pipeline`, until `close`."""
+        """Start to receive the output of the request `name` from `pipeline`, until
+        `close_attempt`."""
         members = self.cluster.members
-        attempt = RequestAttempt(name, model, pipeline, tokens, members, self.unread, holder)
+        attempt = RequestAttempt(
+            name, model, pipeline, num_tokens, members, self.buffer_quota, quota_holder
+        )
         self.attempts[name] = attempt
         return attempt
 
-    def close(self, attempt: RequestAttempt, *, cancel: bool) -> None:
+    def close_attempt(self, attempt: RequestAttempt, *, cancel: bool) -> None:
         """Stop receiving an attempt's output. With `cancel`, also ask its head to stop."""
         attempt.close()
         self.attempts.pop(attempt.name, None)
@@ -111,20 +115,20 @@ class Dispatch:
 
         Raises `NetworkError`, including `CallFailed` if the head refuses.
         """
-        with attempt.submitting:
+        with attempt.submit_scope:
             await self._network.call(attempt.head, SUBMIT, submission, timeout=SUBMIT_TIMEOUT_S)
-        return not attempt.submitting.cancelled_caught
+        return not attempt.submit_scope.cancelled_caught
 
     def receive_output(self, peer: str, frame: Output) -> None:
         """Receive tokens from a head."""
         attempt = self.attempts.get(frame.request)
         if attempt is not None and attempt.head == peer:
-            attempt.heard = trio.current_time()
+            attempt.last_message_at = trio.current_time()
             attempt.put(frame)
         elif attempt is None and not (frame.tokens or frame.finish or frame.failure):
             # A heartbeat for an orphan: its cancellation was lost, or overtook the submission. If
             # too many cancellations are being sent, wait for the next heartbeat.
-            if self._num_orphan_cancellations >= MAX_REFUSING:
+            if self._num_orphan_cancellations >= MAX_ORPHAN_CANCELLATIONS:
                 return
             self._num_orphan_cancellations += 1
             self._nursery.start_soon(self._cancel_orphan, peer, frame.request)
@@ -132,9 +136,9 @@ class Dispatch:
     async def _read_image(self, peer: str, read: ImageRead) -> ImagePiece:
         """Serve a piece of a request's image, but only to the head that runs the request."""
         attempt = self.attempts.get(read.request)
-        if attempt is None or attempt.head != peer or read.digest not in attempt.files:
+        if attempt is None or attempt.head != peer or read.digest not in attempt.image_files:
             raise CallFailed("unknown-image", "no request that it runs has this image")
-        return ImagePiece(attempt.files[read.digest][read.offset : read.offset + PIECE_BYTES])
+        return ImagePiece(attempt.image_files[read.digest][read.offset : read.offset + PIECE_BYTES])
 
     async def _cancel_orphan(self, head: str, request: str) -> None:
         try:
@@ -149,7 +153,7 @@ class Dispatch:
         except NetworkError as error:
             log.info("could not cancel request %s at its head: %s", request, error)
 
-    def head_lost(self, peer: str, reason: str) -> None:
+    def on_head_lost(self, peer: str, reason: str) -> None:
         """Give up all attempts whose head is at `peer`, as its last messages may be lost."""
         for attempt in self.attempts.values():
             if attempt.head == peer:

@@ -18,9 +18,13 @@ from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 
 
 def find_model(
-    cluster: Cluster, asked: str | None, capability: str = "completion", *, may_load: bool = True
+    cluster: Cluster,
+    requested_name: str | None,
+    capability: str = "completion",
+    *,
+    may_load: bool = True,
 ) -> str:
-    """Return the full name of the model that a client calls `asked`.
+    """Return the full name of the model that a client calls `requested_name`.
 
     None asks for the default model with `capability`.
 
@@ -31,30 +35,32 @@ def find_model(
     """
     if cluster.plan is None:
         raise NotReady("the cluster has no plan yet; it is still forming")
-    if asked is None:
+    if requested_name is None:
         if default := default_model(cluster, capability, may_load=may_load):
             return default
         raise _preparing_error() if _is_preparing(cluster) else _no_default_error(capability)
 
-    return _resolve_name(cluster, cluster.plan, asked)
+    return _resolve_name(cluster, cluster.plan, requested_name)
 
 
-def _resolve_name(cluster: Cluster, plan: Plan, asked: str) -> str:
+def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     # Each dict below maps model names to their sources.
     choice = cluster.choice
     records = cluster.live_records()
-    wanted = {name: choice.source_of(name) for name in choice.names}
-    wanted |= {model.name: model.source or model.name for model in plan.models}
-    if asked in wanted:
-        return asked
+    pinned_or_planned = {name: choice.source_of(name) for name in choice.names}
+    pinned_or_planned |= {model.name: model.source or model.name for model in plan.models}
+    if requested_name in pinned_or_planned:
+        return requested_name
     stored = stored_models(records, cluster.model_settings)
-    any_files = {model.name: model.source or model.name for model in stored}
-    on_disk = {model.name: any_files[model.name] for model in stored if model.complete}
-    on_disk.setdefault(DEMO_MODEL, DEMO_MODEL)
-    name = asked_for(asked, dict(choice.sources) | any_files | on_disk | wanted)
-    if name is not None and name in wanted:
+    at_least_partial = {model.name: model.source or model.name for model in stored}
+    fully_stored = {model.name: at_least_partial[model.name] for model in stored if model.complete}
+    fully_stored.setdefault(DEMO_MODEL, DEMO_MODEL)
+    name = asked_for(
+        requested_name, dict(choice.sources) | at_least_partial | fully_stored | pinned_or_planned
+    )
+    if name is not None and name in pinned_or_planned:
         return name
-    if name is not None and name in on_disk:
+    if name is not None and name in fully_stored:
         if sources := rival_sources(name, records):
             raise UnknownModel(
                 f"{name} refers to different models on different machines: "
@@ -64,22 +70,22 @@ def _resolve_name(cluster: Cluster, plan: Plan, asked: str) -> str:
         return name
 
     # The model cannot be used now. Find out why.
-    if not wanted and _is_preparing(cluster):
+    if not pinned_or_planned and _is_preparing(cluster):
         raise _preparing_error()
     if name is not None and any(model.name == name and model.is_outdated for model in stored):
         raise CannotLoad(
             f"no online machine has the version of {name} that was last pulled or pinned. Start "
             "the machine that has it, or switch to the available files: `pxd pull "
-            f"{any_files[name]}`"
+            f"{at_least_partial[name]}`"
         )
-    if offline := asked_for(asked, offline_models(cluster)):
+    if offline := asked_for(requested_name, offline_models(cluster)):
         return offline  # `Obstacles` decides whether to wait for its machine.
-    if name is not None and name in any_files:
+    if name is not None and name in at_least_partial:
         raise UnknownModel(
             f"the online machines have only part of {name}, and requests do not start downloads; "
-            f"`pxd pull {any_files[name]}` downloads the rest"
+            f"`pxd pull {at_least_partial[name]}` downloads the rest"
         )
-    raise not_served(asked, [*(wanted | on_disk)])
+    raise make_unknown_model_error(requested_name, [*(pinned_or_planned | fully_stored)])
 
 
 def default_model(
@@ -98,10 +104,10 @@ def default_model(
     capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}
     pinned = _list_pinned_models(cluster, planned)
     usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
-    on_disk: set[str] = set()
+    fully_stored: set[str] = set()
     if may_load:
         usable.add(DEMO_MODEL)
-        on_disk = {name for name, model in stored.items() if model.complete}
+        fully_stored = {name for name, model in stored.items() if model.complete}
 
     names_by_preference = [cluster.model_settings.alias_targets.get(DEFAULT_ALIAS, ""), *pinned]
     # While the owner's model is being prepared, requests wait for it instead of taking another.
@@ -109,13 +115,13 @@ def default_model(
         if capability == "completion" and may_load:
             names_by_preference += [cluster.last_used.name, DEMO_MODEL]
         else:
-            names_by_preference += _sort_by_recent_use(usable | on_disk, uses)
+            names_by_preference += _sort_by_recent_use(usable | fully_stored, uses)
 
     for name in names_by_preference:
         # A model with unknown capabilities is taken for a chat model.
         if capability not in (capabilities.get(name) or ["completion"]):
             continue
-        if name in usable or (name in on_disk and not rival_sources(name, records)):
+        if name in usable or (name in fully_stored and not rival_sources(name, records)):
             return name
     if capability == "embedding":
         return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.
@@ -137,7 +143,7 @@ def _sort_by_recent_use(names: Collection[str], uses: Mapping[str, ModelUse]) ->
     return sorted(names, key=lambda name: (-uses.get(name, ModelUse()).used_at, name))
 
 
-def not_served(name: str, served: Collection[str]) -> UnknownModel:
+def make_unknown_model_error(name: str, served: Collection[str]) -> UnknownModel:
     """Return the error for a `name` that is not among the `served` models."""
     return UnknownModel(f"there is no model {name!r} here; {unknown_model_advice(name, served)}")
 

@@ -53,33 +53,33 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.inputs.embedding import (
     check_embedding,
     check_task,
-    task_asked,
+    get_requested_task,
 )
 from pxd.serving.requests.inputs.encode_prompt import (
-    _check_tokens,
-    _encode,
-    _ids_of,
-    _prompt_errors,
-    _prompt_field,
-    _retry_without_refused_images,
-    _text_of,
+    as_chat_or_text,
+    as_token_ids,
+    check_token_ids,
+    encode_prompt,
+    get_prompt_field,
+    retry_without_refused_images,
+    translate_tokenizer_errors,
 )
-from pxd.serving.requests.inputs.omitted_images import images_of, omit_all
+from pxd.serving.requests.inputs.omitted_images import list_images, omit_all_images
 from pxd.serving.requests.inputs.sampling_defaults import (
-    sampling_params,
-    with_defaults,
-    with_reasoning_budget,
-    with_settings,
+    apply_file_defaults,
+    apply_model_settings,
+    apply_reasoning_budget,
+    build_sampling_params,
 )
-from pxd.serving.requests.inputs.truncated_chat import encode_newest
+from pxd.serving.requests.inputs.truncated_chat import encode_with_truncation
 from pxd.serving.requests.model_hold import ModelHold
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.notice import WaitNotice
-from pxd.serving.requests.outputs.output_validation import Validation
+from pxd.serving.requests.outputs.output_validation import OutputValidator
 from pxd.serving.requests.prepared_request import PreparedRequest
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.requests.routing.unresponsive_nodes import Failover
-from pxd.serving.vision_support import cannot_see, why_no_images
+from pxd.serving.vision_support import explain_no_images, format_no_images_error
 from pxd.settings import Settings
 from pxd.views.causes import explain
 from pxd.wire import (
@@ -160,7 +160,7 @@ class ChatIngress:
             generation, client, MAX_TIMEOUT_S, session, tenant, notice or WaitNotice()
         )
         name = await self.loader.find(model, deadline=request.client_deadline)
-        hold = self.loader.hold(name)
+        hold = self.loader.create_hold(name)
         try:
             with trio.move_on_at(request.deadline):
                 planned = await self._wait_for_model(hold, request.notice, request.client_deadline)
@@ -170,7 +170,7 @@ class ChatIngress:
                 )
                 return await self._open_stream(tokenizer, hold, prepared, request)
             # Reached only if the deadline has cancelled the block above.
-            raise request.exceeded(request.notice.text or "no pipeline accepted it")
+            raise request.make_timeout_error(request.notice.text or "no pipeline accepted it")
         except BaseException:
             hold.release()  # On success, the stream releases it.
             raise
@@ -179,8 +179,8 @@ class ChatIngress:
         self, hold: ModelHold, notice: WaitNotice, deadline: float
     ) -> ModelPlan:
         # The prompt is not tokenized yet, so it asks for a context of 0 tokens.
-        await self.loader.wait(hold, 0, notice.set, deadline)
-        model = self.cluster.planned(hold.model)
+        await self.loader.wait_until_ready(hold, 0, notice.set, deadline)
+        model = self.cluster.get_model_plan(hold.model)
         assert model is not None, "a model that serves is in the plan"
         return model
 
@@ -188,57 +188,59 @@ class ChatIngress:
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant = NO_KEY
     ) -> int:
         """Count a prompt's tokens, even if they exceed the context. Raises as `generate` does."""
-        hold = self.loader.hold(await self.loader.find(model))
+        hold = self.loader.create_hold(await self.loader.find(model))
         try:
             planned = await self._wait_for_model(hold, WaitNotice(), math.inf)
         finally:
             hold.release()
         tokenizer = await self._get_tokenizer(planned)
         settings = self.cluster.model_settings.for_model(planned.name)
-        prompt, generation = with_settings(prompt, generation, settings)
-        text = _text_of(self._omit_unsupported_images(planned, prompt))
+        prompt, generation = apply_model_settings(prompt, generation, settings)
+        text = as_chat_or_text(self._omit_unsupported_images(planned, prompt))
         if text is None:
-            return len(_ids_of(prompt))
-        with _prompt_errors(_prompt_field(prompt, generation), MAX_TOKENS):
+            return len(as_token_ids(prompt))
+        with translate_tokenizer_errors(get_prompt_field(prompt, generation), MAX_TOKENS):
             options = generation.template_options
             tools = generation.tools
-            return await _retry_without_refused_images(
+            return await retry_without_refused_images(
                 lambda rest: tokenizer.count(rest, options, tools, tenant=tenant.id), text
             )
 
-    def image_refusal(self, asked: str | None, *, may_load: bool) -> str:
+    def image_refusal(self, requested_name: str | None, *, may_load: bool) -> str:
         """Return why a model, loaded or on disk, does not support images.
 
         The result is empty if the model does, or if that is not known yet. Raises `UnknownModel`.
         """
         try:
-            name = find_model(self.cluster, asked, may_load=may_load)
+            name = find_model(self.cluster, requested_name, may_load=may_load)
         except NotReady:
             return ""
-        planned = self.cluster.planned(name)
+        planned = self.cluster.get_model_plan(name)
         if planned and planned.spec.is_known:
-            return self._image_refusal(planned)
+            return self._explain_no_image_support(planned)
         if self.cluster.model_settings.for_model(name).options.vision == "off":
-            return cannot_see(name, explain(Cause("vision-off"), name, self.cluster.members))
+            return format_no_images_error(
+                name, explain(Cause("vision-off"), name, self.cluster.members)
+            )
         for model in stored_models(self.cluster.live_records()):
             if model.name == name and model.capabilities and "vision" not in model.capabilities:
                 return f"{name} cannot see images"
         return ""
 
-    def _image_refusal(self, model: ModelPlan) -> str:
-        why = why_no_images(model, self.cluster.members)
-        return cannot_see(model.name, why) if why else ""
+    def _explain_no_image_support(self, model: ModelPlan) -> str:
+        why = explain_no_images(model, self.cluster.members)
+        return format_no_images_error(model.name, why) if why else ""
 
     def _omit_unsupported_images(self, model: ModelPlan, prompt: Prompt) -> Prompt:
-        """Replace a chat's images with notes if the model supports none; see `omit_all`.
+        """Replace a chat's images with notes if the model supports none; see `omit_all_images`.
 
         For some models that is known only once they are loaded.
         """
         messages = as_chat(prompt)
-        if not images_of(messages):
+        if not list_images(messages):
             return prompt
-        refusal = self._image_refusal(model)
-        return omit_all(messages, refusal) if refusal else prompt
+        refusal = self._explain_no_image_support(model)
+        return omit_all_images(messages, refusal) if refusal else prompt
 
     async def _prepare_request(
         self,
@@ -251,17 +253,19 @@ class ChatIngress:
         """Fill in a request's defaults, validate it, and tokenize its prompt."""
         settings = self.cluster.model_settings.for_model(model.name)
         if generation.raw_for_base_model and not tokenizer.vocabulary.has_chat_template:
-            prompt = _last_message_only(prompt)
-        prompt, generation = with_settings(prompt, generation, settings)
-        check_task(model.name, tokenizer.vocabulary.embedding.task, task_asked(prompt, generation))
+            prompt = _keep_last_message(prompt)
+        prompt, generation = apply_model_settings(prompt, generation, settings)
+        check_task(
+            model.name, tokenizer.vocabulary.embedding.task, get_requested_task(prompt, generation)
+        )
         prompt = self._omit_unsupported_images(model, prompt)
 
         is_chat = bool(as_chat(prompt))
         vocabulary = _adapt_vocabulary(
             model.name, tokenizer.vocabulary, generation, is_chat=is_chat
         )
-        generation = with_defaults(generation, vocabulary.defaults)
-        generation = with_reasoning_budget(generation, settings, vocabulary)
+        generation = apply_file_defaults(generation, vocabulary.defaults)
+        generation = apply_reasoning_budget(generation, settings, vocabulary)
         _check_parameters(model.name, vocabulary, generation)
 
         encoded, task = await self._tokenize(tokenizer, model, prompt, generation, tenant)
@@ -274,9 +278,9 @@ class ChatIngress:
             tokens=tokens,
             text=prompt if isinstance(prompt, str) else None,
             images=encoded.images,
-            files=encoded.files,
+            image_files=encoded.files,
             generation=generation,
-            sampling=sampling_params(generation, vocabulary, tokens, eos, grammar),
+            sampling=build_sampling_params(generation, vocabulary, tokens, eos, grammar),
             task=task,
             eos=eos,
         )
@@ -297,10 +301,14 @@ class ChatIngress:
         if generation.embeds:
             limit_in_errors = min(tokenizer.vocabulary.embedding.max_tokens or context, context)
 
-        encode = partial(_encode, tokenizer, model, generation, tenant)
-        with _prompt_errors(_prompt_field(prompt, generation), limit_in_errors, explain_limit):
+        encode = partial(encode_prompt, tokenizer, model, generation, tenant)
+        with translate_tokenizer_errors(
+            get_prompt_field(prompt, generation), limit_in_errors, explain_limit
+        ):
             if generation.drops_oldest:
-                encoded, task = await encode_newest(encode, generation.max_tokens, prompt, context)
+                encoded, task = await encode_with_truncation(
+                    encode, generation.max_tokens, prompt, context
+                )
             else:
                 encoded, task = await encode(prompt, context)
         if generation.score_prompt and len(encoded.tokens) > MAX_PROMPT_LOGPROBS:
@@ -327,9 +335,9 @@ class ChatIngress:
             prepared.vocabulary.ends_in_reasoning(prepared.tokens) or may_start_reasoning
         )
         if prepared.sampling.grammar:
-            stream.check = Validation(tokenizer, generation, request.tenant.id).check
+            stream.check = OutputValidator(tokenizer, generation, request.tenant.id).check
         try:
-            await stream.submit(first=True)
+            await stream.submit(is_first_submission=True)
         except BaseException as error:
             # No caller will close this stream, and the metrics count refused requests, too.
             await stream.__aexit__(type(error), error, None)
@@ -367,7 +375,7 @@ class ChatIngress:
             field = "response_format" if constraint else "tools"
             raise InvalidRequest(f"{field}: {error}", param=field) from error
         # A step will wait as long for this grammar's matcher.
-        await self.dispatch.throttle.spend(tenant, written.seconds)
+        await self.dispatch.throttle.charge_and_wait(tenant, written.seconds)
         return written.grammar
 
     async def _get_tokenizer(self, model: ModelPlan) -> TokenizerProcess:
@@ -377,7 +385,7 @@ class ChatIngress:
             raise NotReady(f"this node cannot take requests for {model.name}: {error}") from error
 
 
-def _last_message_only(prompt: Prompt) -> Prompt:
+def _keep_last_message(prompt: Prompt) -> Prompt:
     """Reduce a chat to the text of its last message. Other prompts stay as they are."""
     messages = as_chat(prompt)
     return messages[-1].content if messages else prompt
@@ -392,11 +400,11 @@ def _adapt_vocabulary(
     elif generation.constraint is None:
         vocabulary = vocabulary.with_think_tags()
     if generation.suffix:
-        vocabulary = _for_infill(model, vocabulary)
+        vocabulary = _use_infill_eos(model, vocabulary)
     return vocabulary
 
 
-def _for_infill(model: str, vocabulary: Vocabulary) -> Vocabulary:
+def _use_infill_eos(model: str, vocabulary: Vocabulary) -> Vocabulary:
     """Switch to the EOS tokens of fill-in-the-middle. Raises `InvalidRequest` if there are none."""
     if not vocabulary.infill_eos:
         raise InvalidRequest(
@@ -422,8 +430,8 @@ def _stop_token_ids(
 
 def _check_parameters(model: str, vocabulary: Vocabulary, generation: Generation) -> None:
     """Check the parameters whose valid values depend on the model. Raises `InvalidRequest`."""
-    _check_tokens(model, vocabulary, "stop_token_ids", generation.stop_token_ids)
+    check_token_ids(model, vocabulary, "stop_token_ids", generation.stop_token_ids)
     biased_ids = [token for token, _ in generation.sampling.logit_bias]
-    _check_tokens(model, vocabulary, "logit_bias", biased_ids)
+    check_token_ids(model, vocabulary, "logit_bias", biased_ids)
     if generation.embeds:
         check_embedding(model, vocabulary.embedding, generation)

@@ -14,7 +14,7 @@ import trio
 
 from pxd.wire import MAX_CONTEXT
 
-TOKENS_STEP = 1024
+TOKEN_GRANULARITY = 1024
 """A hold's context is rounded up to a multiple of this, since each change is gossiped."""
 
 
@@ -23,7 +23,7 @@ class ModelLease:
     """A client's request for a model. It does not keep the model loaded; a `ModelHold` does."""
 
     model: str
-    waited: float = 0.0
+    waited_s: float = 0.0
     """Seconds until the model was loaded."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Surrounds the request, and is cancelled if somebody stops the model."""
@@ -35,22 +35,22 @@ class ModelHold:
     until a head has computed it, however slowly the client reads."""
 
     model: str
-    changed: Callable[["ModelHold"], None]
+    on_change: Callable[["ModelHold"], None]
     state: Literal["waiting", "running", "released"] = "released"
-    tokens: int = 0
+    num_tokens: int = 0
     """The context that the prompt needs; 0 until it is tokenized."""
 
     def set(self, state: Literal["waiting", "running"], tokens: int) -> None:
         """Set the state, and the context that the prompt needs now."""
         if tokens and state == "running":
-            tokens += TOKENS_STEP // 2  # For the output.
-        tokens = min(math.ceil(tokens / TOKENS_STEP) * TOKENS_STEP, MAX_CONTEXT)
-        if (state, tokens) != (self.state, self.tokens):
+            tokens += TOKEN_GRANULARITY // 2  # For the output.
+        tokens = min(math.ceil(tokens / TOKEN_GRANULARITY) * TOKEN_GRANULARITY, MAX_CONTEXT)
+        if (state, tokens) != (self.state, self.num_tokens):
             self.state = state
-            self.tokens = tokens
-            self.changed(self)
+            self.num_tokens = tokens
+            self.on_change(self)
 
     def release(self) -> None:
         if self.state != "released":
             self.state = "released"
-            self.changed(self)
+            self.on_change(self)

@@ -48,15 +48,15 @@ FIND_TIMEOUT_S = 30.0
 STALL_TIMEOUT_S = 600.0
 """How long a request waits for a load that makes no progress."""
 PROGRESS_EVERY_S = 1.0
-HOLD_S = 0.5
+LINGER_S = 0.5
 """A model counts as running for this long after a request, so that back-to-back requests do not
 change the record."""
-TOKENIZE_S = 5.0
+TOKENIZE_LINGER_S = 5.0
 """A model counts as running for this long after a wait for it, until the prompt arrives."""
 STOP_GRACE_S = 3.0
 """How long running requests may go on after their model was stopped."""
 UNLOAD_TIMEOUT_S = 10.0
-IDLE_DEMANDS = 4
+MAX_IDLE_DEMANDS = 4
 """How many unloaded models stay in the record, to show which were used last."""
 
 
@@ -66,16 +66,16 @@ class _ModelRequests:
 
     leases: set[ModelLease] = field(default_factory=set)
     holds: set[ModelHold] = field(default_factory=set)
-    held_until: float = -math.inf
-    """Until when the model counts as running without a hold; see `HOLD_S`."""
+    linger_until: float = -math.inf
+    """Until when the model counts as running without a hold; see `LINGER_S`."""
     serial: int = 0
     """Changes to tell other nodes of a request that would change no other field of the demand."""
-    keep_alive: float | None = None
+    pending_keep_alive: float | None = None
     """A new keep-alive time in seconds that has yet to be published."""
-    stop: int = 0
+    stop_serial: int = 0
     """The serial of the latest stop command at this node. It is published until `stop_until`."""
     stop_until: float = -math.inf
-    stops: frozenset[tuple[str, int]] = frozenset()
+    handled_stops: frozenset[tuple[str, int]] = frozenset()
     """The stop commands of all nodes (`ModelUse.stops`) that have taken effect here."""
 
 
@@ -92,7 +92,7 @@ class ModelLoader:
         """By model name, the least recently used first."""
         self._serial = 0
         self._timers_changed = ChangeSignal()
-        """Wakes `run` when a `held_until` or a `stop_until` has changed."""
+        """Wakes `run` when a `linger_until` or a `stop_until` has changed."""
         self._obstacles = Obstacles(cluster)
         self.progress = ModelProgress(cluster)
 
@@ -106,16 +106,16 @@ class ModelLoader:
                 await changed.wait()
 
     def _next_expiry(self, now: float) -> float:
-        """Return when the next `held_until` or `stop_until` passes."""
+        """Return when the next `linger_until` or `stop_until` passes."""
         expiries: list[float] = []
         for requests in self._requests.values():
-            expiries += [requests.held_until, requests.stop_until]
+            expiries += [requests.linger_until, requests.stop_until]
         return min((expiry for expiry in expiries if expiry > now), default=math.inf)
 
     @asynccontextmanager
     async def use(
         self,
-        asked: str | None,
+        requested_name: str | None,
         notice: WaitNotice,
         *,
         capability: str = "completion",
@@ -126,7 +126,7 @@ class ModelLoader:
         """Wait until a model serves, and run the `async with` block under a lease on it.
 
         Args:
-            asked: The name that the client uses; None for the default model with `capability`.
+            requested_name: None for the default model with `capability`.
             notice: Is set to the reason while the request waits.
             keep_alive: How many seconds an on-demand model stays loaded after its last prompt.
                 None keeps the current value.
@@ -137,11 +137,11 @@ class ModelLoader:
             LoadForbidden: The model would have to be loaded, and `may_load` is false.
             InvalidRequest: The model would have to be loaded, and lacks the `capability`.
             GenerationFailed: Somebody stopped the model, which cancels the block.
-            UnknownModel, CannotLoad, NotReady, DeadlineExceeded: See `find` and `wait`.
+            UnknownModel, CannotLoad, NotReady, DeadlineExceeded: See `find` and `wait_until_ready`.
         """
         cluster = self._cluster
         began = trio.current_time()
-        name = await self.find(asked, capability, may_load=may_load, deadline=deadline)
+        name = await self.find(requested_name, capability, may_load=may_load, deadline=deadline)
         is_pinned = name in cluster.choice.names
         if not is_pinned:
             self._check_on_demand(name, capability, may_load=may_load)
@@ -149,24 +149,24 @@ class ModelLoader:
             self._release_idle_models()
 
         lease = ModelLease(name)
-        hold = self.hold(name)
+        hold = self.create_hold(name)
         requests = self._mark_used(name, None if is_pinned else keep_alive)
         requests.leases.add(lease)
         try:
             with lease.scope:
                 try:
-                    await self.wait(hold, 0, notice.set, deadline)
+                    await self.wait_until_ready(hold, 0, notice.set, deadline)
                 finally:
                     hold.release()
                     notice.set("")
-                lease.waited = trio.current_time() - began
+                lease.waited_s = trio.current_time() - began
                 if capability == "completion" and not self._is_encoder(name):
-                    cluster.note_used(name)
+                    cluster.mark_model_used(name)
                 yield lease
         finally:
             requests.leases.remove(lease)
-            # No further prompt will come under this lease, so cut `TOKENIZE_S` short.
-            requests.held_until = min(requests.held_until, trio.current_time() + HOLD_S)
+            # No further prompt will come under this lease, so cut `TOKENIZE_LINGER_S` short.
+            requests.linger_until = min(requests.linger_until, trio.current_time() + LINGER_S)
             self._timers_changed.notify()
         if lease.scope.cancelled_caught:
             raise GenerationFailed(f"{name} was stopped")
@@ -184,14 +184,15 @@ class ModelLoader:
                 check_capability(name, stored.capabilities, capability)
 
     def _release_idle_models(self) -> None:
-        """End `HOLD_S` early for models without requests: their client may have switched models."""
+        """End `LINGER_S` early for models without requests: their client may have switched
+        models."""
         for requests in self._requests.values():
             if not requests.leases:
-                requests.held_until = -math.inf
+                requests.linger_until = -math.inf
 
     async def find(
         self,
-        asked: str | None,
+        requested_name: str | None,
         capability: str = "completion",
         *,
         may_load: bool = True,
@@ -208,7 +209,7 @@ class ModelLoader:
             while True:
                 changed = self._cluster.changed.event
                 try:
-                    return find_model(self._cluster, asked, capability, may_load=may_load)
+                    return find_model(self._cluster, requested_name, capability, may_load=may_load)
                 except NotReady as error:
                     last_error = error
                 await changed.wait()
@@ -216,11 +217,12 @@ class ModelLoader:
             raise DeadlineExceeded(f"the request timed out: {last_error}")
         raise last_error
 
-    def hold(self, name: str) -> ModelHold:
-        """Return a hold for one prompt. It takes effect in `wait`; the caller must release it."""
-        return ModelHold(name, self._hold_changed)
+    def create_hold(self, name: str) -> ModelHold:
+        """Return a hold for one prompt. It takes effect in `wait_until_ready`; the caller must
+        release it."""
+        return ModelHold(name, self._on_hold_changed)
 
-    async def wait(
+    async def wait_until_ready(
         self,
         hold: ModelHold,
         tokens: int,
@@ -249,13 +251,13 @@ class ModelLoader:
         while True:
             changed = self._cluster.changed.event
             now = trio.current_time()
-            obstacle = self._obstacles.find(name, tokens, has_begun=hold.state == "running")
+            obstacle = self._obstacles.find(name, tokens, is_running=hold.state == "running")
             if obstacle is None:
                 hold.set("running", tokens)
                 return
 
             # Three limits end the wait: the obstacle's own, the deadline, and a lack of progress.
-            give_up_at = math.inf if has_deadline and obstacle.is_temporary else obstacle.until
+            give_up_at = math.inf if has_deadline and obstacle.is_temporary else obstacle.give_up_at
             if now >= give_up_at:
                 raise obstacle.error
             # A new reason counts as progress.
@@ -269,7 +271,7 @@ class ModelLoader:
 
             if obstacle.starts_load or hold.state != "released":
                 hold.set("waiting", tokens)  # First, since only an awaited model has progress.
-            progress = None if obstacle.awaits_turn else self.progress.of(name)
+            progress = None if obstacle.awaits_turn else self.progress.poll(name)
             report_wait(obstacle.text, progress)
             next_report_at = now + PROGRESS_EVERY_S if progress else math.inf
             with trio.move_on_at(min(give_up_at, deadline, stalled_at, next_report_at)):
@@ -278,23 +280,23 @@ class ModelLoader:
     def stop(self, name: str) -> None:
         """End the requests for a model at all nodes, and have it unloaded unless it is pinned."""
         requests = self._mark_used(name, keep_alive=0.0)
-        requests.stop = self._next_serial()
+        requests.stop_serial = self._next_serial()
         requests.stop_until = trio.current_time() + UNLOAD_TIMEOUT_S
         self.on_change()
         self._timers_changed.notify()
 
-    def keep(self, name: str) -> None:
+    def renew_keep_alive(self, name: str) -> None:
         """Keep a loaded model for the usual idle time, as if a request had just used it."""
         if self._is_planned(name):
             self._mark_used(name, keep_alive=None)
             self.on_change()
 
-    async def unload(self, asked: str | None) -> None:
+    async def unload(self, requested_name: str | None) -> None:
         """Have a model unloaded once it has no requests, and wait up to `UNLOAD_TIMEOUT_S`.
 
         Raises `InvalidRequest` if the model is pinned, and otherwise as `find` does.
         """
-        name = await self.find(asked)
+        name = await self.find(requested_name)
         if name in self._cluster.choice.names:
             raise InvalidRequest(
                 f"{name} is pinned, so it stays loaded; `pxd stop {name}` unloads it",
@@ -306,30 +308,30 @@ class ModelLoader:
             self.on_change()
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
             # Stop waiting if a new request renews the keep-alive.
-            while self._is_planned(name) and not self._cluster_use(name).keep_alive:
+            while self._is_planned(name) and not self._get_cluster_usage(name).keep_alive:
                 await self._cluster.changed.event.wait()
 
     def _next_serial(self) -> int:
         self._serial += 1
         return self._serial
 
-    def _cluster_use(self, name: str) -> ModelUse:
+    def _get_cluster_usage(self, name: str) -> ModelUse:
         """Return the demand of all nodes for a model."""
         return self._cluster.model_uses().get(name, ModelUse())
 
     def _is_planned(self, name: str) -> bool:
         """Whether the model is in the current plan, and not stopped there."""
-        model = self._cluster.planned(name)
+        model = self._cluster.get_model_plan(name)
         return model is not None and model.state != "stopped"
 
     def _is_stopped(self, name: str) -> bool:
         """Whether a model was just stopped, and no request has asked for it since. It stays in
         the plan until its running requests have ended."""
-        use = self._cluster_use(name)
+        use = self._get_cluster_usage(name)
         return bool(use.stops) and not use.keep_alive
 
     def _is_encoder(self, name: str) -> bool:
-        model = self._cluster.planned(name)
+        model = self._cluster.get_model_plan(name)
         return model is not None and bool(model.encoder)
 
     def _mark_used(self, name: str, keep_alive: float | None) -> _ModelRequests:
@@ -337,9 +339,9 @@ class ModelLoader:
 
         If `keep_alive` is None, a model in use keeps its value, and any other gets the default.
         """
-        use = self._cluster_use(name)
+        use = self._get_cluster_usage(name)
         # Reinsert it as the last entry. A new entry counts earlier stop commands as handled.
-        requests = self._requests.pop(name, None) or _ModelRequests(stops=use.stops)
+        requests = self._requests.pop(name, None) or _ModelRequests(handled_stops=use.stops)
         self._requests[name] = requests
         if keep_alive is None:
             if use.keep_alive and (use.is_busy or self._is_planned(name)):
@@ -347,19 +349,21 @@ class ModelLoader:
             else:
                 keep_alive = self._settings.keep_alive_s
         if keep_alive != use.keep_alive:
-            requests.keep_alive = keep_alive
+            requests.pending_keep_alive = keep_alive
         # Others may never see that the model was running, as records are sent at intervals.
         if keep_alive != use.keep_alive or not self._is_running(name, requests):
             requests.serial = self._next_serial()
         return requests
 
-    def _hold_changed(self, hold: ModelHold) -> None:
+    def _on_hold_changed(self, hold: ModelHold) -> None:
         """Track a hold's new state, and publish the model's demand if that changes it."""
         requests = self._requests.get(hold.model) or self._mark_used(hold.model, keep_alive=None)
         if hold.state == "released":
             requests.holds.remove(hold)
             # A hold without tokens has only waited for the model. The prompt is yet to come.
-            requests.held_until = trio.current_time() + (HOLD_S if hold.tokens else TOKENIZE_S)
+            requests.linger_until = trio.current_time() + (
+                LINGER_S if hold.num_tokens else TOKENIZE_LINGER_S
+            )
             self._timers_changed.notify()
         else:
             requests.holds.add(hold)
@@ -374,7 +378,7 @@ class ModelLoader:
         for name, requests in self._requests.items():
             self._apply_stops(name, requests)
             demands.append(self._build_demand(name, requests))
-            requests.keep_alive = None
+            requests.pending_keep_alive = None
         active = {
             demand.name
             for demand in demands
@@ -391,28 +395,28 @@ class ModelLoader:
             self._cluster.update(demands=published)
 
     def _forget_idle_models(self, demands: list[ModelDemand], active: set[str]) -> None:
-        """Forget models that are neither active nor awaited, except the last `IDLE_DEMANDS`."""
+        """Forget models that are neither active nor awaited, except the last `MAX_IDLE_DEMANDS`."""
         idle = [
             demand.name for demand in demands if not demand.waiting and demand.name not in active
         ]
-        for name in idle[:-IDLE_DEMANDS]:
+        for name in idle[:-MAX_IDLE_DEMANDS]:
             if not self._requests[name].leases:
                 del self._requests[name]
 
     def _apply_stops(self, name: str, requests: _ModelRequests) -> None:
         """Cancel a model's leases if any node has published a new stop command for it."""
-        stops = self._cluster_use(name).stops
-        new_stops = stops - requests.stops
+        stops = self._get_cluster_usage(name).stops
+        new_stops = stops - requests.handled_stops
         if new_stops:
             any_running = any(hold.state == "running" for hold in requests.holds)
             grace_s = STOP_GRACE_S if any_running else 0.0
             for lease in requests.leases:
                 lease.scope.deadline = min(lease.scope.deadline, trio.current_time() + grace_s)
-            if requests.leases or trio.current_time() < requests.held_until:
+            if requests.leases or trio.current_time() < requests.linger_until:
                 # A request may have renewed the keep-alive while the stop was on its way here.
-                requests.keep_alive = 0.0
+                requests.pending_keep_alive = 0.0
                 requests.serial = self._next_serial()
-        requests.stops = stops
+        requests.handled_stops = stops
 
     def _get_published_demand(self, name: str) -> ModelDemand:
         for demand in self._cluster.record.demands:
@@ -424,7 +428,7 @@ class ModelLoader:
         """Return what this node's record should say about a model now."""
         old = self._get_published_demand(name)
         waiting = any(hold.state == "waiting" for hold in requests.holds)
-        tokens = max((hold.tokens for hold in requests.holds), default=0)
+        tokens = max((hold.num_tokens for hold in requests.holds), default=0)
         awaits_load = waiting and not self._is_planned(name)
         if not tokens and not awaits_load:
             tokens = old.tokens  # Keep the context that the last prompts needed.
@@ -434,14 +438,14 @@ class ModelLoader:
             waiting=waiting,
             running=self._is_running(name, requests),
             tokens=tokens,
-            stop=requests.stop if trio.current_time() < requests.stop_until else 0,
+            stop=requests.stop_serial if trio.current_time() < requests.stop_until else 0,
         )
         if demand == old:
             return old
-        seconds = requests.keep_alive
+        seconds = requests.pending_keep_alive
         if seconds is None:
             # Not `old.keep_alive`: a later request at another node may have changed the value.
-            seconds = self._cluster_use(name).keep_alive
+            seconds = self._get_cluster_usage(name).keep_alive
         # In a published demand, unlike elsewhere in this file, None means "forever".
         return msgspec.structs.replace(demand, keep_alive=None if seconds == math.inf else seconds)
 
@@ -449,5 +453,9 @@ class ModelLoader:
         """Whether a prompt of this node runs on the model, or did so a moment ago."""
         if any(hold.state == "running" for hold in requests.holds):
             return True
-        is_held = trio.current_time() < requests.held_until
-        return is_held and self._is_planned(name) and bool(self._cluster_use(name).keep_alive)
+        is_lingering = trio.current_time() < requests.linger_until
+        return (
+            is_lingering
+            and self._is_planned(name)
+            and bool(self._get_cluster_usage(name).keep_alive)
+        )

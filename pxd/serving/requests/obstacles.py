@@ -4,7 +4,7 @@ The same rules apply to a new request and to one that is resubmitted after a fai
 
 A request waits as long as its model is on its way, such as while it loads. If a model has served
 and then stopped (an *outage*), requests wait up to `OUTAGE_S` for it to return. If it cannot be
-loaded and never served, they fail at once. `ModelLoader.wait` does the waiting.
+loaded and never served, they fail at once. `ModelLoader.wait_until_ready` does the waiting.
 """
 
 import math
@@ -29,19 +29,19 @@ OUTAGE_S = 120.0
 
 _FAIL_AT_ONCE = -math.inf
 _KEEP_WAITING = math.inf
-"""The two special values of `Obstacle.until`."""
+"""The two special values of `Obstacle.give_up_at`."""
 
 
 class Obstacle(NamedTuple):
     """A reason why a request has to wait."""
 
     error: RequestError
-    until: float = _KEEP_WAITING
+    give_up_at: float = _KEEP_WAITING
     """When the request fails with `error`, on trio's clock."""
     awaits_turn: bool = False
     """Whether other requests have to end first, which may take any time."""
     is_temporary: bool = False
-    """Whether a client that has set its own time limit waits beyond `until`."""
+    """Whether a client that has set its own time limit waits beyond `give_up_at`."""
     starts_load: bool = True
     """Whether a new request asks the leader to load the model in the meantime."""
 
@@ -55,17 +55,17 @@ class _Outage:
     """A timer that runs while a model that has served is neither serving nor on its way."""
 
     seconds_left: float = OUTAGE_S
-    ends: float = math.inf
+    expires_at: float = math.inf
     """Infinite while the timer is paused."""
-    began: float | None = None
+    started_at: float | None = None
 
     def update(self, now: float, *, runs: bool) -> None:
         """Run or pause the timer."""
-        if self.began is None:
-            self.began = now
-        # After a pause `ends` is infinite, so the paused time is not deducted.
-        self.seconds_left = min(self.seconds_left, self.ends - now)
-        self.ends = min(self.ends, now + self.seconds_left) if runs else math.inf
+        if self.started_at is None:
+            self.started_at = now
+        # After a pause `expires_at` is infinite, so the paused time is not deducted.
+        self.seconds_left = min(self.seconds_left, self.expires_at - now)
+        self.expires_at = min(self.expires_at, now + self.seconds_left) if runs else math.inf
 
 
 class Obstacles:
@@ -96,20 +96,20 @@ class Obstacles:
         self._outages = outages
         self._describing = {name for name, code in codes.items() if code == "describing"}
 
-    def find(self, name: str, tokens: int, *, has_begun: bool) -> Obstacle | None:
+    def find(self, name: str, tokens: int, *, is_running: bool) -> Obstacle | None:
         """Return what a prompt that needs a context of `tokens` has to wait for.
 
         None means that a pipeline can take the prompt, or that it is too long anyway. A prompt
-        that `has_begun` may still use a model that is stopping or being updated.
+        that `is_running` may still use a model that is stopping or being updated.
         """
         cluster = self._cluster
-        model = cluster.planned(name)
+        model = cluster.get_model_plan(name)
         status = cluster.status(name)
         revision = cluster.model_settings.revision_of(name)
         if model and status.ready_pipeline_ids:
-            if not has_begun and not revision.matches(model.spec.revision):
-                return _waiting(f"{name} is being updated", awaits_turn=False)
-            if status.state == "serving" or has_begun:
+            if not is_running and not revision.matches(model.spec.revision):
+                return _make_wait_obstacle(f"{name} is being updated", awaits_turn=False)
+            if status.state == "serving" or is_running:
                 return self._check_kv_capacity(model, tokens)
         return self._diagnose_unavailable_model(name, model, status)
 
@@ -120,7 +120,7 @@ class Obstacles:
         limits = context_limits(model, self._cluster.members)
         if limits.available < tokens <= limits.advertised:
             message = f"{model.name} is waiting for memory for {tokens:,} tokens"
-            return _waiting(message, awaits_turn=True)
+            return _make_wait_obstacle(message, awaits_turn=True)
         return None
 
     def _diagnose_unavailable_model(
@@ -129,26 +129,26 @@ class Obstacles:
         """Return why no pipeline takes requests. `model` is None if it is not in the plan."""
         cluster = self._cluster
         if status.state == "stopping":
-            return _waiting(f"{name} is waiting for its next turn", awaits_turn=True)
+            return _make_wait_obstacle(f"{name} is waiting for its next turn", awaits_turn=True)
         # Check for offline machines first, because a load cannot succeed without their files.
         if missing := missing_machines(cluster, name):
             return self._missing_machines_obstacle(name, missing)
         why = explain(status.cause, name, cluster.members)
         if status.is_starting:
             awaits_turn = status.cause is not None and status.cause.code in ("turn", "unload")
-            return _waiting(f"{name} is being loaded: {why}", awaits_turn=awaits_turn)
+            return _make_wait_obstacle(f"{name} is being loaded: {why}", awaits_turn=awaits_turn)
         # The model is not on its way either, so the request waits at most for an outage to end.
         if model is None:
             refusal = CannotLoad(f"{name} cannot be loaded: {why}")
-            return Obstacle(refusal, self._outage_ends(name, status))
+            return Obstacle(refusal, self._get_give_up_time(name, status))
         error = NotReady(f"model {name} is not ready: {why}", retry_after=10)
         if is_stopped_by_drain(model, cluster.members):
             return Obstacle(error, _FAIL_AT_ONCE)
-        ends = self._outage_ends(name, status)
-        if model.on_demand and ends == _FAIL_AT_ONCE:
+        give_up_at = self._get_give_up_time(name, status)
+        if model.on_demand and give_up_at == _FAIL_AT_ONCE:
             # The leader gives up on an on-demand model in a moment, unless a node has just gone.
-            ends = _KEEP_WAITING
-        return Obstacle(error, ends, is_temporary=status.state != "failed")
+            give_up_at = _KEEP_WAITING
+        return Obstacle(error, give_up_at, is_temporary=status.state != "failed")
 
     def _missing_machines_obstacle(self, name: str, missing: MissingMachines) -> Obstacle:
         """Return an obstacle at which requests wait until `OUTAGE_S` after a machine was lost."""
@@ -156,9 +156,9 @@ class Obstacles:
         # Convert from Unix time to trio's clock.
         lost_at = trio.current_time() - (cluster.now() - missing.lost_at)
         outage = self._outages.get(name)
-        if outage and outage.began is not None:
+        if outage and outage.started_at is not None:
             # The machine that served last may not be listed as a former member yet.
-            lost_at = max(lost_at, outage.began)
+            lost_at = max(lost_at, outage.started_at)
         if others := alternatives(cluster, name):
             advice = f"Use one of the models here: {listed(others)}"
         else:
@@ -167,15 +167,15 @@ class Obstacles:
         # A load without the files would fail, after evicting other models.
         return Obstacle(error, lost_at + OUTAGE_S, is_temporary=True, starts_load=False)
 
-    def _outage_ends(self, name: str, status: ModelStatus) -> float:
-        """Return `Obstacle.until` for a model that is neither serving nor being loaded."""
+    def _get_give_up_time(self, name: str, status: ModelStatus) -> float:
+        """Return `Obstacle.give_up_at` for a model that is neither serving nor being loaded."""
         if status.cause and status.cause.code == "crowded" and not status.cause.shortage:
             return _FAIL_AT_ONCE  # The model does not fit beside the pinned ones.
         outage = self._outages.get(name)
         if outage is None:
             return _KEEP_WAITING if status.state == "interrupted" else _FAIL_AT_ONCE
-        return outage.ends
+        return outage.expires_at
 
 
-def _waiting(text: str, *, awaits_turn: bool) -> Obstacle:
+def _make_wait_obstacle(text: str, *, awaits_turn: bool) -> Obstacle:
     return Obstacle(NotReady(text), awaits_turn=awaits_turn)

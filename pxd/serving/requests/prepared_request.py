@@ -31,7 +31,7 @@ class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
     text: str | None
     """The prompt as its client wrote it, if it is neither a chat nor token ids."""
     images: tuple[ImageSpan, ...]
-    files: Mapping[bytes, bytes]
+    image_files: Mapping[bytes, bytes]
     """The image files, by digest."""
     generation: Generation
     sampling: SamplingParams
@@ -44,13 +44,13 @@ class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
         return len(self.tokens) - len(scored_tokens(self.task))
 
     @property
-    def free_tokens(self) -> int:
+    def num_placeholder_outputs(self) -> int:
         """How many output tokens need no context. An encoder's result comes as such a token."""
         return 1 if isinstance(self.task, EncoderPass) else 0
 
     @property
     def max_generated(self) -> int:
         """The max tokens that heads may send, including scored prompt tokens."""
-        context_left = self.model.max_context + self.free_tokens - len(self.tokens)
+        context_left = self.model.max_context + self.num_placeholder_outputs - len(self.tokens)
         max_new = min(self.generation.max_tokens or context_left, context_left)
         return max_new + len(scored_tokens(self.task))

@@ -42,9 +42,9 @@ import trio
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.serving.context import context_limits, explain_context
-from pxd.serving.metrics import RequestTimes
+from pxd.serving.metrics import RequestTimer
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
-from pxd.serving.requests.attempt import RequestAttempt, size_of
+from pxd.serving.requests.attempt import RequestAttempt, estimate_output_bytes
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.generation import (
@@ -61,7 +61,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.model_hold import ModelHold
 from pxd.serving.requests.model_loader import ModelLoader
-from pxd.serving.requests.outputs.output_text import OutputText, with_pieces
+from pxd.serving.requests.outputs.output_text import OutputText, decode_logprobs
 from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
 from pxd.serving.requests.prepared_request import PreparedRequest
 from pxd.serving.requests.retry_budget import RetryBudget
@@ -82,7 +82,7 @@ log = logging.getLogger("pxd.serving.ingress")
 
 STALL_S = 20.0
 """An attempt fails if its head sends nothing for this long, which is four heartbeats."""
-REFUSED_S = 120.0
+REFUSAL_TIMEOUT_S = 120.0
 """How long a request is retried while the heads of ready pipelines refuse it."""
 DEADLINE_GRACE_S = 1.0
 """How long to wait after the deadline for the head's own, more precise, error."""
@@ -130,8 +130,8 @@ class RequestStream:
         self.prompt_logprobs: list[TokenLogprobs] = []
         """One entry per prompt token, if requested; complete with the first output token."""
         if generation.score_prompt:
-            first = ScoredPiece(vocabulary.piece(prompt[0]), None)
-            self.prompt_logprobs.append(TokenLogprobs(first, ()))
+            is_first_submission = ScoredPiece(vocabulary.piece(prompt[0]), None)
+            self.prompt_logprobs.append(TokenLogprobs(is_first_submission, ()))
         self.embedding: Sequence[float] = ()
         self.may_reason = False
         """Whether the output is likely to begin with reasoning."""
@@ -142,7 +142,7 @@ class RequestStream:
 
         self._dispatch = dispatch
         self._loader = loader
-        self._hold = hold
+        self._model_hold = hold
         self._router = dispatch.router(model.name)
         self._prepared = prepared
         self._request = request
@@ -153,12 +153,14 @@ class RequestStream:
         self._max_generated = prepared.max_generated
         self._quota_holder = request.tenant.id or self.id
         self._logprob_bytes = 0
-        """How much of the quota `Dispatch.unread` the prompt's log probabilities use."""
+        """How much of the quota `Dispatch.buffer_quota` the prompt's log probabilities use."""
         salt = request.tenant.cache_salt
-        self._hashes = BlockHashes(model.spec.fingerprint.encode(), BLOCK_TOKENS, salt, images)
-        self._times = RequestTimes(dispatch.metrics, model.name, len(prompt), request.began)
+        self._block_hashes = BlockHashes(
+            model.spec.fingerprint.encode(), BLOCK_TOKENS, salt, images
+        )
+        self._timer = RequestTimer(dispatch.metrics, model.name, len(prompt), request.started_at)
         stops = (*(generation.stop or ()), *vocabulary.stops)
-        self._text = OutputText(
+        self._output_text = OutputText(
             vocabulary, stops, prompt, generation.tools, one_call=generation.one_call
         )
         self._reasoning_budget = ReasoningBudget(vocabulary, prompt, generation.reasoning_budget)
@@ -194,7 +196,7 @@ class RequestStream:
     def _prefix_hashes(self) -> list[bytes]:
         """The hashes of the full KV blocks so far, for cache-aware routing."""
         blocks = min(len(self._tokens) // BLOCK_TOKENS, MAX_PREFIX_BLOCKS)
-        return self._hashes.hash_prefix(self._tokens, blocks)
+        return self._block_hashes.hash_prefix(self._tokens, blocks)
 
     async def __aenter__(self) -> "RequestStream":
         return self
@@ -203,16 +205,16 @@ class RequestStream:
         """Cancel what still runs, release the hold and the quota, and record the outcome."""
         left_between_attempts = error is not None and self._attempt is None
         self._drop_attempt(cancel=True)
-        self._hold.release()
+        self._model_hold.release()
         failed = isinstance(error, RequestError)
-        self._times.end(self.id, self._pipeline_id or "", self.recoveries, failed=failed)
+        self._timer.record_end(self.id, self._pipeline_id or "", self.recoveries, failed=failed)
         if failed and self._is_recovering:
             self._dispatch.lost_answers.add(f"{self.model}: {error}", self._request.notice)
         elif left_between_attempts and self._is_recovering:
             reason = f"{self.model}: the client disconnected during recovery"
             self._dispatch.lost_answers.add(reason, self._request.notice)
         if self._logprob_bytes:
-            self._dispatch.unread.release(self._quota_holder, self._logprob_bytes)
+            self._dispatch.buffer_quota.release(self._quota_holder, self._logprob_bytes)
             self._logprob_bytes = 0
 
     def _drop_attempt(self, *, cancel: bool) -> None:
@@ -220,17 +222,18 @@ class RequestStream:
         attempt = self._attempt
         self._attempt = None
         if attempt is not None:
-            self._dispatch.close(attempt, cancel=cancel)
-            self._router.ended(attempt.pipeline)
+            self._dispatch.close_attempt(attempt, cancel=cancel)
+            self._router.release(attempt.pipeline_id)
             if attempt.has_token:
                 # The next turn of the conversation will begin with this output too.
-                self._router.remember(self._prefix_hashes, attempt.pipeline)
+                self._router.record_prefix(self._prefix_hashes, attempt.pipeline_id)
 
-    async def submit(self, *, first: bool = False) -> None:
+    async def submit(self, *, is_first_submission: bool = False) -> None:
         """Submit the prompt and the output so far, and retry until a head accepts them.
 
         After a refusal, all other ready pipelines are tried before pausing. If they are full, a
-        request's `first` submission raises `Overloaded`, while a resubmission keeps trying.
+        request's `is_first_submission` submission raises `Overloaded`, while a resubmission keeps
+        trying.
 
         Raises:
             NotReady, CannotLoad: The model is unavailable, or the heads keep refusing.
@@ -239,13 +242,13 @@ class RequestStream:
         """
         request = self._request
         cluster = self._dispatch.cluster
-        give_up_at = trio.current_time() + REFUSED_S
+        give_up_at = trio.current_time() + REFUSAL_TIMEOUT_S
         num_refusals = 0
         tried_ids: set[str] = set()
         while True:
             paused_at = trio.current_time()
-            await self._loader.wait(
-                self._hold, self._context_needed, self._report_wait, request.client_deadline
+            await self._loader.wait_until_ready(
+                self._model_hold, self._context_needed, self._report_wait, request.client_deadline
             )
             give_up_at += trio.current_time() - paused_at  # Waiting for the model does not count.
             changed = cluster.changed.event
@@ -261,13 +264,13 @@ class RequestStream:
                     if untried_ids:
                         continue
                 num_refusals += 1
-                if first and isinstance(error, Overloaded):
+                if is_first_submission and isinstance(error, Overloaded):
                     raise
                 if not request.has_timeout and trio.current_time() >= give_up_at:
                     raise
                 pause = _retry_pause(num_refusals)
-                if request.left <= pause:
-                    raise request.exceeded(str(error)) from error
+                if request.seconds_left <= pause:
+                    raise request.make_timeout_error(str(error)) from error
                 self._report_wait(str(error))
             with trio.move_on_after(pause):
                 await changed.wait()
@@ -280,12 +283,14 @@ class RequestStream:
     def _context_needed(self) -> int:
         """The context that the request needs for its next token."""
         # `_tokens` is shorter than the prompt while scored tokens are still to come.
-        return max(len(self._tokens), self.prompt_tokens) + 1 - self._prepared.free_tokens
+        return (
+            max(len(self._tokens), self.prompt_tokens) + 1 - self._prepared.num_placeholder_outputs
+        )
 
     def _open_attempt(self) -> RequestAttempt:
         """Check that the model can still run the request, and choose a pipeline for it."""
         cluster = self._dispatch.cluster
-        model = cluster.planned(self.model)
+        model = cluster.get_model_plan(self.model)
         assert model is not None, "a model with a ready pipeline is in the plan"
         if model.spec.fingerprint != self._prepared.model.spec.fingerprint:
             raise GenerationFailed(
@@ -304,17 +309,19 @@ class RequestStream:
             why = explain_context(model, cluster.plan, cluster.members)
             raise ContextExceeded(num_tokens, context, why, None)
         # A user may have set a shorter context since the request began.
-        context_left = model.max_context + self._prepared.free_tokens - self._prepared.output_start
+        context_left = (
+            model.max_context + self._prepared.num_placeholder_outputs - self._prepared.output_start
+        )
         self._max_generated = min(self._max_generated, context_left)
 
         self._num_attempts += 1
         name = f"{self.id}.{self._num_attempts}"
-        attempt, pipeline = self._dispatch.choose(
+        attempt, pipeline = self._dispatch.route_and_open_attempt(
             name, model, hints, num_tokens + 1, self._quota_holder
         )
         attempt.progress.notice = self._request.notice
-        attempt.files = self._prepared.files
-        attempt.on_end = self._hold.release
+        attempt.image_files = self._prepared.image_files
+        attempt.on_end = self._model_hold.release
         attempt.can_fail_over = self._retry_budget.can_fail_over
         self._attempt = attempt
         self._pipeline_id = pipeline.id
@@ -323,9 +330,9 @@ class RequestStream:
     async def _submit_once(self) -> None:
         """Open an attempt and submit it. Raises `NotReady` if trying again may help."""
         self._pipeline_id = None
-        timeout = min(self._request.left, MAX_TIMEOUT_S)
+        timeout = min(self._request.seconds_left, MAX_TIMEOUT_S)
         if timeout <= 0:
-            raise self._request.exceeded("it could not be submitted in time")
+            raise self._request.make_timeout_error("it could not be submitted in time")
         attempt = self._open_attempt()
         submission = self._build_submission(attempt, timeout)
         try:
@@ -347,7 +354,7 @@ class RequestStream:
 
     def _build_submission(self, attempt: RequestAttempt, timeout: float) -> Submission:
         return Submission(
-            pipeline=attempt.pipeline,
+            pipeline=attempt.pipeline_id,
             request=attempt.name,
             tokens=tuple(self._tokens),
             generated=self._num_generated,
@@ -372,19 +379,21 @@ class RequestStream:
             return NotReady(str(error))
         if error.code == "overloaded":
             # The pipeline is healthy, only full.
-            self._pipeline_failures[attempt.pipeline] += 1
+            self._pipeline_failures[attempt.pipeline_id] += 1
             return Overloaded(str(error))
         self._penalize_pipeline(attempt)
         return NotReady(f"the head of the pipeline refused: {error}", retry_after=2)
 
     def _penalize_pipeline(self, attempt: RequestAttempt) -> None:
         """Count a failure against the pipeline, for this request and in its circuit breaker."""
-        self._pipeline_failures[attempt.pipeline] += 1
+        self._pipeline_failures[attempt.pipeline_id] += 1
         now = trio.current_time()
-        was_open = self._router.is_open(attempt.pipeline, now)
-        self._router.failed(attempt.pipeline, attempt.began, now)
-        if self._router.is_open(attempt.pipeline, now) and not was_open:
-            log.warning("pipeline %s keeps failing: requests go to others first", attempt.pipeline)
+        was_open = self._router.is_circuit_open(attempt.pipeline_id, now)
+        self._router.record_failure(attempt.pipeline_id, attempt.started_at, now)
+        if self._router.is_circuit_open(attempt.pipeline_id, now) and not was_open:
+            log.warning(
+                "pipeline %s keeps failing: requests go to others first", attempt.pipeline_id
+            )
 
     async def _recover(self, attempt: RequestAttempt, failure: Failure) -> None:
         """Replace a failed attempt with a new one, or raise the error for the client."""
@@ -410,8 +419,10 @@ class RequestStream:
         """Raise the error for the client if another attempt would not help."""
         code = failure.code
         reason = failure.message
-        if code == "deadline" or self._request.left <= 0:
-            raise self._request.exceeded(f"{reason}, with {self._num_generated} tokens generated")
+        if code == "deadline" or self._request.seconds_left <= 0:
+            raise self._request.make_timeout_error(
+                f"{reason}, with {self._num_generated} tokens generated"
+            )
         if code == "invalid-grammar":
             self._dispatch.throttle.charge(self._request.tenant.id, FAILED_GRAMMAR_S)
             raise InvalidRequest(reason, code="invalid_grammar")
@@ -446,17 +457,19 @@ class RequestStream:
             await self.submit()
             return
         with trio.move_on_at(self._request.deadline):
-            async with self._dispatch.suspects(self.model):
+            async with self._dispatch.get_crash_suspect_lock(self.model):
                 await self.submit()
                 return
-        raise self._request.exceeded("other requests that may have crashed an engine went first")
+        raise self._request.make_timeout_error(
+            "other requests that may have crashed an engine went first"
+        )
 
     async def _next_output(self, attempt: RequestAttempt) -> Output:
         """Wait for the attempt's next output. If the head stays silent, return a failure."""
         with contextlib.suppress(trio.WouldBlock):
             # If the client reads slowly, output may be waiting although the deadline has passed.
             return attempt.get_nowait()
-        max_wait = max(min(STALL_S, self._request.left + DEADLINE_GRACE_S), 0.0)
+        max_wait = max(min(STALL_S, self._request.seconds_left + DEADLINE_GRACE_S), 0.0)
         with trio.move_on_after(max_wait):
             return await attempt.get()
         failure = Failure("output-lost", f"the head sent nothing for {max_wait:g} s")
@@ -495,7 +508,7 @@ class RequestStream:
 
             if self._attempt is None:
                 # The output has reached its limit, or has filled the context.
-                yield self._make_delta((), (), "length", attempt.arrived)
+                yield self._make_delta((), (), "length", attempt.last_output_arrived_at)
                 return
 
     async def _process_and_check(
@@ -506,7 +519,7 @@ class RequestStream:
         delta, reasoning_was_cut = self._process_output(attempt, output)
         # With a grammar, a client can dictate tool calls that take long to parse.
         cpu_s = time.thread_time() - began
-        await self._dispatch.throttle.spend(self._request.tenant.id, cpu_s)
+        await self._dispatch.throttle.charge_and_wait(self._request.tenant.id, cpu_s)
         if self.check is not None:
             await self.check(delta)
         return delta, reasoning_was_cut
@@ -535,9 +548,11 @@ class RequestStream:
             self.embedding = self._prepared.vocabulary.embedding.finish(output.vector, dimensions)
 
         finish = output.finish
-        num_kept, closing = self._reasoning_budget.add(tokens)
-        if closing:
-            forced, finish = self._truncate_forced_tokens(closing, self._num_generated + num_kept)
+        num_kept, end_of_reasoning = self._reasoning_budget.add(tokens)
+        if end_of_reasoning:
+            forced, finish = self._truncate_forced_tokens(
+                end_of_reasoning, self._num_generated + num_kept
+            )
             tokens = (*tokens[:num_kept], *forced)
             if num_top is not None:
                 logprobs = (*logprobs[:num_kept], *_forced_logprobs(forced, num_top))
@@ -550,9 +565,9 @@ class RequestStream:
         if finish == "length" and self._num_generated < self._max_generated:
             finish = None
         delta = self._make_delta(
-            tokens[num_scored:], logprobs[num_scored:], finish, attempt.arrived
+            tokens[num_scored:], logprobs[num_scored:], finish, attempt.last_output_arrived_at
         )
-        return delta, bool(closing)
+        return delta, bool(end_of_reasoning)
 
     def _truncate_forced_tokens(
         self, tokens: tuple[int, ...], num_generated: int
@@ -569,8 +584,8 @@ class RequestStream:
 
     def _record_progress(self, attempt: RequestAttempt) -> None:
         """After new tokens, update the hold and the router, and forget earlier failures."""
-        if self._hold.state == "running":
-            self._hold.set("running", self._context_needed)
+        if self._model_hold.state == "running":
+            self._model_hold.set("running", self._context_needed)
         if self._is_recovering:
             cluster = self._dispatch.cluster
             cluster.update(resumed_answers=cluster.record.resumed_answers + 1)
@@ -581,8 +596,8 @@ class RequestStream:
             attempt.has_token = True
             if self.recoveries:
                 log.info("request %s has its next token", self.id)
-            self._router.succeeded(attempt.pipeline, attempt.began)
-            self._router.remember(self._prefix_hashes, attempt.pipeline)
+            self._router.record_success(attempt.pipeline_id, attempt.started_at)
+            self._router.record_prefix(self._prefix_hashes, attempt.pipeline_id)
 
     def _make_delta(
         self,
@@ -591,20 +606,20 @@ class RequestStream:
         finish: Finish | None,
         arrived: float,
     ) -> Delta:
-        delta = self._text.add(tokens, logprobs, finish)
-        self._times.add(delta.tokens, delta.finish, self.cached_tokens, arrived)
+        delta = self._output_text.add(tokens, logprobs, finish)
+        self._timer.record_output(delta.tokens, delta.finish, self.cached_tokens, arrived)
         return delta
 
     def _store_prompt_logprobs(
         self, output: Output, tokens: Sequence[int], logprobs: Sequence[Logprobs]
     ) -> None:
         """Keep the log probabilities of the prompt, which come long before the output ends."""
-        size = size_of(output)
-        if not self._dispatch.unread.acquire(self._quota_holder, size):
+        size = estimate_output_bytes(output)
+        if not self._dispatch.buffer_quota.acquire(self._quota_holder, size):
             raise Overloaded("this node holds too many log probabilities; send fewer prompts")
         self._logprob_bytes += size
         self.prompt_logprobs += [
-            with_pieces(self._prepared.vocabulary, token, token_logprobs)
+            decode_logprobs(self._prepared.vocabulary, token, token_logprobs)
             for token, token_logprobs in zip(tokens, logprobs, strict=True)
         ]
 

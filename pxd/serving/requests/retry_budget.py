@@ -6,7 +6,7 @@ from pxd.wire import Failure
 
 MAX_EXECUTOR_DEATHS = 2
 MAX_ATTEMPTS_WITHOUT_PROGRESS = 15
-MAX_MOVES = 3
+MAX_FAILOVERS = 3
 """How often a request may move away from silent nodes between two tokens. After that it stays."""
 
 
@@ -21,7 +21,7 @@ class RetryBudget:
 
     @property
     def can_fail_over(self) -> bool:
-        return self._num_failovers < MAX_MOVES
+        return self._num_failovers < MAX_FAILOVERS
 
     @property
     def is_crash_suspect(self) -> bool:
@@ -36,7 +36,7 @@ class RetryBudget:
         """Count a failed attempt. Raises `GenerationFailed` if the budget is used up."""
         reason = failure.message
         if failure.code == "executor-died" and not attempt.has_token:
-            self._executor_deaths.add((attempt.pipeline, attempt.incarnations))
+            self._executor_deaths.add((attempt.pipeline_id, attempt.incarnations))
         num_deaths = len(self._executor_deaths)
         if num_deaths >= MAX_EXECUTOR_DEATHS:
             raise GenerationFailed(f"gave up after {num_deaths} engine crashes: {reason}")

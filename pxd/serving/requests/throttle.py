@@ -10,27 +10,27 @@ import trio
 
 from pxd.cluster.membership.token_bucket import TokenBucket
 
-SHARE = 0.1
+TIME_FRACTION = 0.1
 BURST_S = 0.5
-FREE_S = 0.002
+NEGLIGIBLE_S = 0.002
 """Ordinary work takes less, and never waits."""
 
 
 class Throttle:
-    """Allows each tenant a `SHARE` of the time, and `BURST_S` seconds at once."""
+    """Allows each tenant a `TIME_FRACTION` of the time, and `BURST_S` seconds at once."""
 
     def __init__(self) -> None:
         self._budgets: defaultdict[str, TokenBucket] = defaultdict(
-            lambda: TokenBucket(SHARE, BURST_S)
+            lambda: TokenBucket(TIME_FRACTION, BURST_S)
         )
 
     def charge(self, tenant: str, seconds: float) -> None:
-        """Charge `seconds` without waiting. A later `spend` waits for the debt."""
+        """Charge `seconds` without waiting. A later `charge_and_wait` waits for the debt."""
         self._budgets[tenant].charge(trio.current_time(), seconds)
 
-    async def spend(self, tenant: str, seconds: float) -> None:
+    async def charge_and_wait(self, tenant: str, seconds: float) -> None:
         """Charge `seconds`, and wait until the tenant is within its share again."""
-        if seconds <= FREE_S:
+        if seconds <= NEGLIGIBLE_S:
             self.charge(tenant, 0)  # This only refills the bucket.
             return
         self.charge(tenant, seconds)

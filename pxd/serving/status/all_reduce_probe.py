@@ -34,10 +34,10 @@ MAX_PEERS = 8
 """How many of the nearest nodes one node times."""
 CHECK_EVERY_S = (0.3, 0.7)
 """The range of the random pause between two checks for paths to time."""
-SILENCE_S = 5.0
+SOCKET_TIMEOUT_S = 5.0
 TIMEOUT_S = 30.0
-SOON_S = 2.0
-BLOCKED_S = 30.0
+RETRY_S = 2.0
+BLOCKED_RETRY_S = 30.0
 """The delay before a retry, and the extra delay if neither node reaches the other's data port."""
 
 
@@ -108,12 +108,12 @@ class AllReduceProber:
 
     async def time_due_links(self) -> None:
         """Time the paths that are new, or that were timed while a node was busy."""
-        for peer, timing in self._current_timings().items():
+        for peer, timing in self._refresh_peers().items():
             # A new path is timed even under load. One timed under load is repeated when idle.
             urgent = timing.addresses != self._addresses(peer)
             is_due = urgent or not (timing.was_idle or self._is_busy())
             if is_due and trio.current_time() >= timing.not_before:
-                await self._time(peer, timing, urgent=urgent)
+                await self._update_timing(peer, timing, urgent=urgent)
         self._publish()
 
     def _needs_timings(self) -> bool:
@@ -126,7 +126,11 @@ class AllReduceProber:
         # The daemons of a group's other ranks see no requests, but their executors compute.
         busy_heads = {record.id for record in self._cluster.live_records() if record.running}
         is_loading = any(stage.state == "loading" for stage in self._cluster.record.stages)
-        return is_loading or self._has_work() or not busy_heads.isdisjoint(self._cluster.partners)
+        return (
+            is_loading
+            or self._has_work()
+            or not busy_heads.isdisjoint(self._cluster.pipeline_peers)
+        )
 
     def _addresses(self, peer: str) -> object:
         member = self._cluster.members.get(peer)
@@ -136,7 +140,7 @@ class AllReduceProber:
         member = self._cluster.members.get(peer)
         return member.rtt if member and member.rtt else math.inf
 
-    def _current_timings(self) -> dict[str, _Timing]:
+    def _refresh_peers(self) -> dict[str, _Timing]:
         """Return the timings of the peers that this node must time, the nearest first.
 
         A peer with a new path or a new process gets a fresh entry.
@@ -168,7 +172,7 @@ class AllReduceProber:
             current[peer] = timing
         return current
 
-    async def _time(self, peer: str, timing: _Timing, *, urgent: bool) -> None:
+    async def _update_timing(self, peer: str, timing: _Timing, *, urgent: bool) -> None:
         """Time the path to a peer, and store the result, or when to retry, in `timing`."""
         addresses = self._addresses(peer)
         try:
@@ -197,17 +201,17 @@ class AllReduceProber:
 
         async with self._timing_lock, trio.open_nursery() as nursery:
             nursery.start_soon(run_on_peer)
-            measured = await self._take_part(request.link_id, (self._cluster.me, peer), rank=0)
+            measured = await self._run_benchmark(request.link_id, (self._cluster.me, peer), rank=0)
         return measured, was_busy or was_peer_busy
 
     def _record_failure(self, peer: str, timing: _Timing, error: Exception) -> None:
         log.debug("did not time all-reduces with %s: %s", peer, error)
-        timing.not_before = trio.current_time() + SOON_S
+        timing.not_before = trio.current_time() + RETRY_S
         is_blocked = isinstance(error, PeerUnreachable) or (
             isinstance(error, CallFailed) and error.code == "unreachable"
         )
         if is_blocked and peer in self._network.peers():
-            timing.not_before += BLOCKED_S
+            timing.not_before += BLOCKED_RETRY_S
             # One failure does not end the group on a path that has worked.
             if not timing.path.p90:
                 timing.path = GroupPath(direct=False)
@@ -218,17 +222,17 @@ class AllReduceProber:
             raise CallFailed("busy", "it has other work")
         async with self._timing_lock:
             try:
-                await self._take_part(request.link_id, (peer, self._cluster.me), rank=1)
+                await self._run_benchmark(request.link_id, (peer, self._cluster.me), rank=1)
             except (NetworkError, GroupBroken) as error:
                 raise CallFailed("broken", str(error)) from error
         return busy or self._is_busy()
 
-    async def _take_part(self, link_id: bytes, nodes: tuple[str, str], rank: int) -> GroupPath:
+    async def _run_benchmark(self, link_id: bytes, nodes: tuple[str, str], rank: int) -> GroupPath:
         """Open the link as `rank` and time all-reduces. Raises `NetworkError` or `GroupBroken`."""
         link = await open_link(self._network, link_id, nodes, rank)
         # The two ends of the link's only connection. They have a `host` only if it is trusted.
         here, there = link.spec.peers[0].here, link.spec.peers[0].there
-        collective = SocketCollective(*link, timeout=SILENCE_S)
+        collective = SocketCollective(*link, timeout=SOCKET_TIMEOUT_S)
         try:
             with trio.move_on_after(TIMEOUT_S):
                 times = await trio.to_thread.run_sync(

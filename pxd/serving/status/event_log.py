@@ -64,7 +64,7 @@ class EventLog:
         """What the next status is compared with; None before `run` and after `close`."""
         self._saved_history = self.history
         self._saved_at = -TOUCH_EVERY_S
-        self._saving = trio.Lock()
+        self._save_lock = trio.Lock()
         """Keeps `run` and `close` from writing the file at the same time."""
         self._last_save_failed = False
 
@@ -72,7 +72,9 @@ class EventLog:
         """Record and save events until cancelled or closed."""
         status = self._status()
         now = self._cluster.now()
-        self._adopt(events.begin(self.history, status, now, self._alive_at, joins=expects_peers))
+        self._apply_observation(
+            events.record_start(self.history, status, now, self._alive_at, joins=expects_peers)
+        )
         while self._observation:
             changed = self._cluster.changed.event
             self._observe()
@@ -88,7 +90,7 @@ class EventLog:
         self._observe()
         return self.history.events
 
-    def joining(self) -> None:
+    def on_joining_cluster(self) -> None:
         """Note that this node is about to enter another cluster."""
         if self._observation:
             self._observation = events.join(self._observation, self._status())
@@ -98,17 +100,19 @@ class EventLog:
         self._observe()
         if observation := self._observation:
             self._observation = None
-            self.history = events.end(observation, self._status(), self._cluster.now())
+            self.history = events.record_stop(observation, self._status(), self._cluster.now())
             await self._save()
 
     def _observe(self) -> None:
         if self._observation:
             try:
-                self._adopt(events.observe(self._observation, self._status(), self._cluster.now()))
+                self._apply_observation(
+                    events.observe(self._observation, self._status(), self._cluster.now())
+                )
             except Exception:
                 log.exception("events are not recorded; this is a bug in pxd")
 
-    def _adopt(self, observation: Observation) -> None:
+    def _apply_observation(self, observation: Observation) -> None:
         """Adopt a new observation, and pass its new events to `on_event`."""
         before = self.history.events
         self._observation = observation
@@ -121,7 +125,7 @@ class EventLog:
                     self._on_event(event)
 
     async def _save(self) -> None:
-        async with self._saving:
+        async with self._save_lock:
             history = self.history
             self._saved_at = trio.current_time()
             try:

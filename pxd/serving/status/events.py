@@ -3,10 +3,10 @@
 A node that has just started, joined or woken up first has to learn the state of the cluster. It
 waits for that, and then reports only what differs from what it remembers.
 
-The caller gets an `Observation` from `begin`, and passes it through `observe` with each new status.
-Machines or models are *watched* if the previous observation of them is from a moment ago. Only then
-is it known when and how a change happened: a watched machine has "died" or "joined", while any
-other is just "missing" or "met". An *answer* is the response to one client's request.
+The caller gets an `Observation` from `record_start`, and passes it through `observe` with each new
+status. Machines or models are *watched* if the previous observation of them is from a moment ago.
+Only then is it known when and how a change happened: a watched machine has "died" or "joined",
+while any other is just "missing" or "met". An *answer* is the response to one client's request.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,11 +30,11 @@ SEARCH_S = 30.0
 """How long a node looks for the others before it calls them missing."""
 SETTLE_S = 3.0
 """How long a node waits after its first contact, to hear of all members."""
-PAUSE_S = 60.0
+SLEEP_GAP_S = 60.0
 """A node observes more often than this, unless it is asleep."""
-BRIEF_S = 2.0
+MIN_INTERRUPTION_S = 2.0
 """A shorter interruption is no event: plans and the records of nodes arrive one by one."""
-MERGE_S = 60.0
+MERGE_WINDOW_S = 60.0
 """Answers that are resumed or lost within this time make one event."""
 # How many events of each class the history keeps.
 MAX_NOTABLE = 300
@@ -93,7 +93,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     models_known: bool = False
 
 
-def begin(
+def record_start(
     history: EventHistory, status: ClusterStatus, now: float, alive_at: float, *, joins: bool
 ) -> Observation:
     """Note that this node has started. It last ran at `alive_at`; `joins` means that it expects
@@ -115,7 +115,7 @@ def join(before: Observation, status: ClusterStatus) -> Observation:
     return replace(before, seeks_cluster=True, resumes_at=resumes_at, models_known=False)
 
 
-def end(before: Observation, status: ClusterStatus, now: float) -> EventHistory:
+def record_stop(before: Observation, status: ClusterStatus, now: float) -> EventHistory:
     """Note that this node was stopped."""
     stop = Event(at=now, kind="stopped", nodes=_this_node(status))
     return replace(_append_events(before.history, [stop]), running=False)
@@ -125,7 +125,7 @@ def observe(before: Observation, status: ClusterStatus, now: float) -> Observati
     """Add the events that lead from `before` to `status`."""
     after = replace(before, at=now)
     events = []
-    if now - before.at > PAUSE_S:
+    if now - before.at > SLEEP_GAP_S:
         events.append(Event(at=now, kind="woke", nodes=_this_node(status), since=before.at))
         resumes_at = status.uptime + (SEARCH_S if len(status.nodes) > 1 else 0.0)
         after = replace(after, resumes_at=resumes_at, machines_known=False)
@@ -138,7 +138,7 @@ def observe(before: Observation, status: ClusterStatus, now: float) -> Observati
         machines, machine_events = _observe_machines(after, status, now)
         models, model_events = _observe_models(after, status, now)
         events += [*machine_events, *model_events]
-        events += _answer_events(after, status, now)
+        events += _make_response_events(after, status, now)
         history = replace(history, machines=machines, models=models)
         # Keep waiting for a first contact, or all members would be reported as having just joined.
         seeks = after.seeks_cluster and len(machines) == 1
@@ -165,7 +165,7 @@ def _can_merge(last: Event, event: Event) -> bool:
     """Whether `event` repeats `last`. Only events that count answers are merged."""
     if not event.count or (last.kind, last.nodes) != (event.kind, event.nodes):
         return False
-    return event.at - last.at < MERGE_S
+    return event.at - last.at < MERGE_WINDOW_S
 
 
 def _this_node(status: ClusterStatus) -> dict[str, str]:
@@ -188,7 +188,11 @@ def _observe_machines(
     for node in status.nodes:
         known = seen.get(node.id)
         online = node.live
-        kinds = [] if node.id == status.self_id else _presence_changes(known, node, watched=watched)
+        kinds = (
+            []
+            if node.id == status.self_id
+            else _classify_presence_change(known, node, watched=watched)
+        )
         if online and node.drained != bool(known and known.drained):
             kinds.append("drained" if node.drained else "undrained")
         offline_at = known.offline_at if known and watched else None
@@ -216,7 +220,7 @@ def _evict_oldest_machines(machines: dict[str, SeenMachine], keep: set[str]) -> 
             del machines[peer]
 
 
-def _presence_changes(
+def _classify_presence_change(
     known: SeenMachine | None, node: NodeView, *, watched: bool
 ) -> list[EventKind]:
     """Return what happened to another machine. Unless it was `watched`, that may be long ago."""
@@ -237,7 +241,9 @@ def _num_lost_answers(node: NodeView) -> int:
     return node.lost_answers.count if node.lost_answers else 0
 
 
-def _answer_events(before: Observation, status: ClusterStatus, now: float) -> Iterator[Event]:
+def _make_response_events(
+    before: Observation, status: ClusterStatus, now: float
+) -> Iterator[Event]:
     """Yield events for the answers that were resumed or lost since `before`."""
     for node in status.nodes:
         if not node.live or (not before.machines_known and node.id != status.self_id):
@@ -276,12 +282,12 @@ def _observe_models(
             # It was loaded before this node started or joined, so loading it now is no
             # interruption.
             old = None
-        new = _model_now(old, model, now)
+        new = _next_model_state(old, model, now)
         if new is None:
             continue
-        new = replace(new, group=_group_now(old, model))
+        new = replace(new, group=_is_tensor_parallel(old, model))
         seen[model.name] = new
-        kind = _model_change(old, new)
+        kind = _classify_model_change(old, new)
         # Only layers on this node are sure to have been loaded since it started.
         if kind and (watched or kind != "loaded" or status.self_id in new.nodes):
             event = Event(
@@ -294,7 +300,7 @@ def _observe_models(
             )
             events.append(event)
         if watched and new.group != bool(old and old.group):
-            events += _group_change(model, new, names, now)
+            events += _make_group_events(model, new, names, now)
     if not watched:
         return seen, events
     unload_events = [
@@ -305,7 +311,7 @@ def _observe_models(
     return seen, unload_events + events
 
 
-def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel | None:
+def _next_model_state(old: SeenModel | None, model: ModelView, now: float) -> SeenModel | None:
     """Return what to remember of a model; None while it loads for the first time."""
     if model.state == "serving":
         # While only retiring pipelines serve it, it has not moved yet.
@@ -313,7 +319,7 @@ def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel
     if model.state == "stopping":
         return old
     # The model does not serve. If it is blocked, it has failed. Otherwise a loaded model stays
-    # "loaded" for `BRIEF_S`, and then becomes "interrupted".
+    # "loaded" for `MIN_INTERRUPTION_S`, and then becomes "interrupted".
     down_at = old.down_at if old else None
     if old and old.state == "loaded" and down_at is None:
         down_at = now
@@ -321,12 +327,12 @@ def _model_now(old: SeenModel | None, model: ModelView, now: float) -> SeenModel
         return SeenModel("failed", down_at=down_at)
     if old is None or old.state != "loaded":
         return old
-    if down_at is None or now - down_at < BRIEF_S:
+    if down_at is None or now - down_at < MIN_INTERRUPTION_S:
         return replace(old, down_at=down_at)
     return SeenModel("interrupted", down_at=down_at)
 
 
-def _group_now(old: SeenModel | None, model: ModelView) -> bool:
+def _is_tensor_parallel(old: SeenModel | None, model: ModelView) -> bool:
     """Return whether a model runs on a tensor-parallel group. A new group counts once ready."""
     has_ready_group = any(
         stage.ranks for pipeline in _ready_pipelines(model.pipelines) for stage in pipeline
@@ -336,7 +342,7 @@ def _group_now(old: SeenModel | None, model: ModelView) -> bool:
     return model.has_group
 
 
-def _group_change(
+def _make_group_events(
     model: ModelView, new: SeenModel, names: Mapping[str, str], now: float
 ) -> Iterator[Event]:
     if not new.group:
@@ -361,7 +367,7 @@ def _ready_nodes(model: ModelView) -> tuple[str, ...]:
     return tuple(sorted({node for pipeline in ready for stage in pipeline for node in stage.nodes}))
 
 
-def _model_change(old: SeenModel | None, new: SeenModel) -> EventKind | None:
+def _classify_model_change(old: SeenModel | None, new: SeenModel) -> EventKind | None:
     if old and old.state == new.state:
         return "moved" if old.nodes != new.nodes else None
     if new.state == "loaded":

@@ -14,7 +14,7 @@ from pxd.p2p.address.local_network_privacy import (
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 
-TURNED_AWAY_S = 180.0
+REJECTION_SHOWN_S = 180.0
 """How long a refusal stays in the status. Peers that refused are tried again within half of it."""
 SETTLING_S = 20.0
 """For this long after the start, it is normal to have no connection."""
@@ -22,7 +22,7 @@ RECENT_S = 600.0
 REFUSALS_SHOWN = 2
 
 
-def turned_away(refusals: Iterable[Refusal], now: float) -> str:
+def explain_rejection(refusals: Iterable[Refusal], now: float) -> str:
     """Say why members recently refused this node, and what to do; empty if none did.
 
     `now` is in seconds since the epoch.
@@ -30,12 +30,12 @@ def turned_away(refusals: Iterable[Refusal], now: float) -> str:
     recent = [
         refusal.message
         for refusal in refusals
-        if refusal.by_peer and now - refusal.at < TURNED_AWAY_S
+        if refusal.by_peer and now - refusal.at < REJECTION_SHOWN_S
     ]
     return recent[-1] if recent else ""
 
 
-def hints(
+def get_connection_hints(
     discovered: DiscoveryStatus,
     refusals: Sequence[Refusal],
     *,
@@ -59,7 +59,7 @@ def hints(
     # It is normal that a machine does not answer after its user has stopped it.
     stopped_ids = {member.id for member in former_members if member.state in ("left", "forgotten")}
     recent = [refusal for refusal in recent if refusal.message or refusal.peer not in stopped_ids]
-    sentences = [_sentence(refusal) for refusal in reversed(recent)]
+    sentences = [_format_refusal(refusal) for refusal in reversed(recent)]
     messages = list(dict.fromkeys(sentences))[:REFUSALS_SHOWN]
     other_cluster_nodes = discovered.foreign
     hosts = [_parse_host(node.addresses[0]) for node in other_cluster_nodes if node.addresses]
@@ -80,7 +80,7 @@ def hints(
     return messages
 
 
-def _sentence(refusal: Refusal) -> str:
+def _format_refusal(refusal: Refusal) -> str:
     return refusal.message or f"cannot connect to {refusal.address}: {refusal.reason}"
 
 

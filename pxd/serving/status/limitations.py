@@ -9,7 +9,7 @@ from pxd.control.inputs import (
     nodes_by_software,
 )
 from pxd.planning.tensor_parallel.groups import devices_of
-from pxd.serving.vision_support import why_no_images
+from pxd.serving.vision_support import explain_no_images
 from pxd.views.causes import unsupported
 from pxd.wire import COLLECTIVE_NAMES
 
@@ -18,16 +18,16 @@ def list_limitations(model: ModelPlan, members: Members) -> list[str]:
     """Return one message per limitation, such as "on laptop it has no speculative decoding"."""
     return [
         *unsupported(model.support, members),
-        *_image_limitations(model, members),
-        *_missing_features(model, members),
-        *_experts_on_hosts(model, members),
-        *_failed_collectives(model),
+        *_describe_image_limitations(model, members),
+        *_describe_missing_features(model, members),
+        *_describe_offloaded_experts(model, members),
+        *_describe_failed_collectives(model),
     ]
 
 
-def _image_limitations(model: ModelPlan, members: Members) -> list[str]:
+def _describe_image_limitations(model: ModelPlan, members: Members) -> list[str]:
     """Explain why a vision model takes no images. Returns nothing for a text model."""
-    why = why_no_images(model, members)
+    why = explain_no_images(model, members)
     if not why or not model.spec.has_vision_encoder:
         return []
     notes = [f"it does not accept images: {why}"]
@@ -40,7 +40,7 @@ def _image_limitations(model: ModelPlan, members: Members) -> list[str]:
     ]
 
 
-def _missing_features(model: ModelPlan, members: Members) -> list[str]:
+def _describe_missing_features(model: ModelPlan, members: Members) -> list[str]:
     """Say on which nodes a model lacks prefix caching or speculative decoding."""
     if model.encoder:
         return []
@@ -68,7 +68,7 @@ def _missing_features(model: ModelPlan, members: Members) -> list[str]:
     ]
 
 
-def _failed_collectives(model: ModelPlan) -> list[str]:
+def _describe_failed_collectives(model: ModelPlan) -> list[str]:
     """Return why a group uses TLS although its link is trusted."""
     groups = (
         stage for pipeline in model.pipelines for stage in pipeline.stages if stage.other_ranks
@@ -84,7 +84,7 @@ def _failed_collectives(model: ModelPlan) -> list[str]:
     ]
 
 
-def _experts_on_hosts(model: ModelPlan, members: Members) -> list[str]:
+def _describe_offloaded_experts(model: ModelPlan, members: Members) -> list[str]:
     return [
         f"{members[stage.node].record.name} runs the experts of {stage.host_layers} of its "
         f"{stage.end - stage.start} layers on its CPU because they do not fit on its GPU"

@@ -41,8 +41,8 @@ class _Measurement(NamedTuple):
     """The last measurement of a link: the remote host, GB/s, and when to measure again."""
 
     host: str
-    gbs: float = 0.0
-    due: float = 0.0
+    gb_per_s: float = 0.0
+    due_at: float = 0.0
 
 
 class LinkProber:
@@ -62,8 +62,8 @@ class LinkProber:
 
     def _publish_paths(self) -> None:
         """Publish the links at once if a path for tensor parallelism has changed."""
-        links = self._links()
-        if _paths(links) != _paths(self._cluster.record.links):
+        links = self._build_links()
+        if _list_group_paths(links) != _list_group_paths(self._cluster.record.links):
             self._cluster.update(links=links)
 
     async def run(self) -> None:
@@ -72,8 +72,8 @@ class LinkProber:
             is_first_probe = not self._cluster.record.links
             await trio.sleep(FIRST_PROBE_S if is_first_probe else random.uniform(*PROBE_EVERY_S))
             self._reconcile_connections()
-            links = self._links()
-            if _have_changed(self._cluster.record.links, links):
+            links = self._build_links()
+            if _is_worth_publishing(self._cluster.record.links, links):
                 self._cluster.update(links=links)
             # Skip the first round, or nodes that start together would all measure at once.
             if not is_first_probe:
@@ -82,16 +82,16 @@ class LinkProber:
     async def _measure_next_due(self, links: tuple[PeerLink, ...]) -> None:
         """Measure the most overdue link, preferring those within this node's pipelines."""
         measurements = self._measurements
-        partners = self._cluster.partners
+        partners = self._cluster.pipeline_peers
         now = trio.current_time()
         due_peers = [
             link.peer
             for link in links
-            if link.peer in measurements and measurements[link.peer].due <= now
+            if link.peer in measurements and measurements[link.peer].due_at <= now
         ]
         if due_peers and not self._is_busy():
             next_peer = min(
-                due_peers, key=lambda peer: (peer not in partners, measurements[peer].due, peer)
+                due_peers, key=lambda peer: (peer not in partners, measurements[peer].due_at, peer)
             )
             await self._measure(next_peer)
 
@@ -105,15 +105,15 @@ class LinkProber:
             host = self._network.host_of(peer)
             last = known.get(peer)
             if host is not None and (last is None or last.host != host):
-                self._measurements[peer] = _Measurement(host, last.gbs if last else 0.0)
+                self._measurements[peer] = _Measurement(host, last.gb_per_s if last else 0.0)
 
-    def _links(self) -> tuple[PeerLink, ...]:
+    def _build_links(self) -> tuple[PeerLink, ...]:
         """Return the links to live nodes, as many as fit: first to partners in pipelines, then to
         the nearest."""
-        partners = self._cluster.partners
+        partners = self._cluster.pipeline_peers
         published = {link.peer for link in self._cluster.record.links}
 
-        def rank(link: PeerLink) -> tuple[bool, float, str]:
+        def sort_key(link: PeerLink) -> tuple[bool, float, str]:
             # Keep listed links unless others are clearly nearer, so that equals do not alternate.
             distance = link.rtt
             if link.peer in published:
@@ -124,14 +124,14 @@ class LinkProber:
             PeerLink(
                 peer,
                 member.rtt,
-                self._measurements[peer].gbs if peer in self._measurements else 0.0,
+                self._measurements[peer].gb_per_s if peer in self._measurements else 0.0,
                 self.all_reduces.path_to(peer),
             )
             for peer, member in self._cluster.members.items()
             if member.is_live and member.rtt is not None and peer != self._cluster.me
         ]
-        top_links = sorted(links, key=rank)[:MAX_LINKS]
-        # A fixed order lets `_have_changed` compare old and new links pairwise.
+        top_links = sorted(links, key=sort_key)[:MAX_LINKS]
+        # A fixed order lets `_is_worth_publishing` compare old and new links pairwise.
         return tuple(sorted(top_links, key=lambda link: link.peer))
 
     async def _measure(self, peer: str) -> None:
@@ -141,18 +141,18 @@ class LinkProber:
             pause = MEASURED_FOR_S
         except (NetworkError, Interrupted) as error:
             log.debug("did not measure the link to %s: %s", peer, error)
-            gbs = last.gbs
+            gbs = last.gb_per_s
             pause = FAILED_FOR_S
         self._measurements[peer] = _Measurement(last.host, gbs, trio.current_time() + pause)
 
 
-def _paths(links: tuple[PeerLink, ...]) -> list[tuple[str, GroupPath]]:
+def _list_group_paths(links: tuple[PeerLink, ...]) -> list[tuple[str, GroupPath]]:
     return [(link.peer, link.group) for link in links]
 
 
-def _have_changed(published: tuple[PeerLink, ...], now: tuple[PeerLink, ...]) -> bool:
+def _is_worth_publishing(published: tuple[PeerLink, ...], now: tuple[PeerLink, ...]) -> bool:
     """Whether the change is worth a new record, which travels to every node."""
-    return _paths(published) != _paths(now) or any(
+    return _list_group_paths(published) != _list_group_paths(now) or any(
         abs(new.rtt - old.rtt) > max(MIN_CHANGE * old.rtt, MIN_CHANGE_S)
         or abs(new.bandwidth - old.bandwidth) > MIN_CHANGE * old.bandwidth
         for old, new in zip(published, now, strict=True)

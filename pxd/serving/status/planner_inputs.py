@@ -21,7 +21,7 @@ from pxd.planning.model import (
     Placement,
 )
 from pxd.planning.result import PlanInputs
-from pxd.serving.status.speeds import speeds
+from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.views.status_types import (
     SpeedMetrics,
 )
@@ -49,18 +49,20 @@ class Planning(msgspec.Struct, frozen=True):
     """The models that have `--kv-bits 8`."""
 
 
-def planning(plan: Plan | None, members: Members) -> Planning | None:
+def export_planner_inputs(plan: Plan | None, members: Members) -> Planning | None:
     """Return the current inputs of a plan; None if the cluster has none yet."""
     # Prefer a text model to an encoder.
     models = sorted(plan.models if plan else (), key=lambda model: bool(model.encoder))
     model = next((model for model in models if model.basis), None)
     if model is None or model.basis is None:
-        return _machines_alone(members) if plan else None
-    able = members_supporting(model.support, members)
-    inputs = inputs_from_members(model.name, model.basis.inputs.model, able, model.options.context)
+        return _export_without_model(members) if plan else None
+    capable_members = members_supporting(model.support, members)
+    inputs = inputs_from_members(
+        model.name, model.basis.inputs.model, capable_members, model.options.context
+    )
     if has_fixed_layers(model.basis.inputs):
         inputs = with_fixed_layers(inputs, members)
-    with_metrics = zip(model.pipelines, speeds(model, members), strict=True)
+    with_metrics = zip(model.pipelines, collect_pipeline_speeds(model, members), strict=True)
     measured = [(pipeline.placement, metrics.measured) for pipeline, metrics in with_metrics]
     names, labels = _names_and_labels(members)
     return Planning(
@@ -72,16 +74,16 @@ def planning(plan: Plan | None, members: Members) -> Planning | None:
         spec=model.spec,
         why_no_images=model.why_no_images,
         options=model.options,
-        nodes=_bare_records(members),
+        nodes=_strip_records(members),
     )
 
 
-def _machines_alone(members: Members) -> Planning:
+def _export_without_model(members: Members) -> Planning:
     inputs = inputs_from_members("", UNKNOWN_COST, members)
-    return Planning("", inputs, *_names_and_labels(members), nodes=_bare_records(members))
+    return Planning("", inputs, *_names_and_labels(members), nodes=_strip_records(members))
 
 
-def _bare_records(members: Members) -> list[NodeRecord]:
+def _strip_records(members: Members) -> list[NodeRecord]:
     """Return the present nodes' records, reduced to the fields that the planner reads."""
     return [
         NodeRecord(

@@ -31,8 +31,8 @@ def recommend(members: Members) -> list[Recommendation]:
         choice = choose_files(entry, nodes)
         if not any(map(choice.repository.runs_on, nodes)):
             continue
-        choice = _over_measured_links(choice, members)
-        model = _recommendation(entry, choice, members)
+        choice = _replan_with_measured_links(choice, members)
+        model = _build_recommendation(entry, choice, members)
         penalty = 0.0 if model.encoder else choice.penalty
         # Text models first; then by the bytes of memory missing; then those with enough context for
         # an agent; then by position in the catalog, moved down by the penalty of the chosen files.
@@ -45,7 +45,7 @@ def recommend(members: Members) -> list[Recommendation]:
     return sorted(sort_keys, key=sort_keys.__getitem__)
 
 
-def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[str]:
+def suggest_better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[str]:
     """Yield a hint for each stored catalog model whose other files would suit the machines better.
 
     This runs the planner, so call it in a thread.
@@ -71,7 +71,7 @@ def better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[st
                 break
 
 
-def _over_measured_links(choice: FileChoice, members: Members) -> FileChoice:
+def _replan_with_measured_links(choice: FileChoice, members: Members) -> FileChoice:
     """Plan again with the measured links, if the choice has a pipeline of several stages."""
     links = inputs_from_members("", choice.inputs.model, members).links
     if not links or not any(len(pipeline.stages) > 1 for pipeline in choice.plan.pipelines):
@@ -79,7 +79,9 @@ def _over_measured_links(choice: FileChoice, members: Members) -> FileChoice:
     return choice._replace(plan=forecast(replace(choice.inputs, links=links)).plan)
 
 
-def _recommendation(entry: CatalogEntry, choice: FileChoice, members: Members) -> Recommendation:
+def _build_recommendation(
+    entry: CatalogEntry, choice: FileChoice, members: Members
+) -> Recommendation:
     repository = choice.repository
     inputs = choice.inputs
     plan = choice.plan

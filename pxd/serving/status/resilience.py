@@ -23,7 +23,7 @@ from pxd.views.status_types import EssentialNode, StandbyView
 
 def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
     """Return the model's standbys, and whether each has its layers on disk yet."""
-    copies = _copies(model, members)
+    copies = _find_stored_copies(model, members)
     views = []
     for standby in model.standby:
         stored_layer_ranges = copies[standby.node].layer_ranges if standby.node in copies else ()
@@ -34,24 +34,24 @@ def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
     return views
 
 
-def essential_nodes(
+def find_essential_nodes(
     model: ModelPlan, models: Sequence[ModelPlan], members: Members
 ) -> list[EssentialNode]:
     """Return the machines whose loss the others could not make up for by themselves."""
     if model.basis is None:
         return []
     # Build the planner's inputs for a takeover, from the nodes whose software runs the model.
-    able = members_supporting(model.support, members)
-    inputs = inputs_from_members(model.name, model.basis.inputs.model, able)
+    capable_members = members_supporting(model.support, members)
+    inputs = inputs_from_members(model.name, model.basis.inputs.model, capable_members)
     if not (model.on_demand or model.encoder):
         inputs = with_fixed_layers(inputs, members)
     inputs = takeover_inputs(inputs, model, models)
-    copies = _copies(model, members)
+    copies = _find_stored_copies(model, members)
     essential = []
     for node_id in model.critical_nodes:
         # Copies may be partial. All are of the same files, so any one can name the model to
         # `is_complete`, which checks that together they have all layers.
-        other_copies = [held for holder, held in copies.items() if holder != node_id]
+        other_copies = [stored for holder, stored in copies.items() if holder != node_id]
         if not can_hold_model(without_machine(inputs, node_id)):
             essential.append(EssentialNode(node_id, "memory"))
         elif not (other_copies and has_all_layers(other_copies[0], other_copies)):
@@ -59,11 +59,12 @@ def essential_nodes(
     return essential
 
 
-def _copies(model: ModelPlan, members: Members) -> dict[str, ModelOnDisk]:
+def _find_stored_copies(model: ModelPlan, members: Members) -> dict[str, ModelOnDisk]:
     """Return the model's files on the machines that are online."""
     return {
-        node: held
+        node: stored
         for node, member in members.items()
-        for held in member.record.models
-        if member.is_live and (held.name, held.fingerprint) == (model.name, model.spec.files_digest)
+        for stored in member.record.models
+        if member.is_live
+        and (stored.name, stored.fingerprint) == (model.name, model.spec.files_digest)
     }

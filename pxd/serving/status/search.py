@@ -25,7 +25,7 @@ from pxd.views.status_types import FoundModel, Recommendation, SearchResult
 
 def search_models(words: str, limit: int, members: Members) -> SearchResult:
     """Return the catalog's matches, then up to `limit` models of the hub. Run it in a thread."""
-    known = _matches(words, recommend(members))
+    catalog_models = _filter_catalog(words, recommend(members))
     from_catalog = [
         FoundModel(
             name=model.name,
@@ -35,30 +35,35 @@ def search_models(words: str, limit: int, members: Members) -> SearchResult:
             context=model.context,
             vision=model.vision,
         )
-        for model in known
+        for model in catalog_models
     ]
     try:
         return SearchResult(
-            from_catalog + [_with_fit(model, members) for model in search_hub(words, limit)]
+            from_catalog
+            + [_describe_hub_model(model, members) for model in search_hub(words, limit)]
         )
     except ModelError as error:
         return SearchResult(from_catalog, f"cannot search Hugging Face: {error}")
 
 
-def _matches(words: str, known: list[Recommendation]) -> list[Recommendation]:
+def _filter_catalog(words: str, catalog_models: list[Recommendation]) -> list[Recommendation]:
     """Return the models that match all `words`, or else those with the most similar names."""
     texts = {}
-    for model in known:
+    for model in catalog_models:
         tags = " vision images" if model.vision else ""
         texts[model.name] = f"{model.name} {model.repository} {model.good_at}{tags}".lower()
-    wanted = words.lower().split()
-    names = [name for name, text in texts.items() if all(begins_a_word(w, text) for w in wanted)]
+    search_terms = words.lower().split()
+    names = [
+        name
+        for name, text in texts.items()
+        if all(_matches_word_start(w, text) for w in search_terms)
+    ]
     if not names:
         names = list(find_similar_names(words, texts))
-    return [model for model in known if model.name in names]
+    return [model for model in catalog_models if model.name in names]
 
 
-def begins_a_word(word: str, text: str) -> bool:
+def _matches_word_start(word: str, text: str) -> bool:
     """Match at the start of a word, ignoring punctuation: "coder" is not in "cross-encoder"."""
     # Allow punctuation between any two characters, so that "qwen25" finds "qwen2.5".
     letters = r"[\W_]*".join(re.findall(r"[^\W_]", word))
@@ -67,8 +72,10 @@ def begins_a_word(word: str, text: str) -> bool:
     return bool(re.search(word_start + letters, text))
 
 
-def _with_fit(model: HubModel, members: Members) -> FoundModel:
-    missing, context = _fit(model, members) if model.size and not model.refusal else (None, 0)
+def _describe_hub_model(model: HubModel, members: Members) -> FoundModel:
+    missing, context = (
+        _estimate_fit(model, members) if model.size and not model.refusal else (None, 0)
+    )
     return FoundModel(
         name=model.name,
         size=model.size,
@@ -88,7 +95,7 @@ def _support_level(model: HubModel) -> Literal["yes", "no", "untested"]:
     return "yes" if model.tested else "untested"
 
 
-def _fit(model: HubModel, members: Members) -> tuple[int, int]:
+def _estimate_fit(model: HubModel, members: Members) -> tuple[int, int]:
     """Return the bytes of memory that are missing, and the context that fits. Without a usable
     configuration, only the weights count and the context is 0."""
     config = {} if encoder_task(model.config) else model.config  # The formula is for decoders.
@@ -98,6 +105,6 @@ def _fit(model: HubModel, members: Members) -> tuple[int, int]:
         plan = forecast(inputs_from_members(model.name, cost, members)).plan
         missing = max(1, plan.shortage.missing_bytes) if plan.shortage else 0
         return missing, min(plan.context, cost.context)
-    nodes = [record for alike in nodes_by_software(members).values() for record in alike]
+    nodes = [record for records in nodes_by_software(members).values() for record in records]
     overhead = sum(device.overhead for node in nodes for device in node.devices)
     return max(0, model.size + overhead - usable_bytes(nodes).total()), 0

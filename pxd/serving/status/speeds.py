@@ -13,7 +13,7 @@ from pxd.planning.links import Links
 from pxd.views.status_types import PipelineMetrics, SpeedMetrics
 
 
-def speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
+def collect_pipeline_speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
     """Return the measured speeds of each of a model's pipelines."""
     if model.basis is None:
         return [PipelineMetrics() for _ in model.pipelines]
@@ -22,12 +22,12 @@ def speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
     links = Links(inputs.links, inputs.offers)
     token_bytes = cost.hidden_size * cost.activation_bytes
     return [
-        PipelineMetrics(measured=_measured(pipeline, members, links, token_bytes))
+        PipelineMetrics(measured=_get_measured_speeds(pipeline, members, links, token_bytes))
         for pipeline in model.pipelines
     ]
 
 
-def _measured(
+def _get_measured_speeds(
     pipeline: PipelinePlan, members: Members, links: Links, token_bytes: int
 ) -> SpeedMetrics | None:
     """Return a pipeline's speeds, if any. `token_bytes` is the size of one token's hidden state."""
@@ -52,20 +52,20 @@ def _measured(
     ]
     return SpeedMetrics(
         prompt_tokens=head.ttft_tokens,
-        ttft_ms=_ms(head.ttft_s) or None,
+        ttft_ms=_to_ms(head.ttft_s) or None,
         context_tokens=head.token_context,
-        token_ms=_ms(head.token_s) or None,
+        token_ms=_to_ms(head.token_s) or None,
         concurrent_requests=head.concurrent_requests,
-        concurrent_token_ms=_ms(head.concurrent_token_s) or None,
+        concurrent_token_ms=_to_ms(head.concurrent_token_s) or None,
         tokens_per_s=round(head.tokens_per_s, 3) or None,
         bottleneck=slowest.node if slowest else None,
         bottleneck_device=slowest.device if slowest else 0,
         # The hop back to the head carries only a token id, which counts as 0 bytes.
-        network_ms=_ms(
+        network_ms=_to_ms(
             sum(hop_seconds) + links.transfer_seconds(stages[-1].device_id, stages[0].device_id, 0)
         ),
     )
 
 
-def _ms(seconds: float) -> float:
+def _to_ms(seconds: float) -> float:
     return round(seconds * 1000, 3)

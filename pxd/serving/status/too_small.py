@@ -18,7 +18,7 @@ class _Shortfall(NamedTuple):
     model_name: str
 
 
-def too_small(plan: Plan) -> dict[str, str]:
+def find_undersized_nodes(plan: Plan) -> dict[str, str]:
     """Return an explanation for each node that can hold no layer of any planned model."""
     shortfalls_by_node: defaultdict[str, list[_Shortfall]] = defaultdict(list)
     for model in plan.models:

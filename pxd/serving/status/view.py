@@ -39,15 +39,15 @@ from pxd.planning.model import (
 )
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.cluster import Cluster
-from pxd.serving.context import context_limits, explain_context, is_short
-from pxd.serving.context_price import context_price
+from pxd.serving.context import context_limits, explain_context, is_too_short_for_agents
+from pxd.serving.context_price import estimate_context_price
 from pxd.serving.model_manager.offline import missing_machines, offline_models
 from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.memory_use import used_bytes_by_device
-from pxd.serving.status.resilience import essential_nodes, standby_views
-from pxd.serving.status.speeds import speeds
-from pxd.serving.status.too_small import too_small
-from pxd.serving.vision_support import why_no_images
+from pxd.serving.status.resilience import find_essential_nodes, standby_views
+from pxd.serving.status.speeds import collect_pipeline_speeds
+from pxd.serving.status.too_small import find_undersized_nodes
+from pxd.serving.vision_support import explain_no_images
 from pxd.units import GIB
 from pxd.views.causes import explain, missing_memory
 from pxd.views.groups import explain_no_group
@@ -98,30 +98,34 @@ def node_views(
     this_node = members.get(own_id)
     bandwidths = {link.peer: link.bandwidth for link in this_node.record.links} if this_node else {}
     views = []
-    too_small_reasons = too_small(plan) if plan else {}
+    too_small_reasons = find_undersized_nodes(plan) if plan else {}
     used_bytes = used_bytes_by_device(plan)
     for peer, member in members.items():
         record = member.record
         route = routes.get(peer)
-        gone = not member.is_live
+        is_offline = not member.is_live
         # Show one of these: the node's own problem, else its rejection, else that it is too small.
         problem = record.problem
         if not problem and peer == own_id:
             problem = refused
-        if not problem and not gone and not record.stages:
+        if not problem and not is_offline and not record.stages:
             problem = too_small_reasons.get(peer, "")
-        problems = *_problems(record), *_without_fixed_layers(plan, peer), *_faults(record)
+        problems = (
+            *_list_problems(record),
+            *_explain_exclusion_by_fixed_layers(plan, peer),
+            *_format_faults(record),
+        )
         view = NodeView(
             id=record.id,
             name=record.name,
             state=member.state,
             device=_first_device_label(record),
             memory_gib=round(record.memory / GIB, 6),
-            stages=[] if gone else list(record.stages),
+            stages=[] if is_offline else list(record.stages),
             problem="; ".join(filter(None, (*problems, problem))),
             since=round(now - member.since, 3),
             started=record.started,
-            rtt_ms=None if gone or member.rtt is None else round(member.rtt * 1000, 3),
+            rtt_ms=None if is_offline or member.rtt is None else round(member.rtt * 1000, 3),
             connected=peer in routes or peer == own_id,
             path=route.path if route else "",
             through=route.relay if route else "",
@@ -129,31 +133,31 @@ def node_views(
             version=record.pxd,
             tflops=record.devices[0].tflops if record.devices else 0.0,
             bandwidth_gbs=record.devices[0].bandwidth if record.devices else 0.0,
-            running=0 if gone else record.running,
-            waiting=0 if gone else record.waiting,
-            link_gbs=None if gone else round(bandwidths.get(peer, 0.0), 6) or None,
+            running=0 if is_offline else record.running,
+            waiting=0 if is_offline else record.waiting,
+            link_gbs=None if is_offline else round(bandwidths.get(peer, 0.0), 6) or None,
             drained=record.drained,
             drain_forced=record.drain_forced,
             drained_until=record.drained_until or None,
-            drain_blocked_by=[] if gone else find_models_blocking_drain(peer, plan, members),
+            drain_blocked_by=[] if is_offline else find_models_blocking_drain(peer, plan, members),
             fixed_layers=record.fixed_layers,
             max_requests=record.max_requests or None,
             endpoint=not record.devices,
-            leaving=record.leaving and not gone,
+            leaving=record.leaving and not is_offline,
             quarantined=[quarantine.model for quarantine in record.quarantined],
             slow=record.slow,
-            files=[] if gone else [held.name for held in record.models],
+            files=[] if is_offline else [held.name for held in record.models],
             free_disk=list(record.free_disk),
-            faults=_faults(record),
+            faults=_format_faults(record),
             resumed_answers=record.resumed_answers,
-            devices=_device_views(record, {} if gone else used_bytes),
-            lost_answers=None if gone else record.lost_answers,
+            devices=_device_views(record, {} if is_offline else used_bytes),
+            lost_answers=None if is_offline else record.lost_answers,
         )
         views.append(view)
     return sorted(views, key=lambda node: (node.name, node.id))
 
 
-def _problems(record: NodeRecord) -> list[str]:
+def _list_problems(record: NodeRecord) -> list[str]:
     """Say what keeps a node from doing its part, and what to do about it."""
     problems = [
         f"it has temporarily stopped serving {entry.model}: {entry.reason}. `pxd resume "
@@ -174,7 +178,7 @@ def _problems(record: NodeRecord) -> list[str]:
     return problems
 
 
-def _faults(record: NodeRecord) -> list[str]:
+def _format_faults(record: NodeRecord) -> list[str]:
     messages = []
     for fault in record.faults:
         repeats = f", {fault.count} times recently" if fault.count > 1 else ""
@@ -189,9 +193,11 @@ def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> 
     return [
         msgspec.structs.replace(
             view,
-            metrics=[] if model.encoder else speeds(model, members),
-            cannot_lose=essential_nodes(model, models, members),
-            agent_context_price=context_price(model, plan, members, AGENT_CONTEXT, view.context),
+            metrics=[] if model.encoder else collect_pipeline_speeds(model, members),
+            cannot_lose=find_essential_nodes(model, models, members),
+            agent_context_price=estimate_context_price(
+                model, plan, members, AGENT_CONTEXT, view.context
+            ),
         )
         for view, model in zip(views, models, strict=True)
     ]
@@ -210,7 +216,7 @@ def unplanned_views(cluster: Cluster) -> list[ModelView]:
             on_demand=name not in cluster.choice.names,
         )
         for name, status in cluster.statuses().items()
-        if cluster.planned(name) is None
+        if cluster.get_model_plan(name) is None
     ]
 
 
@@ -266,7 +272,7 @@ def model_views(
                 context=limits.advertised,
                 max_context=model.max_context,
                 context_note=explain_context(model, plan, members, earlier_context),
-                context_warning=is_short(model, limits.advertised),
+                context_warning=is_too_short_for_agents(model, limits.advertised),
                 options=model.options,
                 source=model.source,
                 size=_weight_bytes(model),
@@ -274,7 +280,7 @@ def model_views(
                 capabilities=_capabilities(
                     model, members, (capabilities or {}).get(model.name, [])
                 ),
-                why_no_images=why_no_images(model, members),
+                why_no_images=explain_no_images(model, members),
                 vision_memory=model.cost.vision_bytes if model.cost else 0,
                 pipelines=[_stage_views(pipeline, members) for pipeline in model.pipelines],
                 kv=[
@@ -285,7 +291,7 @@ def model_views(
                 warning=_self_test_warnings(model, members),
                 standby=standby_views(model, members),
                 why_no_group=explain_no_group(grouping.why_no_group, names),
-                speculation=_speculation(model, members),
+                speculation=_speculation_view(model, members),
                 lacks=list_limitations(model, members),
             )
         )
@@ -314,7 +320,7 @@ def _capabilities(model: ModelPlan, members: Members, extra: list[str]) -> list[
             )
             if is_same_model and (task := encoder_task_from_capabilities(stored.capabilities)):
                 return [task]
-    supports_images = model.spec.is_known and not why_no_images(model, members)
+    supports_images = model.spec.is_known and not explain_no_images(model, members)
     tools = [] if model.spec.tools.is_refused else ["tools"]
     vision = ["vision"] if supports_images else []
     return ["completion", *tools, *extra, *vision]
@@ -341,7 +347,7 @@ def _self_test_warnings(model: ModelPlan, members: Members) -> str:
     return " | ".join(dict.fromkeys(filter(None, warnings)))
 
 
-def _without_fixed_layers(plan: Plan | None, node: str) -> list[str]:
+def _explain_exclusion_by_fixed_layers(plan: Plan | None, node: str) -> list[str]:
     """Explain which served models `--layers` keeps a node out of."""
     notes = []
     for model in plan.models if plan else ():
@@ -357,7 +363,7 @@ def _without_fixed_layers(plan: Plan | None, node: str) -> list[str]:
     return notes
 
 
-def _speculation(model: ModelPlan, members: Members) -> SpeculationView | None:
+def _speculation_view(model: ModelPlan, members: Members) -> SpeculationView | None:
     for pipeline in model.pipelines:
         head = head_report(pipeline, members)
         has_mtp = pipeline_status(pipeline, members).capabilities.has_mtp

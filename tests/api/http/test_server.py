@@ -262,12 +262,12 @@ def test_who_leaves_ends_requests_with_an_error(server: LiveServer, stream: bool
         connection.sendall(request_bytes(stream))
         answer = answer_of(server)
         assert clients.count == 1
-        server.call(clients.refuse)
+        server.call(clients.refuse_new)
         late.sendall(request_bytes(stream))
         refused = read_until(late, b"leaving the cluster")
         assert refused.startswith(b"HTTP/1.1 503")
         assert b"retry-after: 5" in refused
-        server.call(clients.end)
+        server.call(clients.abort_running)
         ended = read_until(connection, b"leaving the cluster")
         assert ended.startswith(b"HTTP/1.1 200" if stream else b"HTTP/1.1 503")
         assert b"[DONE]" not in ended

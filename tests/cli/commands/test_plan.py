@@ -13,7 +13,7 @@ from pxd.cluster import plans
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, ModelCost
 from pxd.planning.result import PlanInputs
-from pxd.serving.status.planner_inputs import Planning, planning
+from pxd.serving.status.planner_inputs import Planning, export_planner_inputs
 from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run
@@ -353,7 +353,7 @@ def test_nodes_of_one_name_get_unique_names(server: LiveServer, live: Planning) 
 
 def test_while_no_model_is_loaded_one_has_to_be_named(server: LiveServer) -> None:
     idle = plans.Plan(plans.Epoch(1, "a", 1), ())
-    server.daemon.plans = planning(idle, {"a": machine("a", 16, 270.0)})
+    server.daemon.plans = export_planner_inputs(idle, {"a": machine("a", 16, 270.0)})
     assert "no model is loaded" in pxd("plan", "--node", server.url).stderr
     named = pxd("plan", "--node", server.url, "--model", "qwen3:8b")
     assert (named.exit_code, "36 layers" in named.stdout) == (0, True)

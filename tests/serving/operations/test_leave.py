@@ -12,7 +12,7 @@ from pxd.serving.operations.leave import (
     CLIENTS_GRACE_S,
     ActiveRequests,
     GracefulShutdown,
-    handing_over,
+    describe_pending_handovers,
 )
 from pxd.serving.requests.generation import NotReady
 from tests.control.leader import GIB, Leader, Models, description, nodes
@@ -80,7 +80,7 @@ async def test_it_goes_once_others_serve_and_its_requests_have_ended(clock: Mock
     def say() -> None:
         said.append((b.words(), nodes(leader.model().pipelines), nodes(leader.model().retiring)))
 
-    needed = handing_over("b", leader.plan, leader.cluster.members)
+    needed = describe_pending_handovers("b", leader.plan, leader.cluster.members)
     assert needed == "a plan for sums without this node"
     took = await b.leave(
         (3, lambda: leader.obey("loading")),
@@ -157,7 +157,7 @@ class Asking:
         await trio.sleep(self._since)
         try:
             with self._clients.request(), trio.move_on_after(self._seconds):
-                self.told = await self._clients.wait_over()
+                self.told = await self._clients.wait_for_abort()
         except NotReady as error:
             self.told = error
 

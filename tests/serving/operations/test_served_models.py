@@ -19,8 +19,8 @@ from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,
     ServedModels,
-    from_state,
-    to_state,
+    choice_from_state,
+    choice_to_state,
 )
 from pxd.serving.requests.find_model import default_model
 from pxd.wire import MAX_COUNT, ModelOptions, max_count
@@ -83,10 +83,10 @@ def test_there_is_an_end_to_how_many_are_chosen() -> None:
 
 def test_what_is_remembered() -> None:
     choice = ModelChoice(4, "a", ("one", "two"), ("zero",), (("one", "org/one"),))
-    state = identity.NodeState(models=to_state(choice), sources=choice.sources)
+    state = identity.NodeState(models=choice_to_state(choice), sources=choice.sources)
     raw = msgspec.json.encode(state)
-    assert from_state(msgspec.json.decode(raw, type=identity.NodeState)) == choice
-    assert from_state(identity.NodeState()) is None
+    assert choice_from_state(msgspec.json.decode(raw, type=identity.NodeState)) == choice
+    assert choice_from_state(identity.NodeState()) is None
 
 
 class Models:

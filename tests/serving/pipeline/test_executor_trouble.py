@@ -10,8 +10,8 @@ from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import NodeRecord, Quarantine, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelRefused, StageRejected
 from pxd.serving.pipeline import step_limits
-from pxd.serving.pipeline.crash_loop import FAILED_LOADS, FAILURES, PAUSES_S
-from pxd.serving.pipeline.head import CAUTION_S
+from pxd.serving.pipeline.crash_loop import MAX_CRASHES, MAX_FAILED_LOADS, QUARANTINE_DURATIONS_S
+from pxd.serving.pipeline.head import CRASH_WINDOW_S
 from pxd.serving.pipeline.slow_node import SLOW_FOR_S
 from pxd.serving.requests.generation import Generation, GenerationFailed, Sampling
 from pxd.serving.status.view import node_views
@@ -82,7 +82,7 @@ async def test_after_a_death_in_a_step_smaller_ones_are_tried(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", 4000)
-    monkeypatch.setattr(step_limits, "FIRST_PREFILL", 4096)
+    monkeypatch.setattr(step_limits, "INITIAL_PREFILL_TOKENS", 4096)
     async with ServingCluster("a").running() as cluster:
         node = cluster.nodes["a"]
         node.executor_type = Killed
@@ -90,7 +90,7 @@ async def test_after_a_death_in_a_step_smaller_ones_are_tried(
         text = "x" * 3000
         assert (await ask(node, text, 10))[0] == expected(text, 10, 1)
         assert len(node.executors) == 2, "4096 positions, then 256"
-        await trio.sleep(CAUTION_S)
+        await trio.sleep(CRASH_WINDOW_S)
         node.executors[-1].die("killed by signal 9")
         await cluster.until(lambda: len(node.executors) == 3)
         await cluster.ready(node.view.plan)
@@ -152,14 +152,14 @@ async def test_an_executor_that_keeps_dying_is_quarantined_for_a_while(
         node.executor_type = DiesAtOnce
         cluster.publish("a")
         await cluster.until(lambda: node.view.record.quarantined)
-        assert len(node.executors) == FAILURES
+        assert len(node.executors) == MAX_CRASHES
         [quarantined] = node.view.record.quarantined
         assert quarantined.model == "sums"
         assert "killed by signal 9" in quarantined.reason
         began = trio.current_time()
         node.executor_type = ArithmeticExecutor
         await cluster.until(lambda: not node.view.record.quarantined)
-        assert trio.current_time() - began == pytest.approx(PAUSES_S[0], abs=1)
+        assert trio.current_time() - began == pytest.approx(QUARANTINE_DURATIONS_S[0], abs=1)
 
 
 async def test_loads_that_keep_failing_are_quarantined_until_reset(
@@ -170,7 +170,7 @@ async def test_loads_that_keep_failing_are_quarantined_until_reset(
         node.refuse_load = "no such file"
         plan = cluster.publish("a")
         await cluster.until(lambda: node.view.record.quarantined)
-        assert len(node.executors) == FAILED_LOADS
+        assert len(node.executors) == MAX_FAILED_LOADS
         assert "no such file" in node.view.record.quarantined[0].reason
         node.refuse_load = ""
         node.stages.reset_failures()
@@ -221,7 +221,7 @@ async def test_a_refused_model_is_quarantined_at_once_until_its_files_change(
                     ),
                 )
             )
-            await trio.sleep(2 * PAUSES_S[0] if quarantined else 0)
+            await trio.sleep(2 * QUARANTINE_DURATIONS_S[0] if quarantined else 0)
             node.plane.report()
             assert bool(node.view.record.quarantined) == quarantined
 

@@ -150,6 +150,6 @@ async def test_a_lack_of_space_does_not_count_against_fast_paths(
         node = await serve(cluster, "", [])
         [stage] = node.stages._stages.values()
         for _ in range(2):
-            stage.supervisor.step_failed(classify_step_error(error), str(error))
+            stage.supervisor.on_step_failed(classify_step_error(error), str(error))
             await trio.sleep(5)
         assert ways(node) == LADDER[:expected_ways]

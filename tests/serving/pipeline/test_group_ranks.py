@@ -89,7 +89,7 @@ def _demo_and_short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(FakeModels, "directory", directory)
     monkeypatch.setattr(FakeModels, "fetch_verified", directory)
-    monkeypatch.setattr(group_ranks, "WATCH_EVERY_S", 0.05)
+    monkeypatch.setattr(group_ranks, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(recovery, "RETRY_S", (0.05,))
 
 
@@ -131,7 +131,7 @@ async def check_answer(
 async def test_a_group_dies_as_one_and_its_answers_go_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.serving.pipeline.offload_pacer.PAUSE_S", 0.0)
+    monkeypatch.setattr("pxd.serving.pipeline.offload_pacer.IDLE_AFTER_S", 0.0)
     async with Groups("abc", tmp_path, offload_gib=0.01).running() as cluster:
         await cluster.serve(pair("ab"))
         client, long = cluster.nodes["c"], "a question " * 7
@@ -191,8 +191,8 @@ async def test_a_later_stage_on_two_devices_with_a_collective_that_hangs(
         assert len(cluster.workers["a"]) == 1
         # Only the first may be a request's fault, and two such failures would end it.
         other = cluster.nodes["b"].stages._stages[cluster.pipeline.id, 1]
-        monkeypatch.setattr(other.reporter, "set", reported := Mock(wraps=other.reporter.set))
-        await check_answer(cluster.nodes["a"], "cut", 30, lambda: other._break("it was cut"))
+        monkeypatch.setattr(other.reporter, "set", reported := Mock(wraps=other.reporter.update))
+        await check_answer(cluster.nodes["a"], "cut", 30, lambda: other._break_link("it was cut"))
         assert (codes[0], codes[-1]) == ("executor-died", "session-closed")
         reported.assert_any_call(
             load_step="load", progress=1.0, reason="again, because its group broke: it was cut"
@@ -223,7 +223,7 @@ async def test_a_collective_that_cannot_be_set_up_counts_once_and_tls_takes_over
 async def test_a_group_refuses_a_path_that_plans_must_not_use(
     end: LinkEnd, kind: CollectiveKind, why: str, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group_ranks, "WATCH_EVERY_S", 1000)
+    monkeypatch.setattr(group_ranks, "POLL_INTERVAL_S", 1000)
     async with ServingCluster("a", "b").running() as cluster:
         pairs = cluster.hub.socket_pairs
         monkeypatch.setattr(
@@ -234,7 +234,7 @@ async def test_a_group_refuses_a_path_that_plans_must_not_use(
         await cluster.until(
             lambda: any(each.capabilities.kv_tokens for each in cluster.members["b"].record.stages)
         )
-        model = cluster.nodes["a"].view.planned("sums")
+        model = cluster.nodes["a"].view.get_model_plan("sums")
         assert context_limits(model, cluster.members).advertised == 128, "the least of all ranks"
         await cluster.until(lambda: "failed" in pipeline_status(pipeline, cluster.members).states)
         assert f"its group cannot be linked: {why}" in explain_stages(

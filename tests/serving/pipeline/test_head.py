@@ -71,7 +71,7 @@ class Watched:
         self.deadlines: dict[tuple[str, str], float] = {}
         self.asked = 0
 
-    async def begin(self, device: int, step: Step, body: Buffer) -> None:
+    async def submit_local_step(self, device: int, step: Step, body: Buffer) -> None:
         self.flying.append(step)
 
     def put(self, peer: str, output: Output) -> None:
@@ -139,7 +139,7 @@ class Watched:
     def an_ingress_is_gone(self, peer: str) -> None:
         for key in [key for key in self.alive if key[0] == peer]:
             self.end(key, "nobody's")
-        self.head.cancel_all_of(peer)
+        self.head.cancel_requests_from(peer)
 
     def a_step_returns(self, last: bool) -> None:
         """With `last`, every request in it has come to its end."""
@@ -172,7 +172,7 @@ class Watched:
             self.head.on_change(self.members)
 
     def a_connection_is_lost(self) -> None:
-        self.head.connection_lost("b")
+        self.head.on_connection_lost("b")
         self.head.on_change(self.members)
 
     def time_passes(self, seconds: int) -> None:
@@ -181,9 +181,9 @@ class Watched:
     def is_sound(self) -> None:
         now = trio.current_time()
         assert set(self.alive) == set(self.head._request_ids), "each is here or has ended"
-        assert len(self.head._clients) == len(self.alive)
+        assert len(self.head._requests) == len(self.alive)
         assert all(self.deadlines[key] > now for key in self.alive), "nobody is kept too long"
-        self.head.heartbeat()
+        self.head.send_heartbeats()
 
     async def run(self, events: list[tuple[str, tuple[Any, ...]]]) -> None:
         async with trio.open_nursery() as nursery:
@@ -198,7 +198,7 @@ class Watched:
         assert len(self.ended) == self.asked
         assert len(self.waits) <= self.asked, "who is let in again has not waited again"
         assert set(self.ended.values()) <= WAYS
-        assert not self.head._quota._held
+        assert not self.head._quota._usage
 
 
 peers = st.sampled_from(["x", "y"])
@@ -241,11 +241,11 @@ def test_every_request_ends_once_with_a_named_cause(
         await watched.run(events)
 
     clock = MockClock()
-    before, head_module.MAX_TOKENS = head_module.MAX_TOKENS, limit * head_module.MIN_TOKENS
+    before, head_module.TOKEN_QUOTA = head_module.TOKEN_QUOTA, limit * head_module.MIN_QUOTA_TOKENS
     try:
         trio.run(main, clock=clock)
     finally:
-        head_module.MAX_TOKENS = before
+        head_module.TOKEN_QUOTA = before
 
 
 @pytest.mark.parametrize(("last", "shares"), [(True, True), (False, False)])

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.membership.member_list import Member
 from pxd.executors.protocol import ProbeResult
-from pxd.serving.fault_log import SHOWN_S
+from pxd.serving.fault_log import RETENTION_S
 from pxd.serving.pipeline.supervisor import CHECK_EVERY_S
 from pxd.serving.requests.generation import GenerationFailed
 from pxd.serving.status.view import node_views
@@ -64,11 +64,11 @@ async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
                 f'pxd_faults{{kind="health-check",model_name="sums",node="b"}} {count}' in metrics
             )
         assert member.record.quarantined
-        await trio.sleep(SHOWN_S / 2)
+        await trio.sleep(RETENTION_S / 2)
         members = {"b": Member(member.record, "alive", 0.0, 1)}
         [view] = node_views(members, 0, own_id="a", routes={}, refused="")
         assert "2 times recently: its engine failed a health check: a different" in view.problem
-        await trio.sleep(SHOWN_S / 2)
+        await trio.sleep(RETENTION_S / 2)
         assert not member.record.faults
 
 

@@ -182,12 +182,12 @@ async def test_an_image_that_fails_ends_only_its_request(
 async def test_a_file_goes_whole_and_only_to_the_head_of_its_request(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         [pipeline] = cluster.make_plan("a").models[0].pipelines
-        attempt = cluster.nodes["b"].ingress.dispatch.open("r", "sums", pipeline, 1)
+        attempt = cluster.nodes["b"].ingress.dispatch.open_attempt("r", "sums", pipeline, 1)
         head, other = cluster.nodes["a"].network, cluster.nodes["c"].network
         for size in (2 * PIECE_BYTES, PIECE_BYTES + 1):
             file = random.Random(size).randbytes(size)
             digest = hashlib.sha256(file).digest()
-            attempt.files = {digest: file, bytes(32): file}
+            attempt.image_files = {digest: file, bytes(32): file}
             assert await fetch_image(head, "b", "r", digest) == file
         with pytest.raises(CallFailed, match="damaged"):
             await fetch_image(head, "b", "r", bytes(32))

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.serving.pipeline.head import STEP_DEADLINE_S
-from pxd.serving.pipeline.offload_pacer import PAUSE_S
+from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.pipeline.offload_executor import OffloadExecutor, copy_all_the_time, executors
 from tests.serving.prompts import NAMES, expected
@@ -21,7 +21,7 @@ OTHER = "another one that needs them all" * 13
 async def ask(node: ServingNode, text: str, count: int) -> Any:
     """Then pause for long enough that the head offloads."""
     result = await ask_at_once(node, text, count)
-    await trio.sleep(PAUSE_S + 1)
+    await trio.sleep(IDLE_AFTER_S + 1)
     return result
 
 
@@ -153,7 +153,7 @@ async def test_nothing_is_written_between_close_requests_unless_the_pipeline_end
         nursery.start_soon(copy_all_the_time, cluster, 1)
         for number in range(3):
             await ask_at_once(node, f"{number}{LONG[:70]}", 5)
-            await trio.sleep(PAUSE_S / 2)
+            await trio.sleep(IDLE_AFTER_S / 2)
         assert (executor.slots, cluster.members["a"].record.stages[0].offloading) == ({}, True)
         plan: Any = node.stages.cluster.plan
         if cause == "stopped":
@@ -162,7 +162,7 @@ async def test_nothing_is_written_between_close_requests_unless_the_pipeline_end
             node.stages.cluster.update(leaving=True)
         elif cause == "no budget":
             node.stages.offload_budget.charge(trio.current_time(), 1 << 40)
-        await trio.sleep(PAUSE_S / 4 if cause in ("stopped", "leaving") else PAUSE_S)
+        await trio.sleep(IDLE_AFTER_S / 4 if cause in ("stopped", "leaving") else IDLE_AFTER_S)
         assert len(executor.slots) == (0 if cause == "no budget" else 3)
         assert not cluster.members["a"].record.stages[0].offloading
         nursery.cancel_scope.cancel()

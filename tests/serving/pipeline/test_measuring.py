@@ -50,7 +50,7 @@ async def test_the_head_tells_how_fast_the_pipeline_is(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Pieces of a prompt would be computed by several stages at once.
-    monkeypatch.setattr(step_limits, "FIRST_PREFILL", 4096)
+    monkeypatch.setattr(step_limits, "INITIAL_PREFILL_TOKENS", 4096)
     async with measuring(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         whole = sum(PACE.values())

@@ -8,7 +8,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.p2p.network import PeerUnreachable
 from pxd.serving.pipeline import outbox as outbox_module
-from pxd.serving.pipeline.outbox import SEND_AGAIN_S, Outbox
+from pxd.serving.pipeline.outbox import RETRY_S, Outbox
 from pxd.wire import Failure, Logprobs, Output
 
 
@@ -51,14 +51,14 @@ async def test_what_waits_becomes_one_output_for_each_request(nursery: trio.Nurs
         output("b", 5),
         output("a", 1, 2),
         output("a", 2, 3, 4, finish="length"),
-        output("b", 5, failure=Failure.of("executor-died", "why")),
+        output("b", 5, failure=Failure.from_detail("executor-died", "why")),
     ):
         outbox.put("x", each)
     for _ in range(3):
         await ingress.take()
     assert ingress.got == [
         output("a", 0, 1),
-        output("b", 5, failure=Failure.of("executor-died", "why")),
+        output("b", 5, failure=Failure.from_detail("executor-died", "why")),
         output("a", 1, 2, 3, 4, finish="length"),
     ]
 
@@ -125,13 +125,13 @@ async def test_it_tries_again_until_the_ingress_is_gone(
     ingress.failures = 3
     ingress.places.release()
     outbox.put("x", output("a", 0, 1))
-    await trio.sleep(3.5 * SEND_AGAIN_S)
+    await trio.sleep(3.5 * RETRY_S)
     assert ingress.got == [output("a", 0, 1)]
     ingress.failures = 1 << 30
     ingress.places.release()
     outbox.put("x", output("a", 1, 2))
     await trio.sleep(10)
-    outbox.forget("x")
+    outbox.discard_queue("x")
     await trio.sleep(10)
     ingress.failures = 0
     outbox.put("x", output("new", 0, 1))
@@ -142,7 +142,7 @@ async def test_it_tries_again_until_the_ingress_is_gone(
 async def test_log_probabilities_come_in_frames_that_hold_them(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outbox_module, "MAX_SCORES", 2)
+    monkeypatch.setattr(outbox_module, "MAX_LOGPROBS_PER_FRAME", 2)
     ingress = Ingress()
     outbox = outbox_to(ingress, nursery)
     outbox.put("x", output("a", 0, 1, cached=64))

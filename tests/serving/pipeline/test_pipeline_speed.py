@@ -4,7 +4,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.serving.pipeline.pipeline_speed import BLOCK_STEPS, PipelineSpeed
+from pxd.serving.pipeline.pipeline_speed import STEPS_PER_SAMPLE, PipelineSpeed
 from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.serving.harness import ArithmeticExecutor, ServingCluster
 from tests.serving.pipeline.reports import reported
@@ -54,13 +54,13 @@ async def test_each_figure_waits_for_its_kind_of_load_and_then_holds(clock: Mock
 
 def test_accepted_draft_tokens_count_and_one_pause_does_not() -> None:
     speed = PipelineSpeed()
-    for step in range(3 * BLOCK_STEPS):
-        speed.decoded(1, 4, 600.0 if step == 40 else 0.1, 500)
-    assert speed.decode(1) == (pytest.approx(0.025), 500)
+    for step in range(3 * STEPS_PER_SAMPLE):
+        speed.record_decode_step(1, 4, 600.0 if step == 40 else 0.1, 500)
+    assert speed.get_decode_time(1) == (pytest.approx(0.025), 500)
 
 
 def test_a_cached_prompt_tells_nothing() -> None:
     speed = PipelineSpeed()
-    speed.first_token(100, 0, 3.0)
-    speed.first_token(30_000, 29_000, 1.0)
-    assert speed.prefill == (0.03, 100)
+    speed.record_ttft(100, 0, 3.0)
+    speed.record_ttft(30_000, 29_000, 1.0)
+    assert speed.prefill_time == (0.03, 100)

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.serving.requests.generation import Generation, Sampling
-from pxd.serving.requests.routing.candidates import candidates_of
+from pxd.serving.requests.routing.candidates import build_candidates
 from pxd.wire import CopyDone
 from tests.serving.harness import ServingCluster
 from tests.serving.prompts import ask, expected, prompt
@@ -67,7 +67,7 @@ async def test_two_pipelines_of_one_node_have_loads_of_their_own(clock: MockCloc
             nursery.start_soon(ask, node, text)
         await cluster.until(lambda: cluster.members["a"].record.running == 3)
         states = [pipeline_status(pipeline, cluster.members) for pipeline in pipelines]
-        loads = [each.load for each in candidates_of(model, states, cluster.members, 1)]
+        loads = [each.load for each in build_candidates(model, states, cluster.members, 1)]
         assert sorted(loads) == [1, 2]
         node.gate.set()
 

@@ -35,7 +35,7 @@ async def feed_too_many(cluster: ServingCluster, nursery: trio.Nursery) -> list[
 
     async def feed() -> None:
         for number in range(MAX_IN_FLIGHT + 2):
-            await node.stages.feed("a", make_step(pipeline.id, number), b"")
+            await node.stages.receive_step("a", make_step(pipeline.id, number), b"")
             fed.append(number)
 
     nursery.start_soon(feed)
@@ -173,7 +173,7 @@ async def test_every_stage_tells_the_head_of_frames_lost_on_the_way_to_it(
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         for name in ("b", "c"):
-            await cluster.nodes[name].stages.frames_lost("a")
+            await cluster.nodes[name].stages.on_frames_lost("a")
         await trio.sleep(1)
         reported = [peer for peer, _, frame in cluster.frames if isinstance(frame, Nack)]
         assert sorted(reported) == ["b", "c"]

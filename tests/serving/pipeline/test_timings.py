@@ -28,7 +28,7 @@ def decode(request: int) -> Row:
 def median(
     samples: Sequence[float], *, warm_up: int = 0, needed: int = 1, window: int = 5
 ) -> float:
-    running = RunningMedian(warm_up=warm_up, needed=needed, window=window)
+    running = RunningMedian(num_warmup=warm_up, min_samples=needed, window=window)
     for sample in samples:
         running.add(sample)
     return running.value
@@ -68,7 +68,7 @@ def test_which_steps_tell_how_fast_a_stage_is(
 ) -> None:
     timings = StageTimings()
     for _ in range(40):
-        timings.add(rows, 0.512)
+        timings.record_step(rows, 0.512)
     assert timings.decode_s == decode_s
     assert timings.prefill_s == prefill_s
 
@@ -83,10 +83,10 @@ class Session:
 
     def run(self, rows: tuple[Row, ...], seconds: float, *tokens_of: int) -> None:
         """One step, alone in flight, that brings a token for each request of `tokens_of`."""
-        self.timings.sent(self.step, rows, self.now)
+        self.timings.on_step_sent(self.step, rows, self.now)
         self.now += seconds
         results = [Generated(request, (5,), None) for request in tokens_of]
-        self.timings.returned(self.step, results, self.now)
+        self.timings.on_step_returned(self.step, results, self.now)
         self.step += 1
 
 
@@ -95,25 +95,25 @@ def test_the_pace_of_prompts_is_that_of_the_slowest_stage() -> None:
     for _ in range(5):
         session.run((prefill(8), *(decode(number) for number in range(40))), 4.0)
         session.run((Row(1, 7, 32, 32),), 4.0)  # draft tokens
-    assert session.timings.work_within(1.0) is None
+    assert session.timings.estimate_work_budget(1.0) is None
     for _ in range(4):
         session.run((prefill(100),), 0.5)
-    assert session.timings.work_within(0.25) == pytest.approx(50)
+    assert session.timings.estimate_work_budget(0.25) == pytest.approx(50)
     # Steps that follow each other closely were under way at the same time.
     first = session.step
     for step in range(first, first + 12):
-        session.timings.sent(step, (prefill(100),), session.now)
+        session.timings.on_step_sent(step, (prefill(100),), session.now)
     for step in range(first, first + 12):
         session.now += 0.1
-        session.timings.returned(step, [], session.now)
-    assert session.timings.work_within(0.25) == pytest.approx(250)
+        session.timings.on_step_returned(step, [], session.now)
+    assert session.timings.estimate_work_budget(0.25) == pytest.approx(250)
 
 
 def test_one_odd_step_changes_no_pace_and_a_long_context_is_no_slowness() -> None:
     session = Session()
     for position, seconds in ((0, 1.0), (0, 1.0), (0, 9.0), (0, 1.0), (DOUBLING_CONTEXT, 2.0)):
         session.run((Row(1, position, 100, 0),), seconds)
-    assert session.timings.work_within(1.0) == pytest.approx(100)
+    assert session.timings.estimate_work_budget(1.0) == pytest.approx(100)
 
 
 def test_time_per_token_of_one_request_alone() -> None:
@@ -123,28 +123,28 @@ def test_time_per_token_of_one_request_alone() -> None:
     for _ in range(15):
         session.run(DECODE, 0.5, 1)
         session.run((decode(1), decode(2)), 3.0, 1, 2)
-    assert session.timings.token.value == 0
+    assert session.timings.decode_step_time.value == 0
     session.run(DECODE, 0.5, 1)
-    assert session.timings.token.value == 0.5
+    assert session.timings.decode_step_time.value == 0.5
 
 
 def test_a_speculative_or_batched_step_is_no_sample() -> None:
     timings = PipelineTimings()
     for step in range(0, 90, 3):
-        timings.sent(step, (Row(1, 8, 5, 5),), step)
-        timings.returned(step, [], step + 0.5)
-        timings.sent(step + 1, DECODE, step + 1.0)
-        timings.sent(step + 2, DECODE, step + 1.0)
-        timings.returned(step + 1, [], step + 2.0)
-        timings.returned(step + 2, [], step + 3.0)
-    assert timings.token.value == 0
+        timings.on_step_sent(step, (Row(1, 8, 5, 5),), step)
+        timings.on_step_returned(step, [], step + 0.5)
+        timings.on_step_sent(step + 1, DECODE, step + 1.0)
+        timings.on_step_sent(step + 2, DECODE, step + 1.0)
+        timings.on_step_returned(step + 1, [], step + 2.0)
+        timings.on_step_returned(step + 2, [], step + 3.0)
+    assert timings.decode_step_time.value == 0
 
 
 def test_a_prompt_that_had_company_tells_nothing() -> None:
     session = Session()
     for request in range(0, 20, 2):
-        session.timings.submitted(request, 100, session.now, alone=True)
-        session.timings.submitted(request + 1, 100, session.now, alone=False)
+        session.timings.on_request_submitted(request, 100, session.now, alone=True)
+        session.timings.on_request_submitted(request + 1, 100, session.now, alone=False)
         session.run((decode(request), decode(request + 1)), 1.0, request, request + 1)
     assert session.timings.metrics.ttft_s == 0
 
@@ -159,25 +159,25 @@ def test_tokens_per_second_count_only_time_at_work() -> None:
 
 def test_steps_in_flight_together_share_their_time() -> None:
     timings = PipelineTimings()
-    timings.sent(0, DECODE, 0.0)
+    timings.on_step_sent(0, DECODE, 0.0)
     for step in range(40):
-        timings.sent(step + 1, DECODE, step + 0.5)
-        timings.returned(step, [Generated(step, (5, 6), None)], step + 1.0)
+        timings.on_step_sent(step + 1, DECODE, step + 0.5)
+        timings.on_step_returned(step, [Generated(step, (5, 6), None)], step + 1.0)
     assert timings.metrics.tokens_per_s == pytest.approx(2.0)
 
 
 def learned() -> PipelineTimings:
     timings = PipelineTimings()
     for step, (rows, seconds) in enumerate(((DECODE, 0.1), ((prefill(1024),), 2.0))):
-        timings.sent(step, rows, step * 10.0)
-        timings.returned(step, [], step * 10.0 + seconds)
+        timings.on_step_sent(step, rows, step * 10.0)
+        timings.on_step_returned(step, [], step * 10.0 + seconds)
     return timings
 
 
 def test_the_first_step_may_take_long() -> None:
     timings = PipelineTimings()
     assert not timings.is_stalled(1000.0)
-    timings.sent(0, DECODE, 0.0)
+    timings.on_step_sent(0, DECODE, 0.0)
     assert not timings.is_stalled(MAX_STALLED_S)
     assert timings.is_stalled(MAX_STALLED_S + 1)
 
@@ -185,52 +185,52 @@ def test_the_first_step_may_take_long() -> None:
 def test_a_step_may_take_longer_than_others_but_not_far_longer() -> None:
     for rows, limit in ((DECODE, STALLED_S), ((prefill(1024),), 2.0 * STALLED_FACTOR)):
         timings = learned()
-        timings.sent(7, rows, 100.0)
+        timings.on_step_sent(7, rows, 100.0)
         assert not timings.is_stalled(100.0 + 0.9 * limit)
         assert timings.is_stalled(100.0 + 1.1 * limit)
-        timings.failed(7)
+        timings.on_step_failed(7)
         assert not timings.is_stalled(1000.0)
 
 
 def test_a_step_waits_for_those_before_it() -> None:
     timings = learned()
     for step in (7, 8):
-        timings.sent(step, DECODE, 100.0)
-    timings.returned(7, [], 100.0 + 0.9 * STALLED_S)
+        timings.on_step_sent(step, DECODE, 100.0)
+    timings.on_step_returned(7, [], 100.0 + 0.9 * STALLED_S)
     assert not timings.is_stalled(100.0 + 1.8 * STALLED_S)
-    assert (timings.in_flight, timings.longest(110.0)) == (1, 10.0)
+    assert (timings.num_in_flight, timings.get_oldest_step_age(110.0)) == (1, 10.0)
 
 
 def work(timings: StageTimings, factor: float, seconds: float = 60.0) -> None:
     """Decode steps that usually take 50 ms."""
     for _ in range(int(seconds / 0.05 / factor)):
-        timings.add(DECODE, 0.05 * factor)
+        timings.record_step(DECODE, 0.05 * factor)
 
 
 def test_a_stage_is_slow_while_steps_take_far_longer_than_usual() -> None:
     timings = StageTimings()
     work(timings, 1.0)
     work(timings, 1.5)
-    assert timings.slow == 0
+    assert timings.slowdown == 0
     work(timings, 6.0)
-    assert timings.slow == pytest.approx(4.0, rel=0.3)
+    assert timings.slowdown == pytest.approx(4.0, rel=0.3)
     # It is well again only when it is nearly as fast as before, and nobody gets used to it.
     work(timings, 2.5)
-    assert timings.slow > 0
+    assert timings.slowdown > 0
     work(timings, 20.0, 86400)
-    assert timings.slow > 3
+    assert timings.slowdown > 3
     assert timings.decode_s < 0.11
     work(timings, 1.1)
-    assert timings.slow == 0
+    assert timings.slowdown == 0
 
 
 def test_a_pause_is_not_slowness_however_long() -> None:
     timings = StageTimings()
     work(timings, 1.0)
     for pause in (5.0, 25.0, 300.0):
-        timings.add(DECODE, pause)
+        timings.record_step(DECODE, pause)
         work(timings, 1.0, 30)
-        assert timings.slow == 0
+        assert timings.slowdown == 0
 
 
 def test_larger_steps_and_longer_contexts_are_compared_with_their_like() -> None:
@@ -238,9 +238,9 @@ def test_larger_steps_and_longer_contexts_are_compared_with_their_like() -> None
     work(timings, 1.0)
     for position in range(0, 200_000, 2000):
         for _ in range(10):
-            timings.add((Row(1, position, 1, 1),), 0.05 + position / 40_000)
-            timings.add((Row(1, position, 2048, 0),), 2.0)
-    assert timings.slow == 0
+            timings.record_step((Row(1, position, 1, 1),), 0.05 + position / 40_000)
+            timings.record_step((Row(1, position, 2048, 0),), 2.0)
+    assert timings.slowdown == 0
 
 
 def test_records_of_nodes_that_measure_nothing_are_read() -> None:

@@ -115,7 +115,7 @@ async def test_a_context_that_shrinks_says_so(
         watcher = ContextWatcher(node.view)
         nursery.start_soon(watcher.run)
         plan = await side_by_side(cluster)
-        [view] = model_views(plan, cluster.members, (), watcher.longest)
+        [view] = model_views(plan, cluster.members, (), watcher.peak_contexts)
         assert (view.context, view.context_note, view.context_warning) == (512, "", False)
         await cluster.kill("b")
         await wait_all_tasks_blocked()
@@ -123,7 +123,7 @@ async def test_a_context_that_shrinks_says_so(
             ContextExceeded, match=r"without b; the model allows 512\..* Add a machine"
         ):
             await ask(node, "x" * 64)
-        [view] = model_views(plan, cluster.members, (), watcher.longest)
+        [view] = model_views(plan, cluster.members, (), watcher.peak_contexts)
         assert (view.context, view.context_warning) == (64, True)
         assert "64 tokens of context (512 earlier), without b" in view.context_note
         assert "sums has a context of 64 tokens, no longer 512" in caplog.text

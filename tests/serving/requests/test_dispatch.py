@@ -18,7 +18,7 @@ from pxd.serving.requests.generation import (
     Sampling,
     UnknownModel,
 )
-from pxd.serving.requests.routing.choose_pipeline import rendezvous
+from pxd.serving.requests.routing.choose_pipeline import rendezvous_hash
 from pxd.serving.requests.routing.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S
 from pxd.wire import Buffer, Nack, Output, Step
 from tests.scheduler.configs import with_capabilities
@@ -80,7 +80,7 @@ async def test_a_session_stays_on_one_replica_at_whatever_node_it_comes_in(
         plan = await replicas(cluster, "a", "b")
         homes = {pipeline.id: pipeline.head for pipeline in plan.models[0].pipelines}
         for session in ("one", "two", "three", "four"):
-            home = homes[rendezvous(session, homes)]
+            home = homes[rendezvous_hash(session, homes)]
             before = dict(zip("ab", steps(cluster, "ab"), strict=True))
             for name in ("a", "b", "c"):
                 assert await chat(cluster.nodes[name], name, session) == expected(name, 20, 1)
@@ -139,11 +139,11 @@ async def test_short_requests_are_shared_out_evenly(clock: MockClock) -> None:
 async def test_where_one_is_full_another_is_tried_before_anybody_waits(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.MIN_TOKENS)
+    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 4 * head_module.MIN_QUOTA_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         plan = await replicas(cluster, "a", "b")
         homes = {pipeline.id: pipeline.head for pipeline in plan.models[0].pipelines}
-        home = homes.pop(rendezvous("s", homes))
+        home = homes.pop(rendezvous_hash("s", homes))
         [other] = homes.values()
         for node in cluster.nodes.values():
             node.gate = trio.Event()

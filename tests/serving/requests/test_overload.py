@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.serving.pipeline import head as head_module
-from pxd.serving.pipeline.head import MIN_TOKENS
+from pxd.serving.pipeline.head import MIN_QUOTA_TOKENS
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests import dispatch
 from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded, Sampling
@@ -36,7 +36,7 @@ async def test_thousands_of_requests_at_once(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the JSON body to the last event. One node may fill half of what a head can hold."""
-    monkeypatch.setattr(head_module, "MAX_TOKENS", ROOM * MIN_TOKENS)
+    monkeypatch.setattr(head_module, "TOKEN_QUOTA", ROOM * MIN_QUOTA_TOKENS)
     monkeypatch.setattr("pxd.api.access.callers.scale_connection_limit", lambda _: 1 << 16)
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
@@ -76,7 +76,7 @@ async def test_one_node_cannot_shut_out_another(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither by the number of its requests nor by calling them urgent."""
-    monkeypatch.setattr(head_module, "MAX_TOKENS", 2000 * MIN_TOKENS)
+    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 2000 * MIN_QUOTA_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         head = cluster.nodes["b"]
@@ -110,8 +110,8 @@ async def test_one_node_cannot_shut_out_another(
 async def test_prompts_are_bounded_together(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "MAX_TOKENS", 1000)
-    monkeypatch.setattr(head_module, "MIN_TOKENS", 1)
+    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 1000)
+    monkeypatch.setattr(head_module, "MIN_QUOTA_TOKENS", 1)
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
@@ -130,7 +130,7 @@ async def test_prompts_are_bounded_together(
 async def test_another_pipeline_takes_what_one_cannot_hold(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "MAX_TOKENS", 4 * head_module.MIN_TOKENS)
+    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 4 * head_module.MIN_QUOTA_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         plans = [cluster.make_plan(name).models[0].pipelines[0] for name in ("a", "b")]
         plan = cluster.make_plan("a")
@@ -176,20 +176,20 @@ def test_a_quota_is_never_exceeded_and_nobody_takes_all(
 async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatch, "MAX_UNREAD", 40_000)
+    monkeypatch.setattr(dispatch, "MAX_BUFFERED_BYTES", 40_000)
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
         generation = Generation(max_tokens=400, sampling=Sampling(temperature=0), min_tokens=400)
         async with await node.ingress.generate("sums", prompt("slow"), generation) as slow:
-            await cluster.until(lambda: slow._attempt.lost)
+            await cluster.until(lambda: slow._attempt.is_closed)
             assert (await ask(node, "quick", 100))[0] == expected("quick", 100, 1)
             with pytest.raises(GenerationFailed, match="reads the response too slowly"):
                 async for _ in slow:
                     pass
         await cluster.until(lambda: node.running == 0)
         assert not len(node.ingress.dispatch.attempts)
-        assert node.ingress.dispatch.unread._held == {}
+        assert node.ingress.dispatch.buffer_quota._usage == {}
 
 
 async def test_who_reads_late_gets_all_as_long_as_the_buffer_holds_it(clock: MockClock) -> None:
@@ -201,4 +201,4 @@ async def test_who_reads_late_gets_all_as_long_as_the_buffer_holds_it(clock: Moc
             await cluster.until(lambda: node.running == 0)
             text = "".join([delta.text async for delta in late])
         assert text == expected("late", 100, 1)
-        assert node.ingress.dispatch.unread._held == {}
+        assert node.ingress.dispatch.buffer_quota._usage == {}

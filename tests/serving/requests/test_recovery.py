@@ -203,7 +203,7 @@ async def test_a_lost_connection_to_the_head_costs_a_pause(clock: MockClock) -> 
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         node = cluster.nodes["c"]
-        node.network.on_peer(lambda peer, up: up or node.ingress.dispatch.head_lost(peer, "cut"))
+        node.network.on_peer(lambda peer, up: up or node.ingress.dispatch.on_head_lost(peer, "cut"))
         generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
         async with await node.ingress.generate(None, prompt("cut"), generation) as answer:
             text = ""
@@ -365,7 +365,7 @@ async def test_what_a_dead_ingress_left_behind_is_not_taken_out_on_the_next_one(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is dead and back while its last tokens are still to be tried once more."""
-    monkeypatch.setattr(outbox, "SEND_AGAIN_S", 10.0)
+    monkeypatch.setattr(outbox, "RETRY_S", 10.0)
     async with ServingCluster("a", "c").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         head_node, ingress = cluster.nodes["a"], cluster.nodes["c"]
@@ -375,7 +375,7 @@ async def test_what_a_dead_ingress_left_behind_is_not_taken_out_on_the_next_one(
             await anext(aiter(answer))
             cluster.hub.cut("c", "a")
             await trio.sleep(3)
-            head_node.heads.peer_gone("c")
+            head_node.heads.on_peer_gone("c")
         cluster.hub.heal("c", "a")
         async with await ingress.ingress.generate(None, prompt("back"), generation) as answer:
             assert "".join([delta.text async for delta in answer]) == expected("back", 30, 1)

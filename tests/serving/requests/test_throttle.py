@@ -4,14 +4,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.serving.requests.throttle import BURST_S, FREE_S, SHARE, Throttle
+from pxd.serving.requests.throttle import BURST_S, NEGLIGIBLE_S, TIME_FRACTION, Throttle
 
 
 async def test_a_tenant_gets_its_share_of_the_time(autojump_clock: MockClock) -> None:
     throttle = Throttle()
     throttle.charge("guest", BURST_S + 1)
-    await throttle.spend("other", BURST_S)
-    await throttle.spend("guest", FREE_S)
+    await throttle.charge_and_wait("other", BURST_S)
+    await throttle.charge_and_wait("guest", NEGLIGIBLE_S)
     assert trio.current_time() == 0
-    await throttle.spend("guest", 1)
-    assert trio.current_time() == pytest.approx(2 / SHARE)
+    await throttle.charge_and_wait("guest", 1)
+    assert trio.current_time() == pytest.approx(2 / TIME_FRACTION)

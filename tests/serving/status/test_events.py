@@ -46,10 +46,14 @@ class Anna:
 
     def _start(self, history: EventHistory, alive_at: float, *, joins: bool) -> None:
         self._began, self._told = self.now, len(history.events)
-        self.state = events.begin(history, status(plan=False), self.now, alive_at, joins=joins)
+        self.state = events.record_start(
+            history, status(plan=False), self.now, alive_at, joins=joins
+        )
 
     def restart(self, after: float, *, crashed: bool = False) -> list[str]:
-        history = self.state.history if crashed else events.end(self.state, status(), self.now)
+        history = (
+            self.state.history if crashed else events.record_stop(self.state, status(), self.now)
+        )
         told, alive_at, self.now = self._told, self.now, self.now + after
         stored = msgspec.json.decode(msgspec.json.encode(history), type=EventHistory)
         self._start(stored, alive_at, joins=True)

@@ -3,7 +3,7 @@
 from pxd.cluster.records import FormerMember
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveredNode, DiscoveryStatus
-from pxd.serving.status.hints import hints
+from pxd.serving.status.hints import get_connection_hints
 
 NOTHING = DiscoveryStatus("", (), ())
 
@@ -16,7 +16,7 @@ def hinted(
     former_members: tuple[FormerMember, ...] = (),
     uptime: float = 60.0,
 ) -> list[str]:
-    return hints(
+    return get_connection_hints(
         discovered,
         refusals,
         connected=connected,

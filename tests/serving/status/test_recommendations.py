@@ -111,7 +111,7 @@ def test_a_pull_is_offered_once_other_files_suit_the_machines_better() -> None:
         stored = [
             StoredModel(name=name, source=name, size=1, complete=True, copies=[]) for name in names
         ]
-        return list(recommendations.better_files(stored, members))
+        return list(recommendations.suggest_better_files(stored, members))
 
     small, large = (f"unsloth/Qwen3.8-27B-GGUF:UD-Q{bits}_K_XL" for bits in (2, 4))
     assert offers([13], small) == offers([13, 13], small, large) == []

@@ -29,34 +29,34 @@ _REFUSALS: dict[EncoderTask, str] = {
 }
 
 
-def task_asked(prompt: Prompt, generation: Generation) -> EncoderTask:
+def get_requested_task(prompt: Prompt, generation: Generation) -> EncoderTask:
     """Return the kind of encoder that a request needs; empty if the request asks for text."""
     if isinstance(prompt, TextPair):
         return "rerank"
     return "embedding" if generation.embeds else ""
 
 
-def check_task(model: str, task: EncoderTask, asked: EncoderTask) -> None:
-    """Check that a model made for `task` can do what is `asked`. Raises `InvalidRequest`."""
-    embeds_with_decoder = task == "" and asked == "embedding"
-    if task != asked and not embeds_with_decoder:
+def check_task(model: str, task: EncoderTask, requested: EncoderTask) -> None:
+    """Check that a model made for `task` can do what is `requested`. Raises `InvalidRequest`."""
+    embeds_with_decoder = task == "" and requested == "embedding"
+    if task != requested and not embeds_with_decoder:
         raise InvalidRequest(
-            f"{model} {_MODEL_PURPOSES[task]}. {_REFUSALS[asked]}; choose another model",
+            f"{model} {_MODEL_PURPOSES[task]}. {_REFUSALS[requested]}; choose another model",
             param="model",
             code="model_not_supported",
         )
 
 
-def check_capability(model: str, capabilities: Collection[str], asked: str) -> None:
+def check_capability(model: str, capabilities: Collection[str], requested: str) -> None:
     """Like `check_task`, for a model on disk, so that it is not loaded in vain.
 
     Empty `capabilities` are unknown, and pass.
     """
-    if capabilities and asked:
+    if capabilities and requested:
         check_task(
             model,
             encoder_task_from_capabilities(capabilities),
-            encoder_task_from_capabilities([asked]),
+            encoder_task_from_capabilities([requested]),
         )
 
 
@@ -82,7 +82,7 @@ def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generati
         )
 
 
-async def encode_embedded(
+async def encode_embedding_input(
     tokenizer: TokenizerProcess,
     prompt: Prompt,
     generation: Generation,
@@ -103,48 +103,56 @@ async def encode_embedded(
     prefix = embedding.prompts.get(generation.prompt_name, "")
     if isinstance(prompt, tuple):
         ids = [token for token in prompt if isinstance(token, int)]
-        opening, closing = await _special_tokens(tokenizer, tenant)
-        _check_own_ids(ids, opening, closing)
+        leading_ids, trailing_ids = await _detect_special_tokens(tokenizer, tenant)
+        _check_ids_match_tokenizer(ids, leading_ids, trailing_ids)
         if len(ids) > max_tokens:
             if not truncate:
                 raise PromptTooLong(len(ids))
             # As in a text that is truncated, the closing special tokens stay.
-            ids[max(0, max_tokens - len(closing)) :] = closing
+            ids[max(0, max_tokens - len(trailing_ids)) :] = trailing_ids
         encoded = InputTokens(ids)
     else:
-        text = prefix + prompt if isinstance(prompt, str) else _prefixed(prefix, prompt)
+        text = prefix + prompt if isinstance(prompt, str) else _add_query_prefix(prefix, prompt)
         encoded = await tokenizer.encode_input(text, max_tokens, truncate=truncate, tenant=tenant)
     encoder_pass = EncoderPass(encoded.second_segment, generation.raw_score)
     task = encoder_pass if embedding.encoder else Embed(embedding.pooling)
     return encoded.tokens[:max_tokens], task
 
 
-async def _special_tokens(tokenizer: TokenizerProcess, tenant: str) -> tuple[list[int], list[int]]:
+async def _detect_special_tokens(
+    tokenizer: TokenizerProcess, tenant: str
+) -> tuple[list[int], list[int]]:
     """Return the tokens that the model's tokenizer puts before each text, and those after it."""
     encode = partial(tokenizer.encode_input, truncate=False, tenant=tenant)
     # For BERT, "" gives [CLS] [SEP] and "a" gives [CLS] a [SEP]. Their common prefix is [CLS].
     special = (await encode("", MAX_TOKENS)).tokens
     sample = (await encode("a", MAX_TOKENS)).tokens
-    num_opening = 0
+    num_leading = 0
     for special_id, sample_id in zip(special, sample, strict=False):
         if special_id != sample_id:
             break
-        num_opening += 1
-    return special[:num_opening], special[num_opening:]
+        num_leading += 1
+    return special[:num_leading], special[num_leading:]
 
 
-def _check_own_ids(ids: list[int], opening: list[int], closing: list[int]) -> None:
+def _check_ids_match_tokenizer(
+    ids: list[int], leading_ids: list[int], trailing_ids: list[int]
+) -> None:
     """Check that token ids come from the model's tokenizer. Raises `InvalidRequest`.
 
     Some clients send the ids of OpenAI's tokenizer, whose embeddings would mean nothing. Only the
     special tokens around a text tell the two apart.
     """
-    if not opening and not closing:
+    if not leading_ids and not trailing_ids:
         why = "this model has no special tokens by which pxd could recognise its token ids"
-    elif ids[: len(opening)] != opening:
-        why = f"this model's token ids begin with {opening}, so these come from another tokenizer"
-    elif ids[len(ids) - len(closing) :] != closing:
-        why = f"this model's token ids end with {closing}, so these come from another tokenizer"
+    elif ids[: len(leading_ids)] != leading_ids:
+        why = (
+            f"this model's token ids begin with {leading_ids}, so these come from another tokenizer"
+        )
+    elif ids[len(ids) - len(trailing_ids) :] != trailing_ids:
+        why = (
+            f"this model's token ids end with {trailing_ids}, so these come from another tokenizer"
+        )
     else:
         return
     raise InvalidRequest(
@@ -153,5 +161,5 @@ def _check_own_ids(ids: list[int], opening: list[int], closing: list[int]) -> No
     )
 
 
-def _prefixed(prefix: str, pair: TextPair) -> TextPair:
+def _add_query_prefix(prefix: str, pair: TextPair) -> TextPair:
     return replace(pair, query=prefix + pair.query)

@@ -28,9 +28,9 @@ from pxd.serving.requests.generation import (
     as_chat,
 )
 from pxd.serving.requests.inputs.embedding import (
-    encode_embedded,
+    encode_embedding_input,
 )
-from pxd.serving.requests.inputs.omitted_images import omit
+from pxd.serving.requests.inputs.omitted_images import omit_images
 from pxd.wire import (
     Generate,
     Score,
@@ -40,7 +40,7 @@ from pxd.wire import (
 ResultT = TypeVar("ResultT")
 
 
-async def _encode(
+async def encode_prompt(
     tokenizer: TokenizerProcess,
     model: ModelPlan,
     generation: Generation,
@@ -49,21 +49,26 @@ async def _encode(
     context: int,
 ) -> tuple[EncodedPrompt, Task]:
     """Return a prompt's tokens and task. Raises `PromptTooLong` if they exceed the `context`."""
-    field = _prompt_field(prompt, generation)
-    ids = _ids_of(prompt)
+    field = get_prompt_field(prompt, generation)
+    ids = as_token_ids(prompt)
     task: Task = Generate()
     encoded = None
     # Only an encoder needs no position for output.
     max_tokens = context if tokenizer.vocabulary.embedding.encoder else context - 1
     if generation.embeds:
-        tokens, task = await encode_embedded(tokenizer, prompt, generation, max_tokens, tenant)
+        tokens, task = await encode_embedding_input(
+            tokenizer, prompt, generation, max_tokens, tenant
+        )
     elif generation.suffix and isinstance(prompt, str):
         tokens = await tokenizer.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
-    elif (text := _text_of(prompt)) is not None:
+    elif (text := as_chat_or_text(prompt)) is not None:
         options = generation.template_options
         tools = generation.tools
-        encoded = await _retry_without_refused_images(
-            lambda rest: tokenizer.encode(rest, options, max_tokens, tools, tenant=tenant), text
+        encoded = await retry_without_refused_images(
+            lambda filtered_prompt: tokenizer.encode(
+                filtered_prompt, options, max_tokens, tools, tenant=tenant
+            ),
+            text,
         )
         tokens = encoded.tokens
     elif len(ids) > max_tokens:
@@ -71,7 +76,7 @@ async def _encode(
     else:
         tokens = ids
     if ids:  # The client sent token ids, which may be out of range.
-        _check_tokens(model.name, tokenizer.vocabulary, field, tokens)
+        check_token_ids(model.name, tokenizer.vocabulary, field, tokens)
     if not tokens:
         raise InvalidRequest(f"{field}: it is empty", param=field)
     if generation.score_prompt:
@@ -80,30 +85,33 @@ async def _encode(
     return encoded or EncodedPrompt(tokens), task
 
 
-async def _retry_without_refused_images(
+async def retry_without_refused_images(
     encode: Callable[[tuple[Message, ...] | str], Awaitable[ResultT]],
     prompt: tuple[Message, ...] | str,
 ) -> ResultT:
-    """Encode a prompt without the images that the tokenizer refuses; see `omit`."""
+    """Encode a prompt without the images that the tokenizer refuses; see `omit_images`."""
     while True:
         try:
             return await encode(prompt)
         except ImagesRefused as error:
             messages = as_chat(prompt)
-            prompt = omit(messages, error.reasons)
+            prompt = omit_images(messages, error.reasons)
             if prompt == messages:
                 raise
 
 
 @contextmanager
-def _prompt_errors(field: str, context: int, why: Callable[[], str] = lambda: "") -> Iterator[None]:
-    """Convert the tokenizer's errors to those of a request. `why` explains the `context`."""
+def translate_tokenizer_errors(
+    field: str, context: int, explain_limit: Callable[[], str] = lambda: ""
+) -> Iterator[None]:
+    """Convert the tokenizer's errors to those of a request. `explain_limit` explains the
+    `context`."""
     try:
         yield
     except OptionRefused as error:
         raise InvalidRequest(str(error), param="chat_template_kwargs") from error
     except PromptTooLong as error:
-        advice = why()
+        advice = explain_limit()
         if field in ("input", "documents"):
             advice += ' `"truncate": true` shortens it, as does `pxd set MODEL --truncate`.'
         raise ContextExceeded(error.tokens, context, advice.strip(), field) from error
@@ -113,7 +121,7 @@ def _prompt_errors(field: str, context: int, why: Callable[[], str] = lambda: ""
         raise InvalidRequest(str(error), param=field) from error
 
 
-def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:
+def check_token_ids(model: str, vocabulary: Vocabulary, field: str, tokens: Iterable[int]) -> None:
     """Check that the model's tokenizer has these token ids. Raises `InvalidRequest`."""
     for token in tokens:
         if not vocabulary.has_token(token):
@@ -122,21 +130,21 @@ def _check_tokens(model: str, vocabulary: Vocabulary, field: str, tokens: Iterab
             )
 
 
-def _text_of(prompt: Prompt) -> tuple[Message, ...] | str | None:
+def as_chat_or_text(prompt: Prompt) -> tuple[Message, ...] | str | None:
     """Return the prompt if it is a chat or a text, and otherwise None."""
     if isinstance(prompt, str):
         return prompt
     return as_chat(prompt) or None
 
 
-def _ids_of(prompt: Prompt) -> list[int]:
+def as_token_ids(prompt: Prompt) -> list[int]:
     """Return the prompt if it consists of token ids, and otherwise an empty list."""
     if not isinstance(prompt, tuple):
         return []
     return [part for part in prompt if isinstance(part, int)]
 
 
-def _prompt_field(prompt: Prompt, generation: Generation) -> str:
+def get_prompt_field(prompt: Prompt, generation: Generation) -> str:
     """Return the name of the API field that holds the prompt, for errors."""
     if isinstance(prompt, TextPair):
         return "documents"

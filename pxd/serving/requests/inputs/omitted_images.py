@@ -22,11 +22,11 @@ OMITTED_AT_ONCE = 32
 """The oldest images go in groups, since each change of an old message misses the prefix cache."""
 
 
-def images_of(chat: Chat) -> list[MessageImage]:
+def list_images(chat: Chat) -> list[MessageImage]:
     return [image for message in chat for image in message.images]
 
 
-def new_images(chat: Chat) -> list[MessageImage]:
+def list_new_images(chat: Chat) -> list[MessageImage]:
     """Return the images that a person has just sent.
 
     These are the images of the last user message, unless the model has gone on to call tools, and
@@ -44,47 +44,52 @@ def new_images(chat: Chat) -> list[MessageImage]:
         tail = chat[max(0, last_user - 1) :]
         if not any(message.role == "tool" for message in tail):
             new_messages.append(chat[last_user])
-    return images_of(tuple(new_messages))
+    return list_images(tuple(new_messages))
 
 
-def omit(chat: Chat, reasons: Mapping[str, str]) -> Chat:
+def omit_images(chat: Chat, reasons: Mapping[str, str]) -> Chat:
     """Put a note in the place of each image for whose `field` there is a reason.
 
     Raises `InvalidRequest` if one of them is new.
     """
-    for image in new_images(chat):
+    for image in list_new_images(chat):
         if image.field in reasons:
-            raise _refused(image, reasons[image.field])
-    return tuple(_with_notes(message, reasons) if message.images else message for message in chat)
+            raise _make_image_error(image, reasons[image.field])
+    return tuple(
+        _replace_images_with_notes(message, reasons) if message.images else message
+        for message in chat
+    )
 
 
-def omit_all(chat: Chat, refusal: str) -> Chat:
+def omit_all_images(chat: Chat, refusal: str) -> Chat:
     """Replace all images with notes. Raises `InvalidRequest` with `refusal` if an image is new."""
-    if new := new_images(chat):
-        raise _refused(new[0], refusal)
-    return omit(chat, {image.field: "this model cannot see images" for image in images_of(chat)})
+    if new := list_new_images(chat):
+        raise _make_image_error(new[0], refusal)
+    return omit_images(
+        chat, {image.field: "this model cannot see images" for image in list_images(chat)}
+    )
 
 
-def omit_oldest(chat: Chat) -> Chat:
+def omit_oldest_images(chat: Chat) -> Chat:
     """Leave at most `MAX_IMAGES`. Raises `InvalidRequest` if more than that are new."""
-    images = images_of(chat)
-    new = {image.field for image in new_images(chat)}
+    images = list_images(chat)
+    new = {image.field for image in list_new_images(chat)}
     excess = len(images) - MAX_IMAGES
     if excess <= 0:
         return chat
     reason = f"a request can have at most {MAX_IMAGES} images"
     if len(new) > MAX_IMAGES:
-        raise _refused(new_images(chat)[MAX_IMAGES], f"{reason}; send fewer")
+        raise _make_image_error(list_new_images(chat)[MAX_IMAGES], f"{reason}; send fewer")
     old = [image.field for image in images if image.field not in new]
     num_omitted = cdiv(excess, OMITTED_AT_ONCE) * OMITTED_AT_ONCE
-    return omit(chat, dict.fromkeys(old[:num_omitted], reason))
+    return omit_images(chat, dict.fromkeys(old[:num_omitted], reason))
 
 
-def _refused(image: MessageImage, reason: str) -> InvalidRequest:
+def _make_image_error(image: MessageImage, reason: str) -> InvalidRequest:
     return InvalidRequest(f"{image.field}: {reason}", image.field, "unsupported_content")
 
 
-def _with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
+def _replace_images_with_notes(message: Message, reasons: Mapping[str, str]) -> Message:
     """Replace the images that have a reason with notes, each on a line of its own."""
     text = message.content
     pieces: list[str] = []

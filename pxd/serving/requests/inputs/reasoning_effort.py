@@ -17,14 +17,14 @@ def thinking_options(effort: str | bool | None) -> dict[str, Any]:
     """Return the chat template variables for an effort. Most templates know one of them."""
     if effort is None:
         return {}
-    thinks = effort not in (False, "none")
-    switches = {"enable_thinking": thinks, "thinking": thinks}
-    if not thinks or not isinstance(effort, str):
+    is_enabled = effort not in (False, "none")
+    switches = {"enable_thinking": is_enabled, "thinking": is_enabled}
+    if not is_enabled or not isinstance(effort, str):
         return switches
     return switches | {"reasoning_effort": effort}
 
 
-def with_reasoning(options: dict[str, Any], setting: Reasoning | None) -> dict[str, Any]:
+def apply_reasoning_setting(options: dict[str, Any], setting: Reasoning | None) -> dict[str, Any]:
     """Add a model's reasoning setting to a request's template variables, which take precedence.
 
     A request that only turns reasoning on gets the model's effort.
@@ -40,7 +40,7 @@ def with_reasoning(options: dict[str, Any], setting: Reasoning | None) -> dict[s
     return thinking_options(effort) | options
 
 
-def reasoning_budget(
+def get_default_reasoning_budget(
     options: dict[str, Any], setting: int | None, *, supports_reasoning_effort: bool
 ) -> int | None:
     """Return the token budget of a request that sets none. None means no limit.

@@ -1,9 +1,10 @@
 """Decides a request's parameters: the client's values, else the model's settings, else those in its
 files, else the API's.
 
-None means "not decided yet". The ingress calls `with_settings` (what the owner has set with `pxd
-set`), `with_defaults` and `with_reasoning_budget`, each of which fills in only such values.
-`sampling_params` decides the rest. The `Vocabulary` carries the defaults from the model's files.
+None means "not decided yet". The ingress calls `apply_model_settings` (what the owner has set with
+`pxd set`), `apply_file_defaults` and `apply_reasoning_budget`, each of which fills in only such
+values. `build_sampling_params` decides the rest. The `Vocabulary` carries the defaults from the
+model's files.
 """
 
 import secrets
@@ -21,7 +22,10 @@ from pxd.serving.requests.generation import (
     Sampling,
     as_chat,
 )
-from pxd.serving.requests.inputs.reasoning_effort import reasoning_budget, with_reasoning
+from pxd.serving.requests.inputs.reasoning_effort import (
+    apply_reasoning_setting,
+    get_default_reasoning_budget,
+)
 from pxd.wire import (
     MAX_CONTEXT,
     SamplingParams,
@@ -37,11 +41,11 @@ _PENALIZE_ALL_TOKENS = -1
 _VLLM_PENALTY_WINDOW = 0
 """The `SamplingParams.penalty_window` with which penalties count tokens as vLLM does."""
 
-_SAMPLING = tuple(name for name in Sampling.__struct_fields__ if name in FIELDS)
+_SAMPLING_SETTING_NAMES = tuple(name for name in Sampling.__struct_fields__ if name in FIELDS)
 """The sampling parameters that also exist as model settings."""
 
 
-def with_settings(
+def apply_model_settings(
     prompt: Prompt, generation: Generation, settings: ModelSettings
 ) -> tuple[Prompt, Generation]:
     """Fill in what a request leaves open. As in Ollama, a chat gets the system prompt unless it
@@ -52,7 +56,7 @@ def with_settings(
             generation = msgspec.structs.replace(generation, truncate=MAX_CONTEXT)
         return prompt, generation
     sampling = _fill_unset(
-        generation.sampling, {name: getattr(settings, name) for name in _SAMPLING}
+        generation.sampling, {name: getattr(settings, name) for name in _SAMPLING_SETTING_NAMES}
     )
     max_tokens = settings.max_tokens
     if max_tokens:
@@ -60,7 +64,7 @@ def with_settings(
     generation = msgspec.structs.replace(
         _fill_unset(generation, {"stop": settings.stop, "max_tokens": max_tokens}),
         sampling=sampling,
-        template_options=with_reasoning(generation.template_options, settings.reasoning),
+        template_options=apply_reasoning_setting(generation.template_options, settings.reasoning),
     )
     messages = as_chat(prompt)
     lacks_system_prompt = bool(messages) and messages[0].role not in ("system", "developer")
@@ -69,15 +73,15 @@ def with_settings(
     return prompt, generation
 
 
-def with_defaults(generation: Generation, defaults: RequestDefaults) -> Generation:
+def apply_file_defaults(generation: Generation, defaults: RequestDefaults) -> Generation:
     """Fill in what is still unset from the defaults in the model's files."""
     return _fill_unset(generation, msgspec.structs.asdict(defaults))
 
 
-def with_reasoning_budget(
+def apply_reasoning_budget(
     generation: Generation, settings: ModelSettings, vocabulary: Vocabulary
 ) -> Generation:
-    budget = reasoning_budget(
+    budget = get_default_reasoning_budget(
         generation.template_options,
         settings.reasoning_budget,
         supports_reasoning_effort=vocabulary.supports_reasoning_effort,
@@ -91,7 +95,7 @@ def _fill_unset(request: StructT, defaults: dict[str, Any]) -> StructT:
     return msgspec.structs.replace(request, **unset)
 
 
-def sampling_params(
+def build_sampling_params(
     generation: Generation,
     vocabulary: Vocabulary,
     prompt: list[int],
@@ -99,19 +103,20 @@ def sampling_params(
     grammar: bytes,
 ) -> SamplingParams:
     """Return the final parameters for the sampler. They fix the seed for all attempts."""
-    asked = generation.sampling
+    requested = generation.sampling
     seed = secrets.randbits(63) if generation.seed is None else generation.seed
     return SamplingParams(
         temperature=_or_default(
-            asked.temperature, _or_default(vocabulary.temperature, asked.default_temperature)
+            requested.temperature,
+            _or_default(vocabulary.temperature, requested.default_temperature),
         ),
-        top_p=_or_default(asked.top_p, vocabulary.top_p),
-        top_k=_or_default(asked.top_k, vocabulary.top_k),
-        min_p=_or_default(asked.min_p, vocabulary.min_p),
+        top_p=_or_default(requested.top_p, vocabulary.top_p),
+        top_k=_or_default(requested.top_k, vocabulary.top_k),
+        min_p=_or_default(requested.min_p, vocabulary.min_p),
         # A client's seed may be negative or larger than the 63 bits that the wire allows.
         seed=seed % 2**63,
-        **_penalties(asked, vocabulary),
-        logit_bias=asked.logit_bias,
+        **_resolve_penalties(requested, vocabulary),
+        logit_bias=requested.logit_bias,
         min_length=len(prompt) + generation.min_tokens if generation.min_tokens else 0,
         suppressed=eos if generation.min_tokens else (),
         logprobs=generation.logprobs,
@@ -119,13 +124,13 @@ def sampling_params(
     )
 
 
-def _penalties(asked: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
+def _resolve_penalties(requested: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the fields of `SamplingParams` for penalties; see `Sampling.repeat_last_n`."""
-    last_n = asked.repeat_last_n
+    last_n = requested.repeat_last_n
     if last_n is None:
         last_n = vocabulary.penalty_window
     if last_n is None:
-        last_n = asked.default_repeat_last_n
+        last_n = requested.default_repeat_last_n
 
     if last_n == _PENALIZE_NO_TOKENS:
         return {}
@@ -136,9 +141,11 @@ def _penalties(asked: Sampling, vocabulary: Vocabulary) -> dict[str, Any]:
     else:
         window = min(last_n, MAX_CONTEXT)
     return {
-        "repetition_penalty": _or_default(asked.repetition_penalty, vocabulary.repetition_penalty),
-        "presence_penalty": asked.presence_penalty or 0.0,
-        "frequency_penalty": asked.frequency_penalty or 0.0,
+        "repetition_penalty": _or_default(
+            requested.repetition_penalty, vocabulary.repetition_penalty
+        ),
+        "presence_penalty": requested.presence_penalty or 0.0,
+        "frequency_penalty": requested.frequency_penalty or 0.0,
         "penalty_window": window,
     }
 

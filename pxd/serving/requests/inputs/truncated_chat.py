@@ -10,7 +10,7 @@ from pxd.serving.requests.generation import Message, Prompt, as_chat
 EncodedT = TypeVar("EncodedT")
 
 
-async def encode_newest(
+async def encode_with_truncation(
     encode: Callable[[Prompt, int], Awaitable[EncodedT]],
     max_tokens: int | None,
     prompt: Prompt,

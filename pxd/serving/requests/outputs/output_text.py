@@ -36,14 +36,14 @@ class OutputText:
         """With `one_call`, the output ends after its first call."""
         self._vocabulary = vocabulary
         self._detokenizer = vocabulary.detokenizer()
-        self._stops = StopMatcher(stops)
-        self._reasoning = vocabulary.reasoning_parser(prompt)
+        self._stop_matcher = StopMatcher(stops)
+        self._reasoning_parser = vocabulary.reasoning_parser(prompt)
         allowed = [tool for tool in tools if tool.is_allowed]
-        self._calls = ToolCallParser(vocabulary.tool_format, allowed)
+        self._tool_call_parser = ToolCallParser(vocabulary.tool_format, allowed)
         self._one_call = one_call
         if allowed:
             # Tell the reasoning parser which markers enclose a tool call.
-            self._reasoning.tool_call_markers = vocabulary.tool_format.outer_markers
+            self._reasoning_parser.tool_call_markers = vocabulary.tool_format.outer_markers
         # How many characters have entered the stop matcher, and how many it has passed on.
         self._decoded_chars = 0
         self._emitted_chars = 0
@@ -61,7 +61,7 @@ class OutputText:
         stopped = False
         for index, token in enumerate(tokens):
             if logprobs:
-                scored = with_pieces(self._vocabulary, token, logprobs[index])
+                scored = decode_logprobs(self._vocabulary, token, logprobs[index])
                 self._pending_logprobs.append((self._decoded_chars, scored))
             safe_text, stopped = self._match_stops(self._detokenizer.add([token]))
             text += safe_text
@@ -71,8 +71,8 @@ class OutputText:
                 break
         if finish is not None and not stopped:
             safe_text, _ = self._match_stops(self._detokenizer.finish())
-            text += safe_text + self._stops.finish()
-            stopped = bool(self._stops.found)
+            text += safe_text + self._stop_matcher.finish()
+            stopped = bool(self._stop_matcher.matched_stop)
         self._emitted_chars += len(text)
         is_all_emitted = finish is not None and self._emitted_chars == self._decoded_chars
         finish_reason: Finish | None = "stop" if stopped else finish
@@ -87,20 +87,20 @@ class OutputText:
             logprobs=self._pop_logprobs(is_all_emitted),
             reasoning=reasoning,
             calls=calls,
-            stopped_by=self._stops.found,
+            stopped_by=self._stop_matcher.matched_stop,
             token_ids=tuple(tokens),
         )
 
     def _parse(self, text: str, finish: Finish | None) -> tuple[str, str, tuple[CallDelta, ...]]:
         """Split new text into reasoning, content and tool calls. A `finish` flushes the parsers."""
-        reasoning, content = self._reasoning.add(text)
+        reasoning, content = self._reasoning_parser.add(text)
         if finish is not None:
-            reasoning_rest, content_rest = self._reasoning.finish()
+            reasoning_rest, content_rest = self._reasoning_parser.finish()
             reasoning += reasoning_rest
             content += content_rest
-        content, calls = self._calls.add(content)
+        content, calls = self._tool_call_parser.add(content)
         if finish is not None:
-            content_rest, last_calls = self._calls.finish(cut=finish == "length")
+            content_rest, last_calls = self._tool_call_parser.finish(cut=finish == "length")
             content += content_rest
             calls += last_calls
         return reasoning, content, calls
@@ -108,21 +108,21 @@ class OutputText:
     def _match_stops(self, piece: str) -> tuple[str, bool]:
         """Return the text that is safe to emit, and whether a stop string was found."""
         self._decoded_chars += len(piece)
-        return self._stops.add(piece)
+        return self._stop_matcher.add(piece)
 
-    def _pop_logprobs(self, everything: bool) -> tuple[TokenLogprobs, ...]:
+    def _pop_logprobs(self, flush: bool) -> tuple[TokenLogprobs, ...]:
         """Take the log probabilities of the tokens that begin in the emitted text, or all."""
         ready = []
         while self._pending_logprobs:
             offset, logprobs = self._pending_logprobs[0]
-            if not everything and offset >= self._emitted_chars:
+            if not flush and offset >= self._emitted_chars:
                 break
             self._pending_logprobs.popleft()
             ready.append(logprobs)
         return tuple(ready)
 
 
-def with_pieces(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:
+def decode_logprobs(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:
     """Return a token's log probabilities with bytes in place of token ids."""
     piece = vocabulary.piece
     return TokenLogprobs(

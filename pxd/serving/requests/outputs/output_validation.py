@@ -8,7 +8,7 @@ from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 
 
-class Validation:
+class OutputValidator:
     """Checks the structured output and the calls of strict tools in one completion."""
 
     def __init__(self, tokenizer: TokenizerProcess, generation: Generation, tenant: str) -> None:

@@ -23,11 +23,11 @@ class ReasoningBudget:
         self._detokenizer = vocabulary.detokenizer()
         # The tokens of a sentence that leads from the reasoning over to the answer.
         wrap_up = vocabulary.wrap_up if (tokens or 0) >= MIN_TO_WRAP_UP else ()
-        self._closing = (*wrap_up, *vocabulary.end_of_reasoning)
+        self._closing_tokens = (*wrap_up, *vocabulary.end_of_reasoning)
         self._tokens_left = tokens
         """None if there is no limit, or once the reasoning has been cut."""
         if tokens and wrap_up:
-            self._tokens_left = tokens - len(self._closing)
+            self._tokens_left = tokens - len(self._closing_tokens)
 
     def add(self, tokens: Sequence[int]) -> tuple[int, tuple[int, ...]]:
         """Count the output's next tokens. How the output is divided into calls does not matter.
@@ -43,7 +43,7 @@ class ReasoningBudget:
             # Never cut within a multi-byte character: a grammar would reject the result.
             if is_exhausted and not self._detokenizer.has_partial_character:
                 self._tokens_left = None
-                return num_kept, self._closing
+                return num_kept, self._closing_tokens
             if num_kept == len(tokens):
                 break
             if parser.is_reasoning:

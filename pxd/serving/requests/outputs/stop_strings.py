@@ -13,19 +13,19 @@ class StopMatcher:
     def __init__(self, stops: Sequence[str]) -> None:
         self._stops = tuple(stop for stop in stops if stop)
         self._pending_text = ""
-        self.found = ""
+        self.matched_stop = ""
         """The stop string that ended the text; empty until one does."""
 
     def add(self, text: str) -> tuple[str, bool]:
         """Return the text that is safe to emit, and whether a stop string has ended the text."""
-        if self.found:
+        if self.matched_stop:
             return "", True
         self._pending_text += text
         matches = self._find_stops(self._pending_text)
         partial_start = self._find_partial_match()
         # A match has to wait if a partial match that begins earlier may still complete.
         if any(start <= partial_start for start, _ in matches):
-            end, self.found = min(matches)
+            end, self.matched_stop = min(matches)
             safe_text = self._pending_text[:end]
             self._pending_text = ""
             return safe_text, True
@@ -35,13 +35,13 @@ class StopMatcher:
 
     def finish(self) -> str:
         """Return the text that was held back, up to a stop string in it; the text has ended."""
-        held = self._pending_text
+        pending_text = self._pending_text
         self._pending_text = ""
-        matches = self._find_stops(held)
+        matches = self._find_stops(pending_text)
         if not matches:
-            return held
-        end, self.found = min(matches)
-        return held[:end]
+            return pending_text
+        end, self.matched_stop = min(matches)
+        return pending_text[:end]
 
     def _find_stops(self, text: str) -> list[tuple[int, str]]:
         """Return (first index, stop string) for each stop string in `text`."""

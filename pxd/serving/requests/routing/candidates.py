@@ -1,7 +1,7 @@
 """Describes a model's pipelines to the router, from the records of their nodes.
 
 The router (`choose_pipeline.py`) knows nothing of plans or gossip. This module reduces each
-pipeline to a `PipelineCandidate` for it. `states` always has one status per entry of
+pipeline to a `PipelineCandidate` for it. `statuses` always has one status per entry of
 `model.all_pipelines`, in the same order.
 """
 
@@ -16,20 +16,20 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.requests.routing.choose_pipeline import PipelineCandidate, Router, RoutingHints
-from pxd.serving.vision_support import cannot_see, stages_without_images
+from pxd.serving.vision_support import explain_text_only_stages, format_no_images_error
 from pxd.views.causes import explain_stages
 
 
-def _check_images(model: ModelPlan, states: list[PipelineStatus], members: Members) -> None:
+def _check_images(model: ModelPlan, statuses: list[PipelineStatus], members: Members) -> None:
     """Check that a ready pipeline supports images.
 
     Raises `NotReady` if one may yet become ready, and `InvalidRequest` if none can.
     """
-    if why := stages_without_images(model, members):
-        raise InvalidRequest(cannot_see(model.name, why), param="messages")
-    if not any(state.capabilities.takes_images for state in states):
+    if why := explain_text_only_stages(model, members):
+        raise InvalidRequest(format_no_images_error(model.name, why), param="messages")
+    if not any(status.capabilities.takes_images for status in statuses):
         reasons = " | ".join(
-            explain_stages(state.unready_stages) for state in states if not state.is_ready
+            explain_stages(status.unready_stages) for status in statuses if not status.is_ready
         )
         raise NotReady(f"model {model.name} is not ready for images: {reasons}")
 
@@ -48,17 +48,17 @@ def pick_pipeline(
     Call `router.ended` when the request leaves that pipeline. Raises `NotReady` or
     `InvalidRequest` if the request has images and no ready pipeline supports them.
     """
-    states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
+    statuses = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if hints.has_images:
-        _check_images(model, states, members)
-    candidates = candidates_of(model, states, members, tokens, has_images=hints.has_images)
+        _check_images(model, statuses, members)
+    candidates = build_candidates(model, statuses, members, tokens, has_images=hints.has_images)
     chosen = router.choose(candidates, hints, now)
     return next(pipeline for pipeline in model.all_pipelines if pipeline.id == chosen)
 
 
-def candidates_of(
+def build_candidates(
     model: ModelPlan,
-    states: list[PipelineStatus],
+    statuses: list[PipelineStatus],
     members: Members,
     tokens: int,
     *,
@@ -66,14 +66,14 @@ def candidates_of(
 ) -> list[PipelineCandidate]:
     """Describe the model's pipelines from their nodes' records."""
     if has_images:
-        usable = [state for state in states if state.capabilities.takes_images]
+        usable = [status for status in statuses if status.capabilities.takes_images]
     else:
-        usable = [state for state in states if state.is_ready]
+        usable = [status for status in statuses if status.is_ready]
     # Avoid a pipeline with a self-test warning if another that fits has none.
-    avoid_warnings = any(not state.warning and _fits(state, tokens) for state in usable)
+    avoid_warnings = any(not status.warning and _fits(status, tokens) for status in usable)
     candidates = []
-    for pipeline, state in zip(model.all_pipelines, states, strict=True):
-        ready = state in usable and not (avoid_warnings and state.warning)
+    for pipeline, status in zip(model.all_pipelines, statuses, strict=True):
+        ready = status in usable and not (avoid_warnings and status.warning)
         load = 0
         report = None
         degraded = False
@@ -92,16 +92,16 @@ def candidates_of(
             kv_pressure=report.kv_pressure if report else 0,
             # The router takes a report for a new one only if the load has changed.
             report=(load,),
-            fits=_fits(state, tokens),
+            fits=_fits(status, tokens),
             degraded=degraded,
             retires=pipeline in model.retiring,
-            prefix_cache=state.capabilities.prefix_cache,
+            prefix_cache=status.capabilities.prefix_cache,
             slowdown=pipeline.slowdown,
         )
         candidates.append(candidate)
     return candidates
 
 
-def _fits(state: PipelineStatus, tokens: int) -> bool:
+def _fits(status: PipelineStatus, tokens: int) -> bool:
     """Whether the pipeline's KV cache, if empty, could hold `tokens`."""
-    return blocks_for(tokens) <= state.capabilities.kv_tokens // BLOCK_TOKENS
+    return blocks_for(tokens) <= status.capabilities.kv_tokens // BLOCK_TOKENS

@@ -35,7 +35,7 @@ MAX_PREFIX_SLACK = 16
 HASHED_BLOCKS = 2
 """An unknown prefix is routed by the hash of this many blocks, with `HASHED_SLACK`."""
 HASHED_SLACK = 1
-TIGHT_PRESSURE = 2
+HIGH_KV_PRESSURE = 2
 """From this KV pressure on, a pipeline is skipped if another one has less pressure."""
 
 
@@ -74,16 +74,16 @@ class RoutingHints(msgspec.Struct, frozen=True, kw_only=True):
     failures: Mapping[str, int] = MappingProxyType({})
 
 
-class _Pipeline(msgspec.Struct):
+class _PipelineState(msgspec.Struct):
     """A router's state for one pipeline."""
 
-    held: int = 0
+    num_in_flight: int = 0
     """Requests from this ingress that are running there."""
-    served: int = 0
+    num_routed: int = 0
     """All requests sent there so far. It breaks ties, which gives round robin."""
     report: tuple[int, ...] | None = None
-    held_at_report: int = 0
-    """`held` when the head last reported its load."""
+    num_in_flight_at_report: int = 0
+    """`num_in_flight` when the head last reported its load."""
     circuit: CircuitBreaker = msgspec.field(default_factory=CircuitBreaker)
 
 
@@ -96,26 +96,28 @@ class Router:
 
     def __init__(self) -> None:
         self._prefixes = PrefixAffinity()
-        self._pipelines: defaultdict[str, _Pipeline] = defaultdict(_Pipeline)
+        self._pipelines: defaultdict[str, _PipelineState] = defaultdict(_PipelineState)
 
     def choose(
         self, candidates: Sequence[PipelineCandidate], hints: RoutingHints, now: float
     ) -> str:
-        """Return the id of the pipeline for a request. Call `ended` once the request has left it.
+        """Return the id of the pipeline for a request. Call `release` once the request has left it.
 
         Pipelines with an open circuit, or on which the request has failed more often, come last.
         Raises `NoPipeline` if none is healthy.
         """
         self._sync(candidates)
         best = self._select_healthiest(candidates, hints, now)
-        chosen = self._choose_soonest(best, hints)
+        chosen = self._choose_by_affinity_and_load(best, hints)
         pipeline = self._pipelines[chosen]
-        pipeline.served += 1
-        pipeline.held += 1
-        pipeline.circuit.taken(now)
+        pipeline.num_routed += 1
+        pipeline.num_in_flight += 1
+        pipeline.circuit.record_request(now)
         return chosen
 
-    def _choose_soonest(self, candidates: Sequence[PipelineCandidate], hints: RoutingHints) -> str:
+    def _choose_by_affinity_and_load(
+        self, candidates: Sequence[PipelineCandidate], hints: RoutingHints
+    ) -> str:
         """Choose among equally healthy pipelines, by cached prefix, session and load.
 
         The first rule that applies decides:
@@ -157,28 +159,32 @@ class Router:
             return pipeline_id
 
         def by_usage(candidate: PipelineCandidate) -> tuple[int, float, int]:
-            return candidate.kv_pressure, loads[candidate.id], self._pipelines[candidate.id].served
+            return (
+                candidate.kv_pressure,
+                loads[candidate.id],
+                self._pipelines[candidate.id].num_routed,
+            )
 
         return min(equally_fast, key=by_usage).id
 
-    def ended(self, pipeline: str) -> None:
+    def release(self, pipeline: str) -> None:
         """Record that a request has left `pipeline`, for whatever reason."""
         state = self._pipelines[pipeline]
-        state.held = max(0, state.held - 1)
+        state.num_in_flight = max(0, state.num_in_flight - 1)
 
-    def succeeded(self, pipeline: str, began: float) -> None:
-        """Record a success for a request sent at `began`: it got a token."""
-        self._pipelines[pipeline].circuit.succeeded(began)
+    def record_success(self, pipeline: str, sent_at: float) -> None:
+        """Record a success for a request sent at `sent_at`: it got a token."""
+        self._pipelines[pipeline].circuit.record_success(sent_at)
 
-    def failed(self, pipeline: str, began: float, now: float) -> None:
-        """Record a failure, not caused by the client, for a request sent at `began`."""
-        self._pipelines[pipeline].circuit.failed(began, now)
+    def record_failure(self, pipeline: str, sent_at: float, now: float) -> None:
+        """Record a failure, not caused by the client, for a request sent at `sent_at`."""
+        self._pipelines[pipeline].circuit.record_failure(sent_at, now)
 
-    def remember(self, prefix: Prefix, pipeline: str) -> None:
+    def record_prefix(self, prefix: Prefix, pipeline: str) -> None:
         """Record that `pipeline` has computed `prefix`."""
         self._prefixes.remember(prefix, pipeline)
 
-    def is_open(self, pipeline: str, now: float) -> bool:
+    def is_circuit_open(self, pipeline: str, now: float) -> bool:
         """Whether the pipeline's circuit breaker is open, so that it gets no requests for a
         while."""
         return self._pipelines[pipeline].circuit.is_open(now)
@@ -187,18 +193,21 @@ class Router:
         """Forget pipelines that are no longer listed, and note new load reports."""
         for gone in self._pipelines.keys() - {candidate.id for candidate in candidates}:
             # Its requests may still be there when it comes back.
-            if held := self._pipelines.pop(gone).held:
-                self._pipelines[gone] = _Pipeline(held)
+            if num_in_flight := self._pipelines.pop(gone).num_in_flight:
+                self._pipelines[gone] = _PipelineState(num_in_flight)
         for candidate in candidates:
             state = self._pipelines[candidate.id]
             if state.report != candidate.report:
                 state.report = candidate.report
-                state.held_at_report = state.held
+                state.num_in_flight_at_report = state.num_in_flight
 
     def _estimate_load(self, candidate: PipelineCandidate) -> int:
         """The load that the head reported, plus the requests sent from here since then."""
         state = self._pipelines[candidate.id]
-        return max(state.held, candidate.load + max(0, state.held - state.held_at_report))
+        return max(
+            state.num_in_flight,
+            candidate.load + max(0, state.num_in_flight - state.num_in_flight_at_report),
+        )
 
     def _select_healthiest(
         self, candidates: Sequence[PipelineCandidate], hints: RoutingHints, now: float
@@ -208,7 +217,7 @@ class Router:
         drawbacks = {
             candidate: (
                 not candidate.fits,
-                self.is_open(candidate.id, now),
+                self.is_circuit_open(candidate.id, now),
                 candidate.degraded,
                 hints.failures.get(candidate.id, 0),
                 candidate.retires,
@@ -236,7 +245,7 @@ def _choose_by_session_hash(
     pipeline_ids = [
         candidate.id for candidate in candidates if excess[candidate.id] <= SESSION_SLACK
     ]
-    return rendezvous(session, pipeline_ids)
+    return rendezvous_hash(session, pipeline_ids)
 
 
 def _choose_by_prefix_hash(
@@ -251,7 +260,7 @@ def _choose_by_prefix_hash(
     if not prefix or not pipeline_ids:
         return None
     leading_hash = prefix[:HASHED_BLOCKS][-1]  # A block's hash covers all blocks before it.
-    return rendezvous(leading_hash.hex(), pipeline_ids)
+    return rendezvous_hash(leading_hash.hex(), pipeline_ids)
 
 
 def _excess_loads(
@@ -261,13 +270,13 @@ def _excess_loads(
 
     Pipelines that are short of KV blocks are left out if others have more. At least one remains.
     """
-    max_pressure = max(TIGHT_PRESSURE - 1, min(candidate.kv_pressure for candidate in candidates))
+    max_pressure = max(HIGH_KV_PRESSURE - 1, min(candidate.kv_pressure for candidate in candidates))
     eligible = [candidate.id for candidate in candidates if candidate.kv_pressure <= max_pressure]
     lowest = min(loads[name] for name in eligible)
     return {name: loads[name] - lowest - lowest // 4 for name in eligible}
 
 
-def rendezvous(key: str, members: Iterable[str]) -> str:
+def rendezvous_hash(key: str, members: Iterable[str]) -> str:
     """Hash a key to a member: the same in every process, whatever the order of `members`.
 
     Every member gets a pseudo-random score for the key and the highest wins, so that a member which

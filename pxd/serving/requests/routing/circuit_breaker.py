@@ -19,25 +19,25 @@ class CircuitBreaker:
     def is_open(self, now: float) -> bool:
         return self._num_failures >= FAILURES_TO_OPEN and now < self._probe_at
 
-    def taken(self, now: float) -> None:
+    def record_request(self, now: float) -> None:
         """Record that a request is sent to the pipeline."""
         # If a pause has just ended, this request is the probe, and the next pause begins.
         if not self.is_open(now):
             self._schedule_probe(now)
 
-    def failed(self, began: float, now: float) -> None:
-        """Record a failure for a request sent at `began`.
+    def record_failure(self, sent_at: float, now: float) -> None:
+        """Record a failure for a request sent at `sent_at`.
 
         Requests that fail together count once: those sent before the latest failure are ignored.
         """
-        if began >= self._failed_at:
+        if sent_at >= self._failed_at:
             self._num_failures += 1
             self._failed_at = now
             self._schedule_probe(now)
 
-    def succeeded(self, began: float) -> None:
-        """Record a success for a request sent at `began`."""
-        if began >= self._failed_at:
+    def record_success(self, sent_at: float) -> None:
+        """Record a success for a request sent at `sent_at`."""
+        if sent_at >= self._failed_at:
             self._num_failures = 0
 
     def _schedule_probe(self, now: float) -> None:

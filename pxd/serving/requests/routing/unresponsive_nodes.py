@@ -13,7 +13,7 @@ import trio
 from pxd.cluster.pipeline_status import is_stalled, pipeline_status
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.serving.requests.dispatch import Dispatch
-from pxd.serving.requests.routing.candidates import candidates_of
+from pxd.serving.requests.routing.candidates import build_candidates
 from pxd.wire import Failure
 
 SILENCE_S = 1.0
@@ -71,7 +71,7 @@ class Failover:
             if culprit is None:
                 attempt.progress.clear_unresponsive()
                 continue
-            if attempt.lost:
+            if attempt.is_closed:
                 continue
             deadline = self._get_failover_deadline(attempt, culprit)
             if now < deadline:
@@ -99,23 +99,25 @@ class Failover:
             for node_id, since in self._node_suspected_since.items()
             if node_id in attempt.nodes
         ]
-        if attempt.pipeline in self._pipeline_stalled_since:
-            culprits.append(_Culprit("an engine", self._pipeline_stalled_since[attempt.pipeline]))
+        if attempt.pipeline_id in self._pipeline_stalled_since:
+            culprits.append(
+                _Culprit("an engine", self._pipeline_stalled_since[attempt.pipeline_id])
+            )
         return min(culprits, key=lambda culprit: culprit.unresponsive_since, default=None)
 
     def _get_failover_deadline(self, attempt: RequestAttempt, culprit: _Culprit) -> float:
         grace_ends_at = culprit.unresponsive_since + GRACE_S
-        if attempt.pipeline in self._pipeline_stalled_since:
+        if attempt.pipeline_id in self._pipeline_stalled_since:
             # A stalled pipeline still sends heartbeats, so its messages prove nothing.
             return grace_ends_at
         # While messages keep arriving, the suspicion is probably wrong.
-        return max(grace_ends_at, attempt.heard + SILENCE_S)
+        return max(grace_ends_at, attempt.last_message_at + SILENCE_S)
 
     def _fail_over_or_notify(self, attempt: RequestAttempt, culprit: _Culprit, now: float) -> None:
         """Fail the attempt if the request can go elsewhere. If not, notify its client."""
         message = f"{culprit.name} is not responding"
         if attempt.can_fail_over and self._has_healthy_pipeline(attempt, now):
-            attempt.fail(Failure.of("silence", message))
+            attempt.fail(Failure.from_detail("silence", message))
         else:
             attempt.progress.show_unresponsive(message)
 
@@ -130,18 +132,20 @@ class Failover:
 
     def _has_healthy_pipeline(self, attempt: RequestAttempt, now: float) -> bool:
         """Whether the request would get a pipeline whose nodes all respond."""
-        model = self._cluster.planned(attempt.model)
+        model = self._cluster.get_model_plan(attempt.model)
         members = self._cluster.members
         if model is None:
             return False
         states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
         router = self._dispatch.router(model.name)
-        has_images = bool(attempt.files)
-        candidates = candidates_of(model, states, members, attempt.tokens, has_images=has_images)
+        has_images = bool(attempt.image_files)
+        candidates = build_candidates(
+            model, states, members, attempt.num_tokens, has_images=has_images
+        )
         return any(
             candidate.healthy
             and candidate.fits
             and not candidate.degraded
-            and not router.is_open(candidate.id, now)
+            and not router.is_circuit_open(candidate.id, now)
             for candidate in candidates
         )

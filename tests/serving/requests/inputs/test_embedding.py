@@ -8,7 +8,7 @@ import pytest
 from pxd.chat.embedding_inputs import InputTokens
 from pxd.models.pooling import EmbeddingConfig
 from pxd.serving.requests.generation import Generation, InvalidRequest
-from pxd.serving.requests.inputs.embedding import encode_embedded
+from pxd.serving.requests.inputs.embedding import encode_embedding_input
 
 CLS, SEP = 101, 102
 
@@ -21,7 +21,9 @@ async def encoded(
 
     vocabulary = SimpleNamespace(embedding=EmbeddingConfig(max_tokens=max_seq_length))
     chat: Any = SimpleNamespace(vocabulary=vocabulary, encode_input=encode)
-    return (await encode_embedded(chat, ids, Generation(embeds=True, truncate=4), 512, ""))[0]
+    return (await encode_embedding_input(chat, ids, Generation(embeds=True, truncate=4), 512, ""))[
+        0
+    ]
 
 
 async def test_ids_are_truncated_like_their_text() -> None:

@@ -13,7 +13,12 @@ from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import VISION_ENCODER, FastPath
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, InvalidRequest
-from pxd.serving.requests.inputs.omitted_images import images_of, new_images, omit, omit_oldest
+from pxd.serving.requests.inputs.omitted_images import (
+    list_images,
+    list_new_images,
+    omit_images,
+    omit_oldest_images,
+)
 from pxd.serving.status.view import model_views
 from pxd.wire import MAX_IMAGES
 from tests.scheduler.configs import with_capabilities
@@ -47,14 +52,14 @@ def chat_of(roles: str) -> tuple[Message, ...]:
     ],
 )
 def test_which_images_are_new(roles: str, is_new: bool) -> None:
-    assert bool(new_images(chat_of(roles))) == is_new
+    assert bool(list_new_images(chat_of(roles))) == is_new
 
 
 def test_a_note_has_a_line_and_other_images_keep_their_places() -> None:
     images = tuple(
         MessageImage(b"", at, name) for name, at in zip("wxyz", (1, 2, 3, 3), strict=True)
     )
-    [message] = omit((Message("tool", "abc", images=images),), dict.fromkeys("wyz", "no"))
+    [message] = omit_images((Message("tool", "abc", images=images),), dict.fromkeys("wyz", "no"))
     note = "[Attachment omitted: no]"
     assert message.content == f"a\n{note}\nbc\n{note}\n{note}"
     assert [message.content[image.offset] for image in message.images] == ["c"]
@@ -62,21 +67,21 @@ def test_a_note_has_a_line_and_other_images_keep_their_places() -> None:
 
 def test_the_oldest_images_go_and_later_turns_keep_the_prefix() -> None:
     full, over, more = (chat_of("tool* " * (MAX_IMAGES + extra)) for extra in (0, 1, 9))
-    assert omit_oldest(full) == full
-    left = omit_oldest(over)
-    assert len(images_of(left)) <= MAX_IMAGES
+    assert omit_oldest_images(full) == full
+    left = omit_oldest_images(over)
+    assert len(list_images(left)) <= MAX_IMAGES
     assert "omitted" in left[0].content
     assert left[-1].images
-    assert omit_oldest(more)[: len(over)] == left
+    assert omit_oldest_images(more)[: len(over)] == left
     with pytest.raises(InvalidRequest, match="send fewer"):
-        omit_oldest((Message("user", "", images=tuple(images_of(over))),))
+        omit_oldest_images((Message("user", "", images=tuple(list_images(over))),))
 
 
 class Refusing(InThisProcess):
     """Refuses one image at a time."""
 
     async def encode(self, prompt: Any, *more: Any, **options: Any) -> EncodedPrompt:
-        if images := images_of(prompt):
+        if images := list_images(prompt):
             raise ImagesRefused({images[0].field: "it is damaged"})
         return await super().encode(prompt, *more, **options)
 

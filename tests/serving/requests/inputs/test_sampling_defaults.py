@@ -6,7 +6,7 @@ import pytest
 
 from pxd.cluster.model_settings import Reasoning
 from pxd.serving.requests.generation import Generation, Message
-from pxd.serving.requests.inputs.reasoning_effort import thinking_options, with_reasoning
+from pxd.serving.requests.inputs.reasoning_effort import apply_reasoning_setting, thinking_options
 from tests.serving.requests.http_harness import Client, serving
 from tests.serving.views import configure
 
@@ -102,4 +102,6 @@ async def test_a_resumed_answer_keeps_the_settings_with_which_it_began() -> None
     ],
 )
 def test_reasoning(request_says: str | bool | None, setting: Reasoning, result: str | bool) -> None:
-    assert with_reasoning(thinking_options(request_says), setting) == thinking_options(result)
+    assert apply_reasoning_setting(thinking_options(request_says), setting) == thinking_options(
+        result
+    )

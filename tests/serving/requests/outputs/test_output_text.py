@@ -122,4 +122,4 @@ def test_a_stop_string_inside_a_partial_match_counts_when_the_text_ends() -> Non
     matcher = StopMatcher(["abcd", "bc"])
     assert matcher.add("abc") == ("", False)
     assert matcher.finish() == "a"
-    assert matcher.found == "bc"
+    assert matcher.matched_stop == "bc"

@@ -10,7 +10,7 @@ from pxd.chat.reasoning import THINK, WRAP_UP_SENTENCE
 from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.generation import Generation
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
-from pxd.serving.requests.inputs.sampling_defaults import with_reasoning_budget
+from pxd.serving.requests.inputs.sampling_defaults import apply_reasoning_budget
 from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
 from tests.serving.requests.http_harness import Babbler, demo, encode, serving
 
@@ -106,4 +106,4 @@ def test_which_budget_counts(
         demo().vocabulary, supports_reasoning_effort=supports_reasoning_effort
     )
     settings = ModelSettings(reasoning_budget=setting)
-    assert with_reasoning_budget(generation, settings, vocabulary).reasoning_budget == expected
+    assert apply_reasoning_budget(generation, settings, vocabulary).reasoning_budget == expected

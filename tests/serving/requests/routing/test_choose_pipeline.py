@@ -20,7 +20,7 @@ from pxd.serving.requests.routing.choose_pipeline import (
     PipelineCandidate,
     Router,
     RoutingHints,
-    rendezvous,
+    rendezvous_hash,
 )
 from pxd.serving.requests.routing.circuit_breaker import FAILURES_TO_OPEN, PAUSES_S, CircuitBreaker
 from pxd.serving.requests.routing.prefix_affinity import MAX_PREFIX_BLOCKS, PrefixAffinity
@@ -45,13 +45,13 @@ def choose(
 ) -> str:
     """And the request has ended at once."""
     chosen = router.choose(candidates, RoutingHints(**hints), now)  # type: ignore[arg-type]
-    router.ended(chosen)
+    router.release(chosen)
     return chosen
 
 
 def open_circuit(router: Router, name: str, now: float) -> None:
     for _ in range(FAILURES_TO_OPEN):
-        router.failed(name, now, now)
+        router.record_failure(name, now, now)
 
 
 # Sessions.
@@ -59,15 +59,15 @@ def open_circuit(router: Router, name: str, now: float) -> None:
 
 def test_a_session_stays_where_it_is() -> None:
     router = Router()
-    own = rendezvous("s", NAMES)
+    own = rendezvous_hash("s", NAMES)
     for load in range(SESSION_SLACK + 1):
         assert choose(router, pool(**{own: load}), session="s") == own
 
 
 def test_a_session_leaves_an_overloaded_pipeline_and_comes_back() -> None:
     router = Router()
-    own = rendezvous("s", NAMES)
-    second = rendezvous("s", [name for name in NAMES if name != own])
+    own = rendezvous_hash("s", NAMES)
+    second = rendezvous_hash("s", [name for name in NAMES if name != own])
     assert choose(router, pool(**{own: SESSION_SLACK + 1}), session="s") == second
     tight = [candidate(name, kv_pressure=2 if name == own else 0) for name in NAMES]
     assert choose(router, tight, session="s") == second
@@ -87,14 +87,14 @@ def test_all_ingresses_agree_on_a_session() -> None:
 def test_a_conversation_goes_on_where_its_cache_is() -> None:
     router = Router()
     first = prefix(range(100), 10)
-    router.remember(first, "q")
+    router.record_prefix(first, "q")
     assert choose(router, pool(q=1), prefix=prefix(range(100), 20)) == "q"
 
 
 def test_the_longest_known_beginning_counts() -> None:
     router = Router()
-    router.remember(prefix(range(100), 20), "q")
-    router.remember(prefix(range(100), 8), "r")  # others with the same system prompt
+    router.record_prefix(prefix(range(100), 20), "q")
+    router.record_prefix(prefix(range(100), 8), "r")  # others with the same system prompt
     assert choose(router, pool(), prefix=prefix(range(100), 30)) == "q"
     assert choose(router, pool(), prefix=prefix([*range(8), 0, 0, 0], 11)) == "r"
 
@@ -103,7 +103,7 @@ def test_the_longer_the_beginning_the_longer_it_is_waited_for() -> None:
     router = Router()
     long, short = prefix(range(900), 4 * BLOCKS_PER_SLACK), prefix(range(50, 90), 2)
     for known in (long, short):
-        router.remember(known, "q")
+        router.record_prefix(known, "q")
     assert choose(router, pool(q=4), prefix=long) == "q"
     assert choose(router, pool(q=5), prefix=long) != "q"
     assert choose(router, pool(q=HASHED_SLACK + 1), prefix=short) != "q"
@@ -120,7 +120,7 @@ def test_ingresses_that_know_nothing_choose_the_same() -> None:
 
 def test_a_pipeline_that_keeps_no_prefixes_is_not_sought_for_one() -> None:
     router = Router()
-    router.remember(prefix(range(100), 50), "q")
+    router.record_prefix(prefix(range(100), 50), "q")
     candidates = [replace(one, prefix_cache=one.id != "q") for one in pool(p=2, q=2, r=0)]
     assert choose(router, candidates, prefix=prefix(range(100), 50)) == "r"
     nobody = [replace(one, prefix_cache=False) for one in pool(p=2, q=1, r=2)]
@@ -162,13 +162,13 @@ def test_a_circuit_opens_and_lets_one_probe_through_after_a_pause() -> None:
     later = 10.0 + PAUSES_S[0]
     assert choose(router, busy, later) == "p"
     assert choose(router, busy, later) != "p", "one probe at a time"
-    router.failed("p", later, later + 0.5)
+    router.record_failure("p", later, later + 0.5)
     assert choose(router, busy, later + 0.5 + PAUSES_S[0]) != "p", "the next pause is longer"
     later += 0.5 + PAUSES_S[1]
     assert choose(router, busy, later) == "p"
-    router.succeeded("p", later - 20)
+    router.record_success("p", later - 20)
     assert choose(router, busy, later) != "p", "that one was sent before it failed"
-    router.succeeded("p", later)
+    router.record_success("p", later)
     assert [choose(router, busy, later) for _ in range(5)] == ["p"] * 5
 
 
@@ -183,7 +183,7 @@ def test_a_probe_that_nobody_hears_of_again_blocks_nothing() -> None:
 def test_what_many_lose_at_once_is_one_failure() -> None:
     circuit = CircuitBreaker()
     for number in range(50):
-        circuit.failed(number / 100, 1.0 + number / 100)
+        circuit.record_failure(number / 100, 1.0 + number / 100)
     assert not circuit.is_open(1.5)
 
 
@@ -256,7 +256,7 @@ class RouterMachine(RuleBasedStateMachine):
         names = prefix(tokens, len(tokens))
         hints = RoutingHints(session=session, prefix=names, failures=failures)
         healthy = {each.id for each in candidates if each.healthy}
-        closed = {name for name in healthy if not self.router.is_open(name, self.now)}
+        closed = {name for name in healthy if not self.router.is_circuit_open(name, self.now)}
         if not healthy:
             with pytest.raises(NoPipeline):
                 self.router.choose(candidates, hints, self.now)
@@ -268,24 +268,28 @@ class RouterMachine(RuleBasedStateMachine):
         }
         assert states[chosen] == min(states.values())
         self.flying.append((chosen, self.now))
-        self.router.remember(names, chosen)
+        self.router.record_prefix(names, chosen)
 
     @precondition(lambda self: self.flying)
     @rule(which=st.integers(0, 99), how=st.sampled_from(["failed", "succeeded", "left"]))
     def one_ends(self, which: int, how: str) -> None:
         name, began = self.flying.pop(which % len(self.flying))
         if how == "failed":
-            self.router.failed(name, began, self.now)
+            self.router.record_failure(name, began, self.now)
         elif how == "succeeded":
-            self.router.succeeded(name, began)
-        self.router.ended(name)
+            self.router.record_success(name, began)
+        self.router.release(name)
 
     @invariant()
     def nothing_is_kept_of_what_is_gone(self) -> None:
         router = self.router
         router._sync(list(self.listed.values()))
         flying = Counter(name for name, _ in self.flying)
-        assert {name: each.held for name, each in router._pipelines.items() if each.held} == flying
+        assert {
+            name: each.num_in_flight
+            for name, each in router._pipelines.items()
+            if each.num_in_flight
+        } == flying
         assert set(router._pipelines) == set(self.listed) | set(flying)
 
 
@@ -328,7 +332,10 @@ def test_a_member_that_joins_takes_keys_for_itself_only(
 ) -> None:
     """And read the other way: one that leaves moves its own keys only."""
     for key in keys:
-        assert rendezvous(key, [*members, newcomer]) in {rendezvous(key, members), newcomer}
+        assert rendezvous_hash(key, [*members, newcomer]) in {
+            rendezvous_hash(key, members),
+            newcomer,
+        }
 
 
 @given(st.text(), members, st.randoms(use_true_random=False))
@@ -337,30 +344,30 @@ def test_the_order_of_members_does_not_matter(
 ) -> None:
     shuffled = list(members)
     shuffler.shuffle(shuffled)
-    assert rendezvous(key, shuffled) == rendezvous(key, members)
+    assert rendezvous_hash(key, shuffled) == rendezvous_hash(key, members)
 
 
 def test_keys_spread_evenly_and_few_move() -> None:
     sessions = [f"session-{i}" for i in range(4000)]
     four, five = ["a", "b", "c", "d"], ["a", "b", "c", "d", "e"]
-    shares = Counter(rendezvous(session, four) for session in sessions)
+    shares = Counter(rendezvous_hash(session, four) for session in sessions)
     assert all(abs(shares[member] - 1000) < 100 for member in four)
-    moved = sum(rendezvous(s, four) != rendezvous(s, five) for s in sessions)
+    moved = sum(rendezvous_hash(s, four) != rendezvous_hash(s, five) for s in sessions)
     assert abs(moved - 800) < 100
 
 
 def test_the_choice_is_the_same_in_every_process_and_release() -> None:
-    chosen = "".join(rendezvous(f"session-{i}", list("abc")) for i in range(12))
+    chosen = "".join(rendezvous_hash(f"session-{i}", list("abc")) for i in range(12))
     assert chosen == "bbbcabaaccca"
 
 
 def test_any_text_is_a_key() -> None:
-    assert rendezvous("\ud800 not utf-8", ["a"]) == "a"
+    assert rendezvous_hash("\ud800 not utf-8", ["a"]) == "a"
 
 
 def test_where_the_key_ends_and_the_member_starts_counts() -> None:
-    whole = [rendezvous(f"{i}1", ["x", "y"]) for i in range(20)]
-    assert whole != [rendezvous(f"{i}", ["1x", "1y"])[1] for i in range(20)]
+    whole = [rendezvous_hash(f"{i}1", ["x", "y"]) for i in range(20)]
+    assert whole != [rendezvous_hash(f"{i}", ["1x", "1y"])[1] for i in range(20)]
 
 
 @pytest.mark.parametrize("session", ["", "one", "two", "three"])
@@ -369,7 +376,7 @@ def test_a_slower_pipeline_gets_requests_only_while_the_fastest_is_busy(session:
     candidates = [PipelineCandidate(id="p", slowdown=3.0), PipelineCandidate(id="q")]
     for _ in range(3):
         assert router.choose(candidates, hints, 0.0) == "q"
-        router.ended("q")
+        router.release("q")
     assert "p" in {router.choose(candidates, hints, 0.0) for _ in range(16)}
 
 
@@ -378,7 +385,7 @@ def test_a_new_conversation_goes_where_it_is_answered_soonest() -> None:
     candidates = [PipelineCandidate(id="mac", slowdown=1.5), PipelineCandidate(id="card")]
     for number in range(20):
         assert router.choose(candidates, RoutingHints(prefix=[bytes([number])]), 0.0) == "card"
-        router.ended("card")
+        router.release("card")
     chosen = [router.choose(candidates, RoutingHints(), 0.0) for _ in range(10)]
     assert chosen.count("mac") == 4
 
@@ -390,6 +397,6 @@ def test_a_conversation_leaves_its_cache_only_for_a_much_faster_pipeline(
 ) -> None:
     router = Router()
     hints = RoutingHints(session=session, prefix=[bytes([block]) for block in range(200)])
-    router.remember(hints.prefix, "mac")
+    router.record_prefix(hints.prefix, "mac")
     candidates = [PipelineCandidate(id="mac", slowdown=slowdown), PipelineCandidate(id="card")]
     assert router.choose(candidates, hints, 0.0) == expected

@@ -80,7 +80,7 @@ def test_the_least_loaded_replica_is_taken_and_of_equals_who_served_least() -> N
     chosen = []
     for _ in range(6):
         chosen.append(pick(members(), router=router))
-        router.ended(f"on-{chosen[-1]}")
+        router.release(f"on-{chosen[-1]}")
     assert chosen == list("abcabc")
 
 

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 from pxd.serving.data_plane import REPORT_EVERY_S
 from pxd.serving.pipeline.timings import STALLED_S
 from pxd.serving.requests.generation import Generation, GenerationFailed, Sampling
-from pxd.serving.requests.retry_budget import MAX_MOVES
+from pxd.serving.requests.retry_budget import MAX_FAILOVERS
 from pxd.serving.requests.routing.unresponsive_nodes import GRACE_S, SILENCE_S
 from pxd.wire import Failure, Output
 from tests.serving.harness import ServingCluster
@@ -255,13 +255,13 @@ async def test_it_does_not_go_round_and_round(clock: MockClock) -> None:
         nursery.start_soon(reader.run)
         await cluster.until(lambda: len(reader.node.ingress.dispatch.attempts))
         homes = [reader.home]
-        for _ in range(3 * MAX_MOVES):
+        for _ in range(3 * MAX_FAILOVERS):
             believe(cluster, reader.home, "suspect")
             await trio.sleep(2 * (SILENCE_S + GRACE_S))
             for name in "ab":
                 believe(cluster, name, "alive")
             homes += [reader.home] if reader.home != homes[-1] else []
-        assert len(homes) == MAX_MOVES + 1
+        assert len(homes) == MAX_FAILOVERS + 1
         for name in "ab":
             thaw(cluster, name)
         await reader.done.wait()
@@ -287,7 +287,9 @@ async def test_a_head_cannot_keep_a_request_going_round(clock: MockClock) -> Non
             while True:
                 for attempt in list(ingress.dispatch.attempts.values()):
                     claim = Output(
-                        request=attempt.name, index=0, failure=Failure.of("silence", "not me")
+                        request=attempt.name,
+                        index=0,
+                        failure=Failure.from_detail("silence", "not me"),
                     )
                     ingress.dispatch.receive_output(attempt.head, claim)
                 await trio.sleep(0.1)
