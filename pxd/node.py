@@ -52,10 +52,10 @@ from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
 from pxd.serving.lost_gpus import retry_lost_gpus
 from pxd.serving.memory_offer import keep_memory_offer_updated
-from pxd.serving.model_manager.converter import Converter
 from pxd.serving.model_manager.download_progress import download_views
 from pxd.serving.model_manager.downloads import Downloads
 from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.operations.access_control import AccessControl
@@ -181,19 +181,21 @@ class Node:
         # Models and inference.
         first_device = devices[0] if devices else Device()
         # The lambdas below refer to parts that are built later.
-        converter = Converter(
+        merge_runner = MergeRunner(
             cluster,
             lambda: self.data_plane.stages.wait_until_shrunk(),
             executors.expect_model,
-            limited=bool(settings.memory) and not first_device.has_own_memory,
+            has_memory_limit=bool(settings.memory) and not first_device.has_own_memory,
         )
-        executors.borrow_memory = partial(converter.lend, first_device.overhead + DESCRIBE_BYTES)
+        executors.borrow_memory = partial(
+            merge_runner.borrow_memory, first_device.overhead + DESCRIBE_BYTES
+        )
         self._model_manager = ModelManager(
             self.network,
             cluster,
             settings.files.cache,
             executors.describe,
-            converter,
+            merge_runner,
             self.access.set_revision,
             lambda name, values: self.model_settings.store(name, values),
             nursery,
@@ -506,7 +508,7 @@ class Node:
             offline_models=offline_models(self.cluster),
             default_model=default_model(self.cluster),
             events=list(latest(self.events.history.events, notable=40, routine=10)),
-            describing=self._model_manager.models.describing,
+            describing=self._model_manager.models.status_text,
             waits_for=self._shutdown.waits_for,
         )
 
@@ -606,7 +608,7 @@ class Node:
         if isinstance(frame, Filler):  # part of a bandwidth measurement
             self._link_prober.meter.on_filler_frame(peer, frame)
         elif isinstance(frame, Weights):
-            self._model_manager.receiver.arrived(peer, frame, body)
+            self._model_manager.receiver.on_frame(peer, frame, body)
         else:
             self.cluster.mark_busy()
             await self.data_plane.on_frame(peer, frame, body)

@@ -32,9 +32,9 @@ from pxd.executors.backends import Backend
 from pxd.executors.loading.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalog
-from pxd.models.describe import INDEX_NAME
 from pxd.models.gguf.hub_repository import GgufRepository
-from pxd.models.store.chunks import SIDE_DIRECTORY
+from pxd.models.shards import INDEX_NAME
+from pxd.models.store.chunks import BOOKKEEPING_DIR
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
@@ -156,7 +156,7 @@ def _write_without_weights(config: Config, directory: Path) -> None:
     names += [] if text.get("tie_word_embeddings") else ["lm_head.weight"]
     files = dict.fromkeys(names, "model.safetensors")
     index = {"metadata": {"total_size": 1 << 40}, "weight_map": files}
-    (directory / SIDE_DIRECTORY).mkdir(parents=True)
+    (directory / BOOKKEEPING_DIR).mkdir(parents=True)
     (directory / INDEX_NAME).write_text(json.dumps(index))
     (directory / "config.json").write_text(json.dumps(config))
 
@@ -251,7 +251,7 @@ def _stored_cost(repository: str, directory: Path) -> Config:
     kv, state = map(tuple, json.loads((directory / CACHES).read_text()))
     cost = refine_with_tensors(cost_from_config(config), config, tensors)
     cost = msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
-    stored: Config = msgspec.to_builtins(catalog.StoredCost.of(cost))
+    stored: Config = msgspec.to_builtins(catalog.StoredCost.compress(cost))
     return stored
 
 

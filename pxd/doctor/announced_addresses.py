@@ -16,7 +16,7 @@ from pxd.p2p.address.multiaddrs import Address
 from pxd.views.formats import listed
 
 
-def announced(facts: Facts, reports: Sequence[DialBackReport] | None) -> list[Finding]:
+def check_announced(facts: Facts, reports: Sequence[DialBackReport] | None) -> list[Finding]:
     """Report for each announced address whether peers could connect to it."""
     listen_port, _ = facts.ports
     results = []

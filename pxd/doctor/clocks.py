@@ -18,15 +18,15 @@ from pxd.p2p.measure.clock_offset import ClockOffset, ClockProber
 from pxd.p2p.network import Network, NetworkError
 from pxd.views import formats
 
-MAX_ASKED = 16
+MAX_PEERS = 16
 CALL_TIMEOUT_S = 2.0
-TOLERATED_S = 2.0
+MAX_OFFSET_S = 2.0
 
 
-async def compare(
+async def measure_offsets(
     clock: ClockProber, network: Network, peers: Sequence[Peer]
 ) -> dict[str, ClockOffset]:
-    """Compare the clocks of up to `MAX_ASKED` peers with this one's. Returns offsets by name."""
+    """Compare the clocks of up to `MAX_PEERS` peers with this one's. Returns offsets by name."""
     offsets: dict[str, ClockOffset] = {}
 
     async def compare_with(peer: Peer) -> None:
@@ -35,19 +35,19 @@ async def compare(
             offsets[peer.name] = await clock.compare(network, peer.id, timeout=CALL_TIMEOUT_S)
 
     async with trio.open_nursery() as nursery:
-        for peer in peers[:MAX_ASKED]:
+        for peer in peers[:MAX_PEERS]:
             nursery.start_soon(compare_with, peer)
     return dict(sorted(offsets.items()))
 
 
-def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
-    """Warn if the `offsets` from `compare` show clocks more than `TOLERATED_S` apart."""
+def check_clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
+    """Warn if the `offsets` from `measure_offsets` show clocks more than `MAX_OFFSET_S` apart."""
     if not offsets:
         return [findings.note("clock", "no other node reported its time")]
     wrong = {
         name: offset.seconds
         for name, offset in offsets.items()
-        if abs(offset.seconds) - offset.uncertainty > TOLERATED_S
+        if abs(offset.seconds) - offset.uncertainty > MAX_OFFSET_S
     }
     if not wrong:
         max_offset = max(abs(offset.seconds) + offset.uncertainty for offset in offsets.values())
@@ -57,7 +57,7 @@ def clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
         return [findings.ok("clock", text)]
     # If most clocks are off in one direction, blame this one. It votes too, with an offset of 0.
     median_offset = statistics.median([0.0, *(offset.seconds for offset in offsets.values())])
-    if len(offsets) > 1 and abs(median_offset) > TOLERATED_S:
+    if len(offsets) > 1 and abs(median_offset) > MAX_OFFSET_S:
         text = f"this machine's clock is {_format_offset(-median_offset)} most others"
     else:
         differences = (f"{name} is {_format_offset(offset)}" for name, offset in wrong.items())

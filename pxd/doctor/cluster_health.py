@@ -12,7 +12,7 @@ SETTLING_S = 30.0
 """For this long after its start, it is normal for a node to have no leader."""
 
 
-def daemon(facts: Facts) -> list[Finding]:
+def check_daemon(facts: Facts) -> list[Finding]:
     """Check this node, the faults that nodes have reported, the leader and the members."""
     status = facts.status
     text = f"the node has been up for {formats.seconds(status.uptime)} at {status.http}"
@@ -56,10 +56,12 @@ def _check_nodes(facts: Facts) -> list[Finding]:
 
 
 def _format_silences(peers: list[Peer]) -> str:
-    return formats.listed(f"{peer.name} for {formats.seconds(peer.since)}" for peer in peers)
+    return formats.listed(
+        f"{peer.name} for {formats.seconds(peer.seconds_in_state)}" for peer in peers
+    )
 
 
-def models(facts: Facts) -> list[Finding]:
+def check_models(facts: Facts) -> list[Finding]:
     """Check the served models and this node's own stages."""
     if not facts.status.models:
         return [findings.note("model", "no model is loaded")]

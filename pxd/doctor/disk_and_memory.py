@@ -11,10 +11,10 @@ from pxd.doctor import findings
 from pxd.doctor.findings import Finding
 from pxd.views import formats
 
-DATA_NEEDED = 64 << 20
+MIN_DATA_FREE_BYTES = 64 << 20
 """The free bytes that the data directory needs for keys and state."""
-CACHE_WANTED = 10 * formats.GIB
-SWAP_NOTED = 0.05
+MIN_CACHE_FREE_BYTES = 10 * formats.GIB
+MAX_SWAP_FRACTION = 0.05
 """Swap use is reported above this fraction of the machine's memory."""
 
 
@@ -73,23 +73,23 @@ def _own_memory() -> int:
     return total
 
 
-def disk(machine: DiskAndMemory | None) -> list[Finding]:
+def check_disk(machine: DiskAndMemory | None) -> list[Finding]:
     if machine is None:
         return [findings.note("disk", "disk and memory could not be checked in time")]
-    if machine.data_free < DATA_NEEDED:
+    if machine.data_free < MIN_DATA_FREE_BYTES:
         where = formats.path(machine.data_dir)
         text = f"only {formats.gib(machine.data_free)} free for keys and state in {where}"
         remedy = "free some space there, or start with another --data-dir"
         return [findings.problem("disk", text, remedy)]
     where = formats.path(machine.cache_dir)
     text = f"{formats.gib(machine.cache_free)} free in the model cache {where}"
-    if machine.cache_free < CACHE_WANTED:
+    if machine.cache_free < MIN_CACHE_FREE_BYTES:
         remedy = "free some space before you pull a large model, or set HF_HOME to a larger disk"
         return [findings.note("disk", text, remedy)]
     return [findings.ok("disk", text)]
 
 
-def memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
+def check_memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
     """Check that the bytes `offered` to models are free, and that little is swapped out.
 
     `offered` is None if there is no daemon, or if its models are not in system memory.
@@ -116,7 +116,7 @@ def memory(machine: DiskAndMemory | None, offered: int | None) -> list[Finding]:
             "available"
         )
         results = [findings.ok("memory", f"{text} for it")]
-    if machine.swapped > SWAP_NOTED * machine.total:
+    if machine.swapped > MAX_SWAP_FRACTION * machine.total:
         text = f"{formats.gib(machine.swapped)} are swapped out, which makes everything slow"
         remedy = "close programs that use a lot of memory, or offer less with --memory"
         results.append(findings.note("memory", text, remedy))

@@ -1,9 +1,9 @@
 """Runs the checks of `pxd doctor`: collects facts concurrently, then evaluates them in order.
 
-There are two entry points: `Doctor.examine` inside a running daemon, and `examine_alone` in the CLI
-when no daemon answers. Both first run all slow probes at once, under one deadline. A probe that
-fails or is late gives None, which its check must accept. The checks then turn the results into
-findings, in the order in which the report shows them.
+There are two entry points: `Doctor.examine` inside a running daemon, and `examine_without_daemon`
+in the CLI when no daemon answers. Both first run all slow probes at once, under one deadline. A
+probe that fails or is late gives None, which its check must accept. The checks then turn the
+results into findings, in the order in which the report shows them.
 """
 
 import logging
@@ -33,21 +33,21 @@ from pxd.doctor import (
     versions_and_files,
     wsl,
 )
-from pxd.doctor.announced_addresses import announced
+from pxd.doctor.announced_addresses import check_announced
 from pxd.doctor.executor_check import (
-    ENDPOINT,
-    downgrades,
-    executors,
-    images,
-    llama_cpp,
-    several_devices,
+    NO_ENGINE_NEEDED,
+    check_downgrades,
+    check_executors,
+    check_images,
+    check_llama_cpp,
+    check_several_devices,
 )
-from pxd.doctor.facts import Facts, gather, interfaces
+from pxd.doctor.facts import Facts, gather_facts, list_interfaces
 from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
-from pxd.doctor.sandbox_check import sandbox
-from pxd.doctor.trusted_links import trusted_links
-from pxd.doctor.vulkan import vulkan
+from pxd.doctor.sandbox_check import check_sandbox
+from pxd.doctor.trusted_links import check_trusted_links
+from pxd.doctor.vulkan import check_vulkan
 from pxd.executors.client.devices import measure_for_gguf, measure_primary_device
 from pxd.executors.client.executor_choice import add_preferred_executor
 from pxd.executors.client.unusable_gpu import LOST_GPU, UNUSED_GPU
@@ -67,25 +67,26 @@ log = logging.getLogger("pxd.doctor")
 DEADLINE_S = 9.0
 """Time limit for all checks that wait for something, so that the report comes within 10 s."""
 
-ALONE_DEADLINE_S = 30.0
+NO_DAEMON_DEADLINE_S = 30.0
 """Time limit without a daemon, where starting an executor takes most of the time."""
 
 
-async def all_within(seconds: float, *calls: Callable[[], Awaitable[Any]]) -> list[Any]:
-    """Run `calls` concurrently. Returns their results, with None for failed or slow ones."""
-    results = [None] * len(calls)
+async def run_probes(seconds: float, **probes: Callable[[], Awaitable[Any]]) -> dict[str, Any]:
+    """Run `probes` concurrently. Return their results by name, with None for failed or slow
+    ones."""
+    results = dict.fromkeys(probes)
 
-    async def run(index: int) -> None:
+    async def run(name: str) -> None:
         try:
-            results[index] = await calls[index]()
+            results[name] = await probes[name]()
         except Exception:
-            # One failed test must not cost the user all the others.
+            # One failed probe must not cost the user all the others.
             log.exception("a diagnostic test failed; this is a bug in pxd")
 
     with trio.move_on_after(seconds):
         async with trio.open_nursery() as nursery:
-            for index in range(len(calls)):
-                nursery.start_soon(run, index)
+            for name in probes:
+                nursery.start_soon(run, name)
     return results
 
 
@@ -94,9 +95,10 @@ def run_check(check: Callable[..., list[Finding]], *arguments: Any) -> list[Find
     try:
         return check(*arguments)
     except Exception:
-        log.exception("the doctor's check of %s failed; this is a bug in pxd", check.__name__)
+        subject = check.__name__.removeprefix("check_")
+        log.exception("the doctor's check of %s failed; this is a bug in pxd", subject)
         text = "this check crashed, which is a bug in pxd; `pxd logs` has details"
-        return [findings.note(check.__name__, text)]
+        return [findings.note(subject, text)]
 
 
 def _in_thread(call: Callable[..., object], *arguments: object) -> Callable[[], Awaitable[object]]:
@@ -104,14 +106,14 @@ def _in_thread(call: Callable[..., object], *arguments: object) -> Callable[[], 
 
 
 def _build_report(
-    node: str, began: float, results: Sequence[Finding], *, daemon: bool
+    node: str, start_time: float, results: Sequence[Finding], *, daemon: bool
 ) -> DoctorReport:
     return DoctorReport(
         node=node,
         version=pxd.__version__,
         daemon=daemon,
         healthy=all(finding.level != "problem" for finding in results),
-        seconds=round(time.monotonic() - began, 2),
+        seconds=round(time.monotonic() - start_time, 2),
         findings=tuple(results),
     )
 
@@ -144,69 +146,75 @@ class Doctor:
     async def examine(self) -> DoctorReport:
         """Run all checks, one diagnosis at a time. Takes little more than `DEADLINE_S`."""
         async with self._lock:
-            began = time.monotonic()
+            start_time = time.monotonic()
             cluster = self._cluster
-            facts = gather(self._network, cluster.members, self._status(), self._settings)
+            facts = gather_facts(self._network, cluster.members, self._status(), self._settings)
             sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
-            # These names must be in the order of the probes below.
-            (
-                firewalls,
-                dial_reports,
-                probes,
-                offsets,
-                machine,
-                files,
-                gpu_maker,
-                rdma_facts,
-                wsl_mode,
-            ) = await all_within(
+            probed = await run_probes(
                 DEADLINE_S,
-                partial(firewall.detect, _ports(*facts.ports)),
-                partial(reachability.ask, self._network, facts),
-                partial(multicast_probe.test_all, facts.interfaces),
-                partial(clocks.compare, self._clock, self._network, facts.connected),
-                _in_thread(disk_and_memory.measure, self._settings.data_dir),
-                _in_thread(versions_and_files.files, facts, sources),
-                _in_thread(hardware.gpu_maker),
-                rdma.detect,
-                wsl.networking_mode,
+                firewalls=partial(firewall.detect_firewalls, _required_ports(*facts.ports)),
+                dial_reports=partial(reachability.request_dial_backs, self._network, facts),
+                multicast=partial(multicast_probe.probe_interfaces, facts.interfaces),
+                clock_offsets=partial(
+                    clocks.measure_offsets, self._clock, self._network, facts.connected_peers
+                ),
+                machine=_in_thread(disk_and_memory.measure, self._settings.data_dir),
+                file_findings=_in_thread(versions_and_files.check_files, facts, sources),
+                gpu_maker=_in_thread(hardware.gpu_maker),
+                rdma=rdma.detect,
+                wsl_mode=wsl.detect_networking_mode,
             )
+        firewalls = probed["firewalls"]
+        dial_reports = probed["dial_reports"]
+        machine = probed["machine"]
         listen_port, _ = facts.ports
         device = next(iter(facts.own_record.devices), None)
         # Other programs do not fill a graphics card's own memory.
         is_in_ram = device is not None and not (device.has_own_memory or device.carve_out)
-        offered = facts.own_record.memory if is_in_ram else None
+        offered_bytes = facts.own_record.memory if is_in_ram else None
         results = [
-            *run_check(cluster_health.daemon, facts),
-            *run_check(cluster_health.models, facts),
-            *run_check(reachability.reach, facts, dial_reports, firewalls),
-            *run_check(announced, facts, dial_reports),
-            *run_check(wsl.nat, wsl_mode, facts.ports),
+            *run_check(cluster_health.check_daemon, facts),
+            *run_check(cluster_health.check_models, facts),
+            *run_check(reachability.check_reach, facts, dial_reports, firewalls),
+            *run_check(check_announced, facts, dial_reports),
+            *run_check(wsl.check_nat, probed["wsl_mode"], facts.ports),
             *run_check(
-                firewall.firewall, firewalls, reachability.reached(dial_reports), listen_port
+                firewall.check_firewall,
+                firewalls,
+                reachability.is_reachable(dial_reports),
+                listen_port,
             ),
-            *(_check_local_network() or run_check(multicast.multicast, facts, probes, firewalls)),
-            *run_check(refused_peers.refusals, facts),
-            *run_check(versions_and_files.versions, facts),
-            *run_check(versions_and_files.models, facts),
-            *(files or ()),
-            *(run_check(clocks.clocks, offsets) if facts.connected else ()),
-            *run_check(slow_links.links, facts),
-            *run_check(trusted_links, self._settings.trusted_link, local_addresses()),
-            *run_check(rdma.rdma, rdma_facts, self._settings.trusted_link, local_addresses()),
-            *run_check(disk_and_memory.disk, machine),
-            *run_check(disk_and_memory.memory, machine, offered),
-            *self._check_engines(facts, gpu_maker or ""),
-            *run_check(sandbox, self._settings.data_dir),
+            *(
+                _check_local_network()
+                or run_check(multicast.check_multicast, facts, probed["multicast"], firewalls)
+            ),
+            *run_check(refused_peers.check_refusals, facts),
+            *run_check(versions_and_files.check_versions, facts),
+            *run_check(versions_and_files.check_models, facts),
+            *(probed["file_findings"] or ()),
+            *(
+                run_check(clocks.check_clocks, probed["clock_offsets"])
+                if facts.connected_peers
+                else ()
+            ),
+            *run_check(slow_links.check_links, facts),
+            *run_check(check_trusted_links, self._settings.trusted_link, local_addresses()),
+            *run_check(
+                rdma.check_rdma, probed["rdma"], self._settings.trusted_link, local_addresses()
+            ),
+            *run_check(disk_and_memory.check_disk, machine),
+            *run_check(disk_and_memory.check_memory, machine, offered_bytes),
+            *self._check_engines(facts, probed["gpu_maker"] or ""),
+            *run_check(check_sandbox, self._settings.data_dir),
         ]
-        return _build_report(self._settings.name, began, results, daemon=True)
+        return _build_report(self._settings.name, start_time, results, daemon=True)
 
     def _check_engines(self, facts: Facts, gpu_maker: str) -> list[Finding]:
         """Check this node's executors and devices. `gpu_maker` is empty if there is no GPU."""
         devices = facts.own_record.devices
         device = devices[0] if devices else None
         if device is None:
-            results = [ENDPOINT]
+            results = [NO_ENGINE_NEEDED]
         else:
             # The node files its problems under keys; the 0 is the index of the first device.
             problem_key = UNUSED_GPU if device.kind == "cpu" else f"{LOST_GPU} 0"
@@ -214,86 +222,82 @@ class Doctor:
             # An unused GPU is worth a warning only if the user has not chosen the devices.
             wants_gpu = self._settings.devices == "auto"
             expected_gpu = gpu_maker if wants_gpu else ""
-            results = run_check(executors, device, gpu_problem, expected_gpu)
-            results += run_check(llama_cpp, devices, expected_gpu)
+            results = run_check(check_executors, device, gpu_problem, expected_gpu)
+            results += run_check(check_llama_cpp, devices, expected_gpu)
             if wants_gpu:
-                results += run_check(vulkan, devices)
-        results += run_check(images, device)
-        results += run_check(downgrades, facts.own_record)
-        results += run_check(several_devices, facts.own_record)
+                results += run_check(check_vulkan, devices)
+        results += run_check(check_images, device)
+        results += run_check(check_downgrades, facts.own_record)
+        results += run_check(check_several_devices, facts.own_record)
         return results
 
 
 def _check_local_network() -> list[Finding]:
     """Report if macOS denies local network access, which explains any failure of multicast."""
-    return local_network.denied(interfaces()) if is_local_network_denied() else []
+    return (
+        local_network.report_denied_access(list_interfaces()) if is_local_network_denied() else []
+    )
 
 
-def _ports(listen: int, data: int) -> list[Port]:
+def _required_ports(listen: int, data: int) -> list[Port]:
     """Return the ports that a firewall must let through."""
     return [("tcp", listen), ("tcp", data), firewall.MDNS]
 
 
-async def examine_alone(
-    settings: Settings, first: Finding, *, silent: bool = False
+async def examine_without_daemon(
+    settings: Settings, first_finding: Finding, *, is_unresponsive: bool = False
 ) -> DoctorReport:
     """Examine this machine without a daemon.
 
     Args:
-        first: The report's first finding, which says why there is no daemon to ask.
-        silent: A daemon runs but does not respond, so its ports are expected to be taken.
+        first_finding: The report's first finding, which says why there is no daemon to ask.
+        is_unresponsive: A daemon runs but does not respond, so its ports are expected to be taken.
     """
-    began = time.monotonic()
+    start_time = time.monotonic()
     _, port = parse_endpoint(DEFAULT_LISTEN)
     data_port = port + 1
-    # These names must be in the order of the probes below.
-    (
-        firewalls,
-        probes,
-        measurement,
-        gguf_measurement,
-        machine,
-        taken,
-        gpu_maker,
-        rdma_facts,
-        wsl_mode,
-    ) = await all_within(
-        ALONE_DEADLINE_S,
-        partial(firewall.detect, _ports(port, data_port)),
-        partial(multicast_probe.test_all, interfaces()),
-        _measure_device,
-        measure_for_gguf,
-        _in_thread(disk_and_memory.measure, settings.data_dir),
-        partial(_find_taken_ports, [port, data_port]),
-        _in_thread(hardware.gpu_maker),
-        rdma.detect,
-        wsl.networking_mode,
+    probed = await run_probes(
+        NO_DAEMON_DEADLINE_S,
+        firewalls=partial(firewall.detect_firewalls, _required_ports(port, data_port)),
+        multicast=partial(multicast_probe.probe_interfaces, list_interfaces()),
+        device=_measure_device,
+        gguf_measurement=measure_for_gguf,
+        machine=_in_thread(disk_and_memory.measure, settings.data_dir),
+        taken_ports=partial(_find_taken_ports, [port, data_port]),
+        gpu_maker=_in_thread(hardware.gpu_maker),
+        rdma=rdma.detect,
+        wsl_mode=wsl.detect_networking_mode,
     )
-    device, failure = measurement or (None, "it took too long")
+    firewalls = probed["firewalls"]
+    probes = probed["multicast"]
+    gguf_measurement = probed["gguf_measurement"]
+    machine = probed["machine"]
+    gpu_maker = probed["gpu_maker"]
+    device, failure = probed["device"] or (None, "it took too long")
     gguf_devices = gguf_measurement[0] if gguf_measurement else ()
     results = [
-        first,
-        *([] if silent else _check_ports(port, taken)),
-        *run_check(wsl.nat, wsl_mode, (port, data_port)),
-        *run_check(firewall.firewall, firewalls, None, port),
-        *(_check_local_network() or run_check(multicast.loopback, probes, firewalls)),
+        first_finding,
+        *([] if is_unresponsive else _check_ports(port, probed["taken_ports"])),
+        *run_check(wsl.check_nat, probed["wsl_mode"], (port, data_port)),
+        *run_check(firewall.check_firewall, firewalls, None, port),
+        *(_check_local_network() or run_check(multicast.check_loopback, probes, firewalls)),
         *_check_neighbors(probes or ()),
-        *run_check(rdma.rdma, rdma_facts, None, local_addresses()),
-        *run_check(disk_and_memory.disk, machine),
-        *run_check(disk_and_memory.memory, machine, None),
-        *run_check(executors, device, failure, gpu_maker or ""),
-        *(run_check(llama_cpp, gguf_devices, gpu_maker or "") if gguf_measurement else ()),
-        *(run_check(vulkan, gguf_devices) if gguf_measurement else ()),
-        *run_check(images, device),
-        *run_check(sandbox, settings.data_dir),
+        *run_check(rdma.check_rdma, probed["rdma"], None, local_addresses()),
+        *run_check(disk_and_memory.check_disk, machine),
+        *run_check(disk_and_memory.check_memory, machine, None),
+        *run_check(check_executors, device, failure, gpu_maker or ""),
+        *(run_check(check_llama_cpp, gguf_devices, gpu_maker or "") if gguf_measurement else ()),
+        *(run_check(check_vulkan, gguf_devices) if gguf_measurement else ()),
+        *run_check(check_images, device),
+        *run_check(check_sandbox, settings.data_dir),
     ]
-    return _build_report(settings.name, began, results, daemon=False)
+    return _build_report(settings.name, start_time, results, daemon=False)
 
 
 async def _measure_device() -> tuple[Device | None, str]:
     """Measure the device as a daemon would. Also return why there is none, or why no GPU."""
     try:
-        device, unused_gpu_reason = await measure_primary_device("auto", ALONE_DEADLINE_S - 2)
+        device, unused_gpu_reason = await measure_primary_device("auto", NO_DAEMON_DEADLINE_S - 2)
     except (ExecutorError, ExecutorDied) as error:
         return None, str(error)
     return add_preferred_executor("auto", device), unused_gpu_reason

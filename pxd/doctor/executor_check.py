@@ -20,7 +20,9 @@ from pxd.units import format_layer_range
 from pxd.views.formats import gib
 from pxd.views.speeds import device_speed
 
-ENDPOINT = findings.ok("engine", "none is needed: with `--memory 0` this node runs no models")
+NO_ENGINE_NEEDED = findings.ok(
+    "engine", "none is needed: with `--memory 0` this node runs no models"
+)
 """The finding for a node that only serves the API."""
 
 
@@ -30,13 +32,13 @@ def _explain_not_chosen(kind: str) -> str:
     return f"installed, but not chosen; `pxd start --executor {kind}` uses it, or says what fails"
 
 
-def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[Finding]:
+def check_executors(device: Device | None, failure: str = "", gpu_maker: str = "") -> list[Finding]:
     """Report which executor works on this machine, and whether it uses the GPU.
 
     Args:
         device: The measured device, if there is one.
         failure: Why there is no device, why it is not a GPU, or why that GPU no longer works.
-        gpu: The maker of this machine's GPU; empty if no GPU is expected.
+        gpu_maker: The maker of this machine's GPU; empty if no GPU is expected.
     """
     if device is None or not device.executors:
         text = f"no engine works on this machine: {failure or 'it has not been measured'}"
@@ -56,9 +58,9 @@ def executors(device: Device | None, failure: str = "", gpu: str = "") -> list[F
         return [findings.problem("engine", text, failure)]
     if failure:
         return [findings.warning("engine", f"{text}, not on a GPU", failure, details)]
-    if device.kind == "cpu" and gpu:
-        reason, remedy = explain_unused_gpu(gpu)
-        text += f", not on the {gpu} GPU: {reason}"
+    if device.kind == "cpu" and gpu_maker:
+        reason, remedy = explain_unused_gpu(gpu_maker)
+        text += f", not on the {gpu_maker} GPU: {reason}"
         return [findings.warning("engine", text, remedy, details)]
     preferred = [_check_preferred(kind) for kind in device.executors_for_format(gguf=False)[:-1]]
     return [findings.ok("engine", text, "", details), *preferred]
@@ -72,8 +74,9 @@ def _check_preferred(kind: str) -> Finding:
     return findings.ok("engine", f"{kind} is installed, and is tried first for each model")
 
 
-def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
-    """Say which of a node's devices llama.cpp sees. `gpu` is the maker of this machine's GPU."""
+def check_llama_cpp(devices: Sequence[Device], gpu_maker: str = "") -> list[Finding]:
+    """Say which of a node's devices llama.cpp sees. `gpu_maker` is the maker of this machine's
+    GPU."""
     names = {
         f"{label} {device.name}".strip(): device
         for label, device in zip(device_labels(devices), devices, strict=True)
@@ -90,8 +93,8 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
         ]
     text = f"llama.cpp runs GGUF models on {', '.join(seen)}"
     unseen = [name for name in names if name not in seen]
-    if gpu and all(device.kind == "cpu" for device in devices):
-        unseen.append(f"the {gpu} GPU")
+    if gpu_maker and all(device.kind == "cpu" for device in devices):
+        unseen.append(f"the {gpu_maker} GPU")
     if unseen:
         return [
             findings.warning(
@@ -101,7 +104,7 @@ def llama_cpp(devices: Sequence[Device], gpu: str = "") -> list[Finding]:
     return [findings.ok("engine", text)]
 
 
-def images(device: Device | None) -> list[Finding]:
+def check_images(device: Device | None) -> list[Finding]:
     """Say what to install if this node's executor takes no images."""
     remedy = f"{how_to_add('vlm')}, then run `pxd restart`"
     if device is None:
@@ -114,7 +117,7 @@ def images(device: Device | None) -> list[Finding]:
     return results
 
 
-def downgrades(record: NodeRecord) -> list[Finding]:
+def check_downgrades(record: NodeRecord) -> list[Finding]:
     """Name the models that this node's preferred executor should run, but does not."""
     remedy = "`pxd logs` has details; `pxd restart` tries again"
     return [
@@ -123,7 +126,7 @@ def downgrades(record: NodeRecord) -> list[Finding]:
     ]
 
 
-def several_devices(record: NodeRecord) -> list[Finding]:
+def check_several_devices(record: NodeRecord) -> list[Finding]:
     """Name the devices of a node that has several, and the layers of each."""
     if len(record.devices) < 2:
         return []
@@ -132,7 +135,7 @@ def several_devices(record: NodeRecord) -> list[Finding]:
     lost = []
     for index, (label, device) in enumerate(zip(labels, record.devices, strict=True)):
         stages = (stage for stage in record.stages if stage.device == index)
-        held = ", ".join(
+        layers = ", ".join(
             f"{stage.model} {format_layer_range(stage.start, stage.end)}" for stage in stages
         )
         # A spare device is the last resort for every model format that it can run.
@@ -146,5 +149,5 @@ def several_devices(record: NodeRecord) -> list[Finding]:
         if device.lost:
             lost.append(findings.warning("device", f"{name}: is gone", "check its driver"))
             continue
-        texts.append(f"{name}: offers {gib(device.offer)}; {held or idle}")
+        texts.append(f"{name}: offers {gib(device.offer)}; {layers or idle}")
     return lost + [findings.ok("device", text) for text in texts]

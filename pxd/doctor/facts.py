@@ -30,7 +30,7 @@ class Peer(msgspec.Struct, frozen=True):
     """The node's name, made unique within the cluster."""
     record: NodeRecord
     state: MemberState
-    since: float
+    seconds_in_state: float
     """How many seconds the peer has been in this state."""
     host: str | None = None
     """The remote address of the connection to the peer; None if there is no connection."""
@@ -39,7 +39,7 @@ class Peer(msgspec.Struct, frozen=True):
     bandwidth: float | None = None
     """In GB/s; None if not measured."""
     relayed: bool = False
-    here: bool = False
+    is_local: bool = False
     """Whether the peer runs on this machine."""
     group: GroupPath = GroupPath()
     """The all-reduce path to the peer: the worse of what the two ends report."""
@@ -69,18 +69,21 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     discovered: DiscoveryStatus
 
     @property
-    def live(self) -> list[Peer]:
+    def live_peers(self) -> list[Peer]:
         return [peer for peer in self.peers if peer.live]
 
     @property
-    def connected(self) -> list[Peer]:
-        return [peer for peer in self.live if peer.host is not None]
+    def connected_peers(self) -> list[Peer]:
+        return [peer for peer in self.live_peers if peer.host is not None]
 
     def name(self, peer: str) -> str:
         """Return a member's name, or the end of a stranger's peer id."""
         if peer == self.own_record.id:
             return "this node"
-        return next((member.name for member in self.peers if member.id == peer), f"~{peer[-5:]}")
+        for member in self.peers:
+            if member.id == peer:
+                return member.name
+        return f"~{peer[-5:]}"
 
 
 def hosts_of(record: NodeRecord) -> set[str]:
@@ -91,7 +94,7 @@ def hosts_of(record: NodeRecord) -> set[str]:
     }
 
 
-def interfaces() -> tuple[LocalAddress, ...]:
+def list_interfaces() -> tuple[LocalAddress, ...]:
     """Return this machine's IPv4 addresses, without loopback."""
     addresses = []
     for local in local_addresses():
@@ -101,7 +104,7 @@ def interfaces() -> tuple[LocalAddress, ...]:
     return tuple(addresses)
 
 
-def is_inner(interface: LocalAddress) -> bool:
+def is_virtual_interface(interface: LocalAddress) -> bool:
     """Whether an interface is a tunnel, or on a network inside this machine."""
     return interface.is_host_internal or interface.medium is Medium.TUNNEL
 
@@ -110,7 +113,7 @@ def _group_path(record: NodeRecord, peer: str) -> GroupPath:
     return next((link.group for link in record.links if link.peer == peer), GroupPath())
 
 
-def gather(
+def gather_facts(
     network: Libp2pNetwork,
     members: Mapping[str, Member],
     status: ClusterStatus,
@@ -136,12 +139,12 @@ def gather(
                 name=names[peer],
                 record=member.record,
                 state=member.state,
-                since=trio.current_time() - member.since,
+                seconds_in_state=trio.current_time() - member.since,
                 host=host,
                 rtt=member.rtt,
                 bandwidth=bandwidths.get(peer),
                 relayed=peer in relayed,
-                here=host is not None and (host in own_hosts or host.startswith("127.")),
+                is_local=host is not None and (host in own_hosts or host.startswith("127.")),
                 group=_group_path(own_record, peer).merge_pessimistically(
                     _group_path(member.record, own_record.id)
                 ),
@@ -152,7 +155,7 @@ def gather(
         settings=settings,
         status=status,
         peers=tuple(sorted(peers, key=lambda peer: (peer.name, peer.id))),
-        interfaces=interfaces(),
+        interfaces=list_interfaces(),
         ports=network.ports(),
         refusals=network.refusals(),
         discovered=network.discovery(),

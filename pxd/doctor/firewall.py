@@ -2,9 +2,7 @@
 
 The tools called here only read. Most need root; the doctor then prints the command to run.
 
-`detect` asks the system's tools and returns `Firewall`s. For each, a port is open, certainly
-blocked (`sure`), or possibly blocked; or its rules are hidden, and it has a `list_command`.
-`firewall` turns these into findings, and `how_to_open` gives other checks their remedy.
+`detect_firewalls` queries the tools, and `check_firewall` turns the result into findings.
 """
 
 import os
@@ -25,9 +23,9 @@ from pxd.doctor.firewall_rules import (
     Obstacle,
     Port,
     find_obstacle,
-    iptables_chains,
-    nft_chains,
-    ufw_chains,
+    parse_iptables_chains,
+    parse_nft_chains,
+    parse_ufw_chains,
 )
 from pxd.views import formats
 
@@ -52,16 +50,20 @@ class Firewall(msgspec.Struct, frozen=True):
     def has_hidden_rules(self) -> bool:
         return bool(self.list_command)
 
-    def ports(self, *, sure: bool) -> list[Port]:
-        """Return the ports that are certainly blocked, or else those that only may be."""
-        return [port for port, obstacle in self.blocked.items() if obstacle.sure is sure]
+    @property
+    def certainly_blocked(self) -> list[Port]:
+        return [port for port, obstacle in self.blocked.items() if obstacle.is_certain]
+
+    @property
+    def possibly_blocked(self) -> list[Port]:
+        return [port for port, obstacle in self.blocked.items() if not obstacle.is_certain]
 
 
 Firewalls = Sequence[Firewall] | None
 """None if the search took too long."""
 
 
-async def run(*command: str) -> tuple[int, str] | None:
+async def run_command(*command: str) -> tuple[int, str] | None:
     """Return exit code and output; None if the program is not installed or takes too long."""
     program = shutil.which(command[0]) or shutil.which(command[0], path="/usr/sbin:/sbin")
     if program is None:
@@ -78,7 +80,7 @@ async def run(*command: str) -> tuple[int, str] | None:
     return None
 
 
-async def detect(ports: Sequence[Port]) -> list[Firewall]:
+async def detect_firewalls(ports: Sequence[Port]) -> list[Firewall]:
     """Find the firewalls that are active, or may be, and what they do with `ports`."""
     on_mac = sys.platform == "darwin"
     if on_mac:
@@ -93,10 +95,10 @@ async def _detect_linux(ports: Sequence[Port]) -> list[Firewall]:
         return [frontend]
     firewalls = []
     for name, list_command, parse_chains in (
-        ("nftables", "nft list ruleset", nft_chains),
-        ("iptables", "iptables -S INPUT", iptables_chains),
+        ("nftables", "nft list ruleset", parse_nft_chains),
+        ("iptables", "iptables -S INPUT", parse_iptables_chains),
     ):
-        result = await run(*list_command.split())
+        result = await run_command(*list_command.split())
         if result is None:
             continue
         code, text = result
@@ -116,14 +118,14 @@ def _evaluate_chains(name: str, chains: Sequence[Chain], ports: Sequence[Port]) 
 
 async def _detect_ufw(ports: Sequence[Port]) -> Firewall | None:
     list_command = "ufw status verbose"
-    result = await run(*list_command.split())
+    result = await run_command(*list_command.split())
     if result is None:
         return None
     code, text = result
     if code == 0:
         if "Status: active" not in text:
             return None
-        return _evaluate_chains("ufw", ufw_chains(text), ports)
+        return _evaluate_chains("ufw", parse_ufw_chains(text), ports)
     try:
         # Without root, only the configuration file tells whether ufw is on.
         enabled = "ENABLED=yes" in UFW_CONF.read_text()
@@ -133,10 +135,10 @@ async def _detect_ufw(ports: Sequence[Port]) -> Firewall | None:
 
 
 async def _detect_firewalld(ports: Sequence[Port]) -> Firewall | None:
-    code, _ = await run("firewall-cmd", "--state") or _NOT_RUN
+    code, _ = await run_command("firewall-cmd", "--state") or _NOT_RUN
     if code:
         return None
-    code, zone = await run("firewall-cmd", "--list-all") or _NOT_RUN
+    code, zone = await run_command("firewall-cmd", "--list-all") or _NOT_RUN
     if code:
         return Firewall("firewalld", list_command="sudo firewall-cmd --list-all")
     if "target: ACCEPT" in zone:
@@ -144,11 +146,13 @@ async def _detect_firewalld(ports: Sequence[Port]) -> Firewall | None:
     specs = " ".join(re.findall(r"^ *ports: (.*)", zone, re.MULTILINE))
     if re.search(r"^ *services:.*\bmdns\b", zone, re.MULTILINE):
         specs += " 5353/udp"
-    closed = Obstacle("its default zone does not allow it", "", sure=True)
-    return Firewall("firewalld", {port: closed for port in ports if not _is_in(port, specs)})
+    closed = Obstacle("its default zone does not allow it", "", is_certain=True)
+    return Firewall(
+        "firewalld", {port: closed for port in ports if not _is_port_listed(port, specs)}
+    )
 
 
-def _is_in(port: Port, specs: str) -> bool:
+def _is_port_listed(port: Port, specs: str) -> bool:
     """Whether `port` is in a list such as "8471-8472/tcp 5353/udp"."""
     protocol, number = port
     spans = re.findall(rf"(\d+)(?:-(\d+))?/{protocol}", specs)
@@ -157,20 +161,20 @@ def _is_in(port: Port, specs: str) -> bool:
 
 async def _detect_macos(ports: Sequence[Port]) -> list[Firewall]:
     firewalls = []
-    _, result = await run(MAC_FILTER, "--getglobalstate") or _NOT_RUN
+    _, result = await run_command(MAC_FILTER, "--getglobalstate") or _NOT_RUN
     # State 0 is off, 1 is on, and 2 blocks everything.
     if state := re.search("State = ([12])", result):
         all_blocked = state[1] == "2"
         rule = "it blocks all incoming connections" if all_blocked else "it asks for each program"
-        obstacle = Obstacle(rule, "", sure=all_blocked)
+        obstacle = Obstacle(rule, "", is_certain=all_blocked)
         firewalls.append(Firewall("the macOS firewall", dict.fromkeys(ports, obstacle)))
-    _, pf_info = await run("pfctl", "-s", "info") or _NOT_RUN
+    _, pf_info = await run_command("pfctl", "-s", "info") or _NOT_RUN
     if "Status: Enabled" in pf_info:
         firewalls.append(Firewall("pf", list_command="sudo pfctl -s rules"))
     return firewalls
 
 
-def listed(ports: Sequence[Port]) -> str:
+def format_ports(ports: Sequence[Port]) -> str:
     """List ports: "TCP 8471 and 8472, UDP 5353"."""
     by_protocol: dict[str, list[str]] = {}
     for protocol, number in ports:
@@ -194,26 +198,29 @@ _COMMANDS = {
 
 def _remedy(firewall: Firewall, ports: Sequence[Port]) -> str:
     """Return a remedy with the commands that let `ports` through."""
-    lines = [f"open {listed(ports)}:"]
+    lines = [f"open {format_ports(ports)}:"]
     for port in ports:
         chain = firewall.blocked[port].chain
         protocol, number = port
         commands = _COMMANDS[firewall.name].format(protocol=protocol, port=number, chain=chain)
         lines += commands.splitlines()
     # A repeated command, such as a reload, must follow all the others.
-    return "\n".join(reversed(dict.fromkeys(reversed(lines))))
+    last_occurrences = [line for index, line in enumerate(lines) if line not in lines[index + 1 :]]
+    return "\n".join(last_occurrences)
 
 
 def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:
     """Say how to let others reach `ports`, given the firewalls that were found."""
-    port_list = listed(ports)
+    port_list = format_ports(ports)
     if firewalls is None:
         return f"let {port_list} through every firewall from there to here"
     for detected in firewalls:
-        if blocked := [port for port in detected.ports(sure=True) if port in ports]:
-            return f"open {listed(blocked)} in {detected.name} on this machine, see `firewall`"
+        if blocked := [port for port in detected.certainly_blocked if port in ports]:
+            return (
+                f"open {format_ports(blocked)} in {detected.name} on this machine, see `firewall`"
+            )
     for detected in firewalls:
-        if blocked := [port for port in detected.ports(sure=False) if port in ports]:
+        if blocked := [port for port in detected.possibly_blocked if port in ports]:
             return f"{detected.name} on this machine may be why; {_remedy(detected, blocked)}"
     if commands := [detected.list_command for detected in firewalls if detected.has_hidden_rules]:
         heading = f"check whether a firewall on this machine blocks {port_list}:"
@@ -225,22 +232,24 @@ def how_to_open(firewalls: Firewalls, ports: Sequence[Port]) -> str:
     )
 
 
-def firewall(firewalls: Firewalls, reached: bool | None, listen: int) -> list[Finding]:
+def check_firewall(
+    firewalls: Firewalls, is_reachable: bool | None, listen_port: int
+) -> list[Finding]:
     """Report this machine's firewalls, and which of pxd's ports they block.
 
-    `reached` says whether others got through to the port `listen`; None if nobody could try.
-    If a firewall certainly blocks a port, only this finding has the commands that open it.
+    `is_reachable` says whether others got through to the port `listen_port`; None if nobody could
+    try. If a firewall certainly blocks a port, only this finding has the commands that open it.
     """
     if firewalls is None:
         return [findings.note("firewall", "the firewall's rules could not be read in time")]
     if not firewalls:
         return [findings.ok("firewall", "no firewall is active on this machine")]
     if active := [detected for detected in firewalls if not detected.has_hidden_rules]:
-        return [_check_active(detected, reached, ("tcp", listen)) for detected in active]
+        return [_check_active(detected, is_reachable, ("tcp", listen_port)) for detected in active]
     text = (
         f"only root can see the rules of {formats.listed(detected.name for detected in firewalls)}"
     )
-    if reached:
+    if is_reachable:
         return [findings.ok("firewall", f"{text}; others can connect")]
     commands = [detected.list_command for detected in firewalls]
     return [findings.note("firewall", text, "\n".join(["list them:", *commands]))]
@@ -250,24 +259,26 @@ def _describe_obstacle(obstacle: Obstacle) -> str:
     return ": ".join(part for part in (obstacle.chain, obstacle.rule) if part)
 
 
-def _check_active(detected: Firewall, reached: bool | None, listen: Port) -> Finding:
+def _check_active(detected: Firewall, is_reachable: bool | None, listen_port: Port) -> Finding:
     """Judge a firewall whose rules are known.
 
     It is a problem only if it certainly blocks the listen port and peers have failed to connect.
     """
-    if blocked := detected.ports(sure=True):
+    if blocked := detected.certainly_blocked:
         rules = dict.fromkeys(_describe_obstacle(detected.blocked[port]) for port in blocked)
-        text = f"{detected.name} on this machine blocks {listed(blocked)} ({'; '.join(rules)})"
-        if listen in blocked and reached is False:
+        text = (
+            f"{detected.name} on this machine blocks {format_ports(blocked)} ({'; '.join(rules)})"
+        )
+        if listen_port in blocked and is_reachable is False:
             return findings.problem("firewall", text, _remedy(detected, blocked))
-        if listen in blocked and reached:
+        if listen_port in blocked and is_reachable:
             text += ", yet others can connect"
         return findings.warning("firewall", text, _remedy(detected, blocked))
-    if detected.blocked and not reached:
-        unknown = detected.ports(sure=False)
+    if detected.blocked and not is_reachable:
+        unknown = detected.possibly_blocked
         text = (
-            f"{detected.name} is active; whether it lets {listed(unknown)} through depends on more "
-            "than can be checked here"
+            f"{detected.name} is active; whether it lets {format_ports(unknown)} through "
+            "depends on more than can be checked here"
         )
         return findings.note(
             "firewall", text, f"if others cannot connect, {_remedy(detected, unknown)}"

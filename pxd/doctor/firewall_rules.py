@@ -22,9 +22,9 @@ _NEVER = r"(?!)"
 class RuleSyntax(msgspec.Struct, frozen=True, kw_only=True):
     """Regular expressions for the parts of a rule. A part's value is its last matching group."""
 
-    harmless: str
+    ignored: str
     """Parts that change neither which packets match nor what happens to them."""
-    elsewhere: str
+    not_inbound: str
     """Marks a rule that does not concern traffic from outside."""
     state: str = _NEVER
     """The connection states that the rule matches."""
@@ -34,9 +34,9 @@ class RuleSyntax(msgspec.Struct, frozen=True, kw_only=True):
 
 
 NFT = RuleSyntax(
-    harmless=r'counter packets \d+ bytes \d+|comment "[^"]*"'
+    ignored=r'counter packets \d+ bytes \d+|comment "[^"]*"'
     r'|\blog\b( (prefix "[^"]*"|(level|group|flags|snaplen|queue-threshold) \S+))*',
-    elsewhere=r'iif(name)? "lo"',
+    not_inbound=r'iif(name)? "lo"',
     state=r"ct state (\{.*?\}|[\w,]+)",
     protocol=r"(?:meta l4proto|ip protocol|ip6 nexthdr) (\{.*?\}|\w[\w-]*)"
     r"|\b(tcp|udp|icmp|icmpv6)(?= [a-z])",
@@ -44,16 +44,16 @@ NFT = RuleSyntax(
     verdict=r"\b(accept|drop|reject|jump|goto|queue|return|vmap)\b.*",
 )
 IPTABLES = RuleSyntax(
-    harmless=r'-A INPUT|-m \S+|--comment ("(\\.|[^"\\])*"|\S+)',
-    elsewhere=r"-i lo\b",
+    ignored=r'-A INPUT|-m \S+|--comment ("(\\.|[^"\\])*"|\S+)',
+    not_inbound=r"-i lo\b",
     state=r"--(?:ct)?state (\S+)",
     protocol=r"-p (\S+)",
     ports=r"--dports? (\S+)",
     verdict=r"-[jg] (\S+).*",
 )
 UFW = RuleSyntax(
-    harmless=r"#.*|\bIN\b|Anywhere",
-    elsewhere=r"\b(OUT|FWD)\b|\(v6\)",
+    ignored=r"#.*|\bIN\b|Anywhere",
+    not_inbound=r"\b(OUT|FWD)\b|\(v6\)",
     protocol=r"/(tcp|udp)\b",
     ports=r"^(\d[\d:,]*)(?=[/\s])",
     verdict=r"\b(ALLOW|LIMIT|DENY|REJECT)\b",
@@ -84,7 +84,7 @@ class Obstacle(msgspec.Struct, frozen=True):
 
     rule: str
     chain: str
-    sure: bool
+    is_certain: bool
     """False if it also depends on conditions that are not checked here."""
 
 
@@ -92,11 +92,12 @@ def find_obstacle(chains: Sequence[Chain], port: Port) -> Obstacle | None:
     """Return what blocks new connections to `port`, or None if every chain lets them through."""
     per_chain = (_find_in_chain(chain, port) for chain in chains)
     obstacles = [obstacle for obstacle in per_chain if obstacle]
-    return max(obstacles, key=lambda obstacle: obstacle.sure, default=None)
+    return max(obstacles, key=lambda obstacle: obstacle.is_certain, default=None)
 
 
 def _find_in_chain(chain: Chain, port: Port) -> Obstacle | None:
-    """Find the rule that drops connections to `port`; not `sure` if another may accept them."""
+    """Find the rule that drops connections to `port`; not `is_certain` if another may accept
+    them."""
     rule_by_outcome: dict[str, str] = {}
     for rule in chain.rules:
         outcomes = _possible_outcomes(rule, chain.dialect, port)
@@ -108,35 +109,39 @@ def _find_in_chain(chain: Chain, port: Port) -> Obstacle | None:
         rule_by_outcome["drop" if chain.drops else "accept"] = "its policy is to drop"
     if "drop" not in rule_by_outcome:
         return None
-    return Obstacle(rule_by_outcome["drop"], chain.name, sure="accept" not in rule_by_outcome)
+    return Obstacle(rule_by_outcome["drop"], chain.name, is_certain="accept" not in rule_by_outcome)
+
+
+def _extract(pattern: str, text: str) -> tuple[str, str]:
+    """Cut the first match out of `text`. Return its value ("" without a match) and the rest.
+
+    For example, the pattern "-p (tcp|udp)" splits "-p tcp -j DROP" into "tcp" and " -j DROP".
+    """
+    match = re.search(pattern, text)
+    if match is None:
+        return "", text
+    value = match[match.lastindex or 0]
+    return value, text[: match.start()] + text[match.end() :]
 
 
 def _possible_outcomes(rule: str, dialect: RuleSyntax, port: Port) -> set[str]:
     """Return what a rule may do with a new connection to `port`: accept, drop or pass it on."""
-    rest = re.sub(dialect.harmless, "", rule)
+    rest = re.sub(dialect.ignored, "", rule)
     # Negated conditions such as "! -s 10.0.0.1" are not evaluated.
     rest = re.sub(r"! \S+ \S+", "!", rest)
+    verdict, rest = _extract(dialect.verdict, rest)
+    state, rest = _extract(dialect.state, rest)
+    protocols, rest = _extract(dialect.protocol, rest)
+    ports, rest = _extract(dialect.ports, rest)
+    verdict = verdict.lower()
 
-    def take(pattern: str) -> str:
-        """Remove the first match from `rest`, and return its value."""
-        nonlocal rest
-        match = re.search(pattern, rest)
-        if match is None:
-            return ""
-        rest = rest[: match.start()] + rest[match.end() :]
-        return match[match.lastindex or 0]
-
-    verdict = take(dialect.verdict).lower()
-    state = take(dialect.state)
-    protocols = take(dialect.protocol)
-    ports = take(dialect.ports)
-    spans = re.findall(r"(\d+)(?:[-:](\d+))?", ports)
+    port_ranges = re.findall(r"(\d+)(?:[-:](\d+))?", ports)
     protocol, number = port
     is_other_state = state and "new" not in state.lower()
     is_other_protocol = protocols and protocol not in re.findall(r"[\w-]+", protocols)
-    if re.search(dialect.elsewhere, rest) or is_other_state or is_other_protocol:
+    if re.search(dialect.not_inbound, rest) or is_other_state or is_other_protocol:
         return {_NEXT}
-    if spans and not any(int(low) <= number <= int(high or low) for low, high in spans):
+    if port_ranges and not any(int(low) <= number <= int(high or low) for low, high in port_ranges):
         return {_NEXT}
     # Other verdicts, such as a jump to another chain, are not followed and may do anything.
     outcomes = {_OUTCOMES[verdict]} if verdict in _OUTCOMES else {"accept", "drop", _NEXT}
@@ -145,7 +150,7 @@ def _possible_outcomes(rule: str, dialect: RuleSyntax, port: Port) -> set[str]:
     return outcomes
 
 
-def nft_chains(ruleset: str) -> list[Chain]:
+def parse_nft_chains(ruleset: str) -> list[Chain]:
     """Extract the chains for incoming packets from `nft list ruleset`."""
     chains = []
     for table, body in re.findall(r"^table ((?:ip|inet) \S+) \{(.*?)^\}", ruleset, re.S | re.M):
@@ -158,13 +163,13 @@ def nft_chains(ruleset: str) -> list[Chain]:
     return chains
 
 
-def iptables_chains(text: str) -> list[Chain]:
+def parse_iptables_chains(text: str) -> list[Chain]:
     """Parse the output of `iptables -S INPUT`."""
     policy, *rules = text.splitlines() or [""]
     return [Chain(IPTABLES, rules, policy == "-P INPUT DROP")]
 
 
-def ufw_chains(text: str) -> list[Chain]:
+def parse_ufw_chains(text: str) -> list[Chain]:
     """Parse the output of `ufw status verbose`."""
     rules = [line for line in text.splitlines() if re.search(rf"\s{UFW.verdict}\s", line)]
     # ufw lets multicast DNS in by default, see its before.rules.

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from pxd.doctor import findings
-from pxd.doctor.facts import is_inner
+from pxd.doctor.facts import is_virtual_interface
 from pxd.doctor.findings import Finding
 from pxd.p2p.address.local_network_privacy import LOCAL_NETWORK_DENIED, LOCAL_NETWORK_REMEDY
 from pxd.p2p.address.own_addresses import LocalAddress, Medium
@@ -14,11 +14,11 @@ _ALLOW = (
 )
 
 
-def denied(interfaces: Sequence[LocalAddress]) -> list[Finding]:
+def report_denied_access(interfaces: Sequence[LocalAddress]) -> list[Finding]:
     """Report the denial, with the commands that exempt this machine's subnets from it."""
     networks: dict[str, set[str]] = {}
     for interface in interfaces:
-        if not is_inner(interface):
+        if not is_virtual_interface(interface):
             kind = "WiFi" if interface.medium is Medium.WIRELESS else "Ethernet"
             networks.setdefault(kind, set()).add(interface.network)
     commands = [

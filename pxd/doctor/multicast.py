@@ -8,7 +8,7 @@ node's own mDNS service has heard, from its cluster or from foreign ones.
 from collections.abc import Sequence
 
 from pxd.doctor import findings
-from pxd.doctor.facts import Facts, Peer, is_inner
+from pxd.doctor.facts import Facts, Peer, is_virtual_interface
 from pxd.doctor.findings import Finding
 from pxd.doctor.firewall import MDNS, Firewalls, how_to_open
 from pxd.doctor.multicast_probe import MulticastResult
@@ -17,10 +17,10 @@ from pxd.views import formats
 
 SETTLED_S = 20.0
 """A node that has run for less time may not have heard its neighbors yet."""
-JOIN = "run `pxd invite` on another machine, then `pxd join CODE --at HOST` here"
+JOIN_ADVICE = "run `pxd invite` on another machine, then `pxd join CODE --at HOST` here"
 
 
-def loopback(probes: Sequence[MulticastResult] | None, firewalls: Firewalls) -> list[Finding]:
+def check_loopback(probes: Sequence[MulticastResult] | None, firewalls: Firewalls) -> list[Finding]:
     """Report for each interface whether a multicast packet came back to this machine."""
     if probes is None:
         return [findings.note("multicast", "the multicast test took too long")]
@@ -38,21 +38,24 @@ def loopback(probes: Sequence[MulticastResult] | None, firewalls: Firewalls) -> 
     text = (
         "no network interface of this machine can do multicast, so it cannot discover other nodes"
     )
-    return results or [findings.note("multicast", text, f"join by address: {JOIN}")]
+    return results or [findings.note("multicast", text, f"join by address: {JOIN_ADVICE}")]
 
 
-def multicast(
+def check_multicast(
     facts: Facts, probes: Sequence[MulticastResult] | None, firewalls: Firewalls
 ) -> list[Finding]:
-    """Check `loopback`, and whether the nodes that should be heard are heard."""
+    """Check `check_loopback`, and whether the nodes that should be heard are heard."""
     if not facts.settings.mdns:
         text = "this node does not look for others on the network (--no-mdns)"
-        remedy = f"start without --no-mdns, or join by address: {JOIN}"
+        remedy = f"start without --no-mdns, or join by address: {JOIN_ADVICE}"
         return [findings.note("multicast", text, remedy)]
-    results = loopback(probes, firewalls)
+    results = check_loopback(probes, firewalls)
     if mdns_failure := facts.discovered.mdns:
         text = f"mDNS does not run on this node: {mdns_failure}"
-        return [*results, findings.problem("multicast", text, f"join by address instead: {JOIN}")]
+        return [
+            *results,
+            findings.problem("multicast", text, f"join by address instead: {JOIN_ADVICE}"),
+        ]
     if not any(probe.failure for probe in probes or ()):
         results += _check_neighbors(facts, probes or (), firewalls)
     return results + _check_other_clusters(facts)
@@ -64,7 +67,7 @@ def _check_neighbors(
     """Check that the peers in this machine's subnets can be found by multicast."""
     heard = {announcement.peer for announcement in facts.discovered.heard}
     answered = {host for probe in probes for host in probe.responders}
-    near = [peer for peer in facts.live if _is_near(facts, peer)]
+    near = [peer for peer in facts.live_peers if _is_on_same_subnet(facts, peer)]
     silent = [peer for peer in near if not answered & peer.hosts]
     # A firewall here may block answers to the test's query, but not what mDNS itself hears.
     may_have_firewall = firewalls != []  # None means that this is unknown.
@@ -74,30 +77,30 @@ def _check_neighbors(
         names = formats.listed(peer.name for peer in silent)
         text = f"{names} on the same network cannot be found by multicast"
         remedy = (
-            f"not urgent: machines can join by address: {JOIN}. The usual causes: Wi-Fi access "
-            "points that isolate clients, managed switches, a firewall there that blocks UDP "
-            "5353 (run `pxd doctor` there), or a node started with --no-mdns"
+            f"not urgent: machines can join by address: {JOIN_ADVICE}. The usual causes: "
+            "Wi-Fi access points that isolate clients, managed switches, a firewall there that "
+            "blocks UDP 5353 (run `pxd doctor` there), or a node started with --no-mdns"
         )
         return [findings.warning("neighbours", text, remedy)]
     if near:
         names = formats.listed(peer.name for peer in near)
         text = f"{names} on this network can be found by multicast"
         return [findings.ok("neighbours", text)]
-    if facts.live or heard or answered or facts.discovered.foreign:
+    if facts.live_peers or heard or answered or facts.discovered.foreign:
         return []
     remedy = (
         "if there should be one: is `pxd start` running there, and is it on the same network "
-        f"(not a guest Wi-Fi)? Across networks, {JOIN}"
+        f"(not a guest Wi-Fi)? Across networks, {JOIN_ADVICE}"
     )
     return [findings.note("neighbours", "no other pxd node was found on this network", remedy)]
 
 
-def _is_near(facts: Facts, peer: Peer) -> bool:
+def _is_on_same_subnet(facts: Facts, peer: Peer) -> bool:
     """Whether the peer is on another machine in one of this machine's subnets."""
     own_hosts = {interface.host for interface in facts.interfaces}
-    if peer.here or peer.hosts & own_hosts:
+    if peer.is_local or peer.hosts & own_hosts:
         return False
-    external = [interface for interface in facts.interfaces if not is_inner(interface)]
+    external = [interface for interface in facts.interfaces if not is_virtual_interface(interface)]
     return any(interface.subnet_contains(host) for interface in external for host in peer.hosts)
 
 
@@ -112,6 +115,6 @@ def _check_other_clusters(facts: Facts) -> list[Finding]:
     text = "another pxd cluster (with another key) is on this network, at "
     text += formats.listed(sorted(hosts))
     remedy = "to join that cluster, run `pxd invite` there, then `pxd join CODE` here"
-    if facts.live:
+    if facts.live_peers:
         return [findings.note("other-clusters", text, f"nothing, if that is intended; {remedy}")]
     return [findings.warning("other-clusters", f"{text}, and this node is alone", remedy)]

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from pxd.doctor.facts import is_inner
+from pxd.doctor.facts import is_virtual_interface
 from pxd.p2p.address.own_addresses import LocalAddress
 
 GROUP = "224.0.0.251"
@@ -27,7 +27,7 @@ class MulticastResult(msgspec.Struct, frozen=True):
     responders: tuple[str, ...] = ()
 
 
-def query() -> bytes:
+def build_query() -> bytes:
     """Build a DNS query for `_pxd._tcp.local`, with a random id by which to recognize it."""
     name = b"".join(bytes([len(part)]) + part for part in (b"_pxd", b"_tcp", b"local")) + b"\0"
     # No flags, one question, and no records.
@@ -35,7 +35,7 @@ def query() -> bytes:
     return header + name + struct.pack(">HH", 12, 1)  # Type PTR, class IN.
 
 
-async def test(interface: LocalAddress) -> MulticastResult:
+async def probe_interface(interface: LocalAddress) -> MulticastResult:
     """Send a query on one interface, and listen for it and for answers.
 
     Waits `WAIT_S` for each of up to `TRIES` attempts.
@@ -63,7 +63,7 @@ async def test(interface: LocalAddress) -> MulticastResult:
 async def _exchange(
     interface: LocalAddress, receiver: trio.socket.SocketType, sender: trio.socket.SocketType
 ) -> MulticastResult:
-    packet = query()
+    packet = build_query()
     responders: set[str] = set()
     came_back = trio.Event()
     failure = f"a packet sent to {GROUP} port {PORT} did not come back"
@@ -104,14 +104,14 @@ async def _exchange(
     )
 
 
-async def test_all(interfaces: Sequence[LocalAddress]) -> list[MulticastResult]:
+async def probe_interfaces(interfaces: Sequence[LocalAddress]) -> list[MulticastResult]:
     """Test all interfaces at once. Failures on tunnels and inner networks are normal and left
     out."""
     results: list[MulticastResult] = []
 
     async def test_interface(interface: LocalAddress) -> None:
-        result = await test(interface)
-        if not (result.failure and is_inner(interface)):
+        result = await probe_interface(interface)
+        if not (result.failure and is_virtual_interface(interface)):
             results.append(result)
 
     async with trio.open_nursery() as nursery:

@@ -12,7 +12,7 @@ import msgspec
 
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.doctor.firewall import run
+from pxd.doctor.firewall import run_command
 from pxd.p2p.address.link_ends import is_on_trusted_link, parse_trusted_links
 from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.p2p.address.rdma import active_rdma_devices
@@ -37,12 +37,12 @@ async def detect() -> RdmaFacts | None:
     on_mac = sys.platform == "darwin"
     if not on_mac:
         return None
-    _, ports = await run("system_profiler", "SPThunderboltDataType") or (1, "")
-    _, status = await run("rdma_ctl", "status") or (1, "")
+    _, ports = await run_command("system_profiler", "SPThunderboltDataType") or (1, "")
+    _, status = await run_command("rdma_ctl", "status") or (1, "")
     return RdmaFacts(platform.mac_ver()[0], ports, status, tuple(await active_rdma_devices()))
 
 
-def rdma(
+def check_rdma(
     facts: RdmaFacts | None, trusted: str | None, addresses: Sequence[LocalAddress]
 ) -> list[Finding]:
     """Report whether RDMA works, or else the next step to make it work.

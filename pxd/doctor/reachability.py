@@ -20,9 +20,9 @@ from pxd.p2p.nat.dial_back import DIAL, DialBack, DialResult, Outcome
 from pxd.p2p.network import Network, NetworkError
 from pxd.views import formats
 
-ASKED = 3
+NUM_DIAL_BACK_PEERS = 3
 """How many peers are asked to dial back."""
-ASK_TIMEOUT_S = 7.0
+DIAL_BACK_TIMEOUT_S = 7.0
 
 OUTCOME_WORDS: dict[Outcome, str] = {
     "ok": "works",
@@ -43,23 +43,23 @@ class DialBackReport(msgspec.Struct, frozen=True):
     """Why there are no results."""
 
     @property
-    def works(self) -> bool:
+    def has_connected(self) -> bool:
         return any(result.listen == "ok" for result in self.results)
 
 
-def choose(peers: Sequence[Peer]) -> list[Peer]:
+def choose_peers(peers: Sequence[Peer]) -> list[Peer]:
     """Choose peers to ask: first those on other machines, and on different ones."""
-    seen: Counter[str | None] = Counter()
+    peers_per_host: Counter[str | None] = Counter()
+    rank_on_host = {}
+    for peer in peers:
+        rank_on_host[peer.id] = peers_per_host[peer.host]
+        peers_per_host[peer.host] += 1
+    return sorted(peers, key=lambda peer: (peer.is_local, rank_on_host[peer.id]))[
+        :NUM_DIAL_BACK_PEERS
+    ]
 
-    def rank(peer: Peer) -> tuple[bool, int]:
-        """Count this peer for its host, so that a host's second peer sorts after all first ones."""
-        seen[peer.host] += 1
-        return peer.here, seen[peer.host]
 
-    return sorted(peers, key=rank)[:ASKED]
-
-
-async def ask(network: Network, facts: Facts) -> list[DialBackReport]:
+async def request_dial_backs(network: Network, facts: Facts) -> list[DialBackReport]:
     """Ask a few peers to dial this node, and return their reports in the order of their names."""
     reports: list[DialBackReport] = []
 
@@ -67,7 +67,7 @@ async def ask(network: Network, facts: Facts) -> list[DialBackReport]:
         listen_port, data_port = facts.ports
         request = DialBack(data_port, listen_port)
         try:
-            response = await network.call(peer.id, DIAL, request, timeout=ASK_TIMEOUT_S)
+            response = await network.call(peer.id, DIAL, request, timeout=DIAL_BACK_TIMEOUT_S)
         except NetworkError as error:
             reports.append(DialBackReport(peer, (), str(error)))
         else:
@@ -75,31 +75,35 @@ async def ask(network: Network, facts: Facts) -> list[DialBackReport]:
             reports.append(DialBackReport(peer, tuple(tried)))
 
     async with trio.open_nursery() as nursery:
-        for peer in choose(facts.connected):
+        for peer in choose_peers(facts.connected_peers):
             nursery.start_soon(ask_peer, peer)
     return sorted(reports, key=lambda report: report.peer.name)
 
 
-def reached(reports: Sequence[DialBackReport] | None) -> bool | None:
+def is_reachable(reports: Sequence[DialBackReport] | None) -> bool | None:
     """Whether any peer got through to the listen port; None if no peer on another machine tried, as
     only that would test a firewall here."""
-    tried = [report.works for report in reports or () if report.results and not report.peer.here]
+    tried = [
+        report.has_connected
+        for report in reports or ()
+        if report.results and not report.peer.is_local
+    ]
     return any(tried) if tried else None
 
 
-def reach(
+def check_reach(
     facts: Facts, reports: Sequence[DialBackReport] | None, firewalls: Firewalls
 ) -> list[Finding]:
     """Report whether other nodes can connect to this node's listen port and data port."""
-    if not facts.connected:
+    if not facts.connected_peers:
         text = "not tested: there is no other node to connect from"
         return [findings.note("reach", text)]
     if reports is None:
         text = "other nodes took too long to test whether they can connect"
         return [findings.note("reach", text)]
     details = tuple(_format_report(facts, report) for report in reports)
-    succeeded = [report for report in reports if report.works]
-    failed = [report for report in reports if report.results and not report.works]
+    succeeded = [report for report in reports if report.has_connected]
+    failed = [report for report in reports if report.results and not report.has_connected]
     remedy = how_to_open(firewalls, [("tcp", port) for port in facts.ports])
     listen_port, _ = facts.ports
     action = f"connect to this machine on port {listen_port}"
@@ -124,7 +128,7 @@ def reach(
         text = f"{_peer_names(succeeded)} can {action}, but {_peer_names(failed)} cannot"
         return [findings.warning("reach", text, remedy, details), *data_port_findings]
     text = f"{_peer_names(succeeded)} can {action}"
-    if all(report.peer.here for report in succeeded):
+    if all(report.peer.is_local for report in succeeded):
         text += "; they run on this machine, so no firewall was tested"
     attempts = [result for report in succeeded for result in report.results]
     working_addresses = {result.address for result in attempts if result.listen == "ok"}

@@ -21,9 +21,9 @@ _REASONS = {
 """The check to which a refusal belongs, and how bad it is. Wrong keys are handled separately."""
 
 
-def refusals(facts: Facts) -> list[Finding]:
+def check_refusals(facts: Facts) -> list[Finding]:
     """Report the connections that were refused in the last `RECENT_S` seconds."""
-    members = {peer.id for peer in facts.connected}
+    members = {peer.id for peer in facts.connected_peers}
     # Repeated attempts count once, and nodes that have been admitted since do not count.
     latest = {}
     for refusal in facts.refusals:
@@ -38,17 +38,17 @@ def refusals(facts: Facts) -> list[Finding]:
             check, make_finding = _REASONS[refusal.reason]
             # A message gives the cause first, and then possibly what to do.
             text, *remedy = re.split(r"; |\. ", refusal.message, maxsplit=1)
-            results.append(make_finding(check, f"{text} ({_ago(refusal)})", "".join(remedy)))
+            results.append(make_finding(check, f"{text} ({_format_age(refusal)})", "".join(remedy)))
     if all(finding.check != "cluster-key" for finding in results):
         text = "no node with a different key has tried to connect or has rejected this one"
-        if facts.connected:
-            names = formats.listed(peer.name for peer in facts.connected)
+        if facts.connected_peers:
+            names = formats.listed(peer.name for peer in facts.connected_peers)
             text = f"same cluster key as {names}"
         results.insert(0, findings.ok("cluster-key", text))
     return results
 
 
-def _ago(refusal: Refusal) -> str:
+def _format_age(refusal: Refusal) -> str:
     return f"{formats.seconds(max(0.0, time.time() - refusal.at))} ago"
 
 
@@ -58,9 +58,9 @@ def _report_wrong_keys(facts: Facts, wrong_keys: list[Refusal]) -> Finding:
         for refusal in wrong_keys
     )
     predicate = "have different keys" if len(wrong_keys) > 1 else "has a different key"
-    last = _ago(max(wrong_keys, key=lambda refusal: refusal.at))
+    last = _format_age(max(wrong_keys, key=lambda refusal: refusal.at))
     text = f"{who} {predicate} than this node, so they reject each other (last {last})"
-    if facts.connected:
+    if facts.connected_peers:
         remedy = (
             "nothing, if it is not yours. To bring it into this cluster, run `pxd invite` here, "
             "and there:\npxd join CODE"

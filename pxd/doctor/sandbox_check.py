@@ -8,7 +8,7 @@ from pxd.doctor.findings import Finding
 from pxd.process.sandbox import ENV_VAR, is_turned_off, landlock_version, system_paths
 
 
-def sandbox(data_dir: Path) -> list[Finding]:
+def check_sandbox(data_dir: Path) -> list[Finding]:
     no_sandbox = "models are read without a sandbox"
     if is_turned_off():
         return [findings.note("sandbox", f"{no_sandbox}: {ENV_VAR} is off", f"unset {ENV_VAR}")]

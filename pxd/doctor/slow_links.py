@@ -9,11 +9,11 @@ from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.views import formats
 
-LISTED = 16
+MAX_LISTED_PEERS = 16
 SLOW_RTT_S = 0.005
 """A wired network is well below this; Wi-Fi and the wide area are not."""
 
-NARROW_GBS = 0.05
+LOW_BANDWIDTH_GBS = 0.05
 """Less than half a gigabit per second."""
 
 
@@ -27,7 +27,7 @@ def _format_link(peer: Peer) -> str:
     line = f"{peer.name}: {rtt}, {speed}"
     if peer.relayed:
         line += ", through a relay"
-    elif peer.here:
+    elif peer.is_local:
         line += ", on this machine"
     if peer.group.p90:
         line += f"; an all-reduce takes {peer.group.p90 * 1000:.2f} ms"
@@ -44,14 +44,16 @@ def _round_trip_s(peer: Peer) -> float:
     return peer.rtt or 0
 
 
-def links(facts: Facts) -> list[Finding]:
+def check_links(facts: Facts) -> list[Finding]:
     """List the links to connected peers, the worst first, and point out slow ones."""
-    peers = sorted(facts.connected, key=lambda peer: (peer.relayed, peer.rtt or 0), reverse=True)
+    peers = sorted(
+        facts.connected_peers, key=lambda peer: (peer.relayed, peer.rtt or 0), reverse=True
+    )
     if not peers:
         return []
-    details = tuple(map(_format_link, peers[:LISTED]))
-    if len(peers) > LISTED:
-        details += (f"and {len(peers) - LISTED} more, all closer",)
+    details = tuple(map(_format_link, peers[:MAX_LISTED_PEERS]))
+    if len(peers) > MAX_LISTED_PEERS:
+        details += (f"and {len(peers) - MAX_LISTED_PEERS} more, all closer",)
     remedy = "a cable helps most; every token crosses each link of a pipeline"
     complaints = []
     if relayed := [peer.name for peer in peers if peer.relayed]:
@@ -62,9 +64,9 @@ def links(facts: Facts) -> list[Finding]:
     if far := [peer.name for peer in peers if _round_trip_s(peer) > SLOW_RTT_S]:
         away = f"{SLOW_RTT_S * 1000:.0f} ms away, typical of Wi-Fi or long distances"
         complaints.append(f"{formats.listed(far)} over {away}")
-    narrow = [peer.name for peer in peers if peer.bandwidth and peer.bandwidth < NARROW_GBS]
+    narrow = [peer.name for peer in peers if peer.bandwidth and peer.bandwidth < LOW_BANDWIDTH_GBS]
     if narrow:
-        complaints.append(f"less than {NARROW_GBS} GB/s to {formats.listed(narrow)}")
+        complaints.append(f"less than {LOW_BANDWIDTH_GBS} GB/s to {formats.listed(narrow)}")
     if complaints:
         return [findings.note("links", "; ".join(complaints), remedy, details)]
     text = f"the links to {formats.plural(len(peers), 'peer')} are fast"

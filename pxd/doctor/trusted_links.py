@@ -9,7 +9,7 @@ from pxd.p2p.address.own_addresses import LocalAddress, Medium
 from pxd.views import formats
 
 
-def trusted_links(setting: str, addresses: Sequence[LocalAddress]) -> list[Finding]:
+def check_trusted_links(setting: str, addresses: Sequence[LocalAddress]) -> list[Finding]:
     """Check each link in `setting` against this machine's `addresses`."""
     results = []
     for link in parse_trusted_links(setting):

@@ -13,12 +13,12 @@ from pxd.models.hub import hugging_face
 from pxd.views import formats
 
 
-def versions(facts: Facts) -> list[Finding]:
+def check_versions(facts: Facts) -> list[Finding]:
     names_by_version = defaultdict(list, {facts.own_record.pxd: ["this node"]})
-    for peer in facts.live:
+    for peer in facts.live_peers:
         names_by_version[peer.record.pxd or "unknown"].append(peer.name)
     if len(names_by_version) == 1:
-        suffix = f" on {len(facts.live) + 1} nodes" if facts.live else ""
+        suffix = f" on {len(facts.live_peers) + 1} nodes" if facts.live_peers else ""
         return [findings.ok("version", f"pxd {facts.own_record.pxd}{suffix}")]
     newest = max(names_by_version, key=_parse_version)
     text = ", ".join(
@@ -40,10 +40,13 @@ def _parse_version(version: str) -> Version:
         return Version("0.dev0")
 
 
-def models(facts: Facts) -> list[Finding]:
+def check_models(facts: Facts) -> list[Finding]:
     """Compare models of the same name by the fingerprints in the records."""
     holders_by_model: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-    records = [("this node", facts.own_record), *((peer.name, peer.record) for peer in facts.live)]
+    records = [
+        ("this node", facts.own_record),
+        *((peer.name, peer.record) for peer in facts.live_peers),
+    ]
     for name, record in records:
         for model in record.models:
             if model.fingerprint:
@@ -65,16 +68,16 @@ def models(facts: Facts) -> list[Finding]:
     return results
 
 
-def files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
+def check_files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
     """Check whether this machine can get the files of models, given by name and source.
 
     Blocks, so run it in a worker thread. It does not contact the hub.
     """
     results = []
     for name, source in sources.items():
-        holders = [peer.name for peer in facts.live if peer.record.can_send_model(name)]
+        holders = [peer.name for peer in facts.live_peers if peer.record.can_send_model(name)]
         try:
-            if hugging_face.cached_directory(source) is not None:
+            if hugging_face.find_cached_directory(source) is not None:
                 continue
             text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
         except ModelError as error:

@@ -15,7 +15,7 @@ _INTEL_INTEGRATED = "0000:00:02.0"
 """The PCI address of the graphics in Intel's processors, which are seldom faster than the CPU."""
 
 
-def vulkan(devices: Sequence[Device], system: Path = Path("/")) -> list[Finding]:
+def check_vulkan(devices: Sequence[Device], system: Path = Path("/")) -> list[Finding]:
     """Report what the machine's GPUs lack, unless llama.cpp has a GPU among `devices`."""
     if any(device.kind != "cpu" and device.can_run_format(gguf=True) for device in devices):
         return []

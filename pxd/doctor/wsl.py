@@ -13,7 +13,7 @@ _WSL_VM = "{40E0AC32-46A5-438A-A0B2-2B479E8F2E90}"
 """What Hyper-V's firewall calls WSL on every machine."""
 
 
-async def networking_mode() -> str:
+async def detect_networking_mode() -> str:
     """Return WSL 2's networking mode, such as "nat" or "mirrored"; empty outside of WSL 2."""
     # WSL 1 writes "Microsoft" with a capital, and shares the network of Windows.
     if "microsoft" not in platform.release():
@@ -29,7 +29,7 @@ async def networking_mode() -> str:
     return "mirrored" if "loopback0" in psutil.net_if_addrs() else "nat"
 
 
-def nat(mode: str | None, ports: tuple[int, int]) -> list[Finding]:
+def check_nat(mode: str | None, ports: tuple[int, int]) -> list[Finding]:
     """Warn if WSL runs behind NAT, with the commands that switch it to mirrored networking."""
     if mode != "nat":
         return []

@@ -26,42 +26,57 @@ from pxd.cluster.model_names import (
     suggest_names,
 )
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
-from pxd.models.read_cost import scaled_cost
-from pxd.models.vision import with_vision
+from pxd.models.read_cost import scale_cost
+from pxd.models.vision import add_vision_cost
 from pxd.planning.cost.encoders import encoder_cost, max_positions
 from pxd.planning.model import ExecutorRefusal, ModelCost
 
 NON_EXPERT_BITS = 8.5
 """About how many bits per weight the GGUF file of an MoE model uses outside its experts."""
-_PER_LAYER = (
-    *("layer_bytes", "kv_bytes_per_token", "layer_flops", "attention_flops"),
-    *("windows", "state_bytes", "experts"),
+_PER_LAYER_FIELDS = (
+    "layer_bytes",
+    "kv_bytes_per_token",
+    "layer_flops",
+    "attention_flops",
+    "windows",
+    "state_bytes",
+    "experts",
 )
 
 
 class StoredCost(msgspec.Struct, frozen=True):
-    """A compressed `ModelCost`: `kinds` lists equal layers once, and `layers` indexes into it."""
+    """A `ModelCost` in which identical layers are stored only once.
+
+    For a model with the layers A B B A, `kinds` is the cost of A B, and `layers` is (0, 1, 1, 0).
+    """
 
     kinds: ModelCost
     layers: tuple[int, ...]
 
     @classmethod
-    def of(cls, cost: ModelCost) -> "StoredCost":
-        """Compress a cost. Its per-layer fields are the columns of a table with one row for each
-        layer; only the distinct rows are kept."""
-        columns = {name: values for name in _PER_LAYER if (values := getattr(cost, name))}
-        rows = list(zip(*columns.values(), strict=True))
+    def compress(cls, cost: ModelCost) -> "StoredCost":
+        columns = _per_layer_fields(cost)
+        rows = list(zip(*columns.values(), strict=True))  # one for each layer
         distinct_rows = list(dict.fromkeys(rows))
-        distinct_columns = dict(zip(columns, zip(*distinct_rows, strict=True), strict=True))
+        distinct_columns = {}
+        for index, name in enumerate(columns):
+            distinct_columns[name] = tuple(row[index] for row in distinct_rows)
         return cls(
-            replace(cost, splits=(), **distinct_columns), tuple(map(distinct_rows.index, rows))
+            kinds=replace(cost, splits=(), **distinct_columns),
+            layers=tuple(distinct_rows.index(row) for row in rows),
         )
 
-    def expanded(self) -> ModelCost:
-        """Undo `of`. The result allows a split between any two layers."""
-        columns = {name: values for name in _PER_LAYER if (values := getattr(self.kinds, name))}
-        whole = {name: tuple(values[n] for n in self.layers) for name, values in columns.items()}
-        return replace(self.kinds, splits=tuple(range(1, len(self.layers))), **whole)
+    def decompress(self) -> ModelCost:
+        """Return the full cost. It allows a split between any two layers."""
+        columns = {}
+        for name, values in _per_layer_fields(self.kinds).items():
+            columns[name] = tuple(values[kind] for kind in self.layers)
+        return replace(self.kinds, splits=tuple(range(1, len(self.layers))), **columns)
+
+
+def _per_layer_fields(cost: ModelCost) -> dict[str, tuple[Any, ...]]:
+    """Return the fields that have a value for each layer, except for empty ones."""
+    return {name: getattr(cost, name) for name in _PER_LAYER_FIELDS if getattr(cost, name)}
 
 
 class Repository(msgspec.Struct, frozen=True):
@@ -92,11 +107,15 @@ class Repository(msgspec.Struct, frozen=True):
         """Its format and quantization, such as GGUF Q4, MLX 4-bit or FP8."""
         if self.is_gguf:
             # "OWNER/NAME:UD-Q4_K_XL" becomes "GGUF Q4".
-            return "GGUF " + self.id.partition(":")[2].removeprefix("UD-").partition("_")[0]
+            _, _, tag = self.id.partition(":")
+            precision = tag.removeprefix("UD-").split("_")[0]
+            return f"GGUF {precision}"
         if mlx := self.quantization.get("quantization"):
             return f"MLX {mlx['bits']}-bit"
         method = self.quantization.get("quantization_config", {}).get("quant_method", "")
-        return {"": "16-bit", "compressed-tensors": "quantized"}.get(method, str(method).upper())
+        if method == "":
+            return "16-bit"
+        return "quantized" if method == "compressed-tensors" else str(method).upper()
 
     def runs_on(self, node: NodeRecord) -> bool:
         kinds = (LLAMA_CPP,) if self.is_gguf else self.executors
@@ -125,7 +144,7 @@ class CatalogEntry(msgspec.Struct, frozen=True):
 
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
-            cost = _gguf_cost(self.cost(self.repositories[0]), repository.size)
+            cost = _estimate_gguf_cost(self.cost(self.repositories[0]), repository.size)
             width = cost.hidden_size * self.config.get("hc_mult", 1)  # hyper-connections
             return replace(
                 cost, gguf=True, hidden_size=width, expansion=1.0, refusals=(), shardings=()
@@ -134,32 +153,32 @@ class CatalogEntry(msgspec.Struct, frozen=True):
             context = self.max_tokens or max_positions(self.config)
             cost = encoder_cost(self.config, self.parameters, context)
         else:
-            cost = repository.cost.expanded()
-        unable = (kind for kind in EXECUTOR_KINDS if kind not in repository.executors)
-        return replace(cost, refusals=tuple(map(ExecutorRefusal, unable)))
+            cost = repository.cost.decompress()
+        unsupported_kinds = (kind for kind in EXECUTOR_KINDS if kind not in repository.executors)
+        return replace(cost, refusals=tuple(map(ExecutorRefusal, unsupported_kinds)))
 
     def cost_with_vision(self, repository: Repository) -> ModelCost | None:
         """Return the cost with the vision encoder; None if the model does not support images."""
-        return with_vision(self.cost(repository), self.config)
+        return add_vision_cost(self.cost(repository), self.config)
 
 
-def _gguf_cost(cost: ModelCost, size: int) -> ModelCost:
+def _estimate_gguf_cost(cost: ModelCost, size: int) -> ModelCost:
     """Estimate the sizes in a GGUF file of `size` bytes, from the cost of the same model in
     safetensors. llama.cpp's hidden states are in float32."""
     cost = replace(cost, activation_bytes=4)
     if not any(cost.experts):
-        return scaled_cost(cost, size)
+        return scale_cost(cost, size)
     # Experts have fewer bits than the other tensors, so one factor does not fit all. Estimate the
     # other tensors first, and divide the rest of the file among the experts.
     non_expert_bytes = []
-    for stored, flops, experts in zip(
+    for layer_bytes, flops, experts in zip(
         cost.layer_bytes, cost.layer_flops, cost.experts, strict=True
     ):
         parameters = flops / 2  # two FLOPs for each active parameter
         if experts is not None:
-            # `stored * expansion` is the layer's size at 2 bytes per parameter. The inactive
+            # `layer_bytes * expansion` is the layer's size at 2 bytes per parameter. The inactive
             # parameters show the size of an expert. Subtract the active experts.
-            inactive = stored * cost.expansion / 2 - parameters
+            inactive = layer_bytes * cost.expansion / 2 - parameters
             parameters -= inactive * experts.active / (experts.total - experts.active)
         non_expert_bytes.append(max(0, round(parameters * NON_EXPERT_BITS / 8)))
     lm_head_bytes = round(cost.lm_head_flops / 2 * NON_EXPERT_BITS / 8)
@@ -189,22 +208,22 @@ def catalog() -> tuple[CatalogEntry, ...]:
     return msgspec.json.decode(path.read_bytes(), type=tuple[CatalogEntry, ...])
 
 
-def repositories_of(name: str) -> list[str]:
+def candidate_repositories(name: str) -> list[str]:
     """List the repositories that a short name may mean. Any other name means just one."""
-    entry = entry_called(name)
+    entry = find_catalog_entry(name)
     if entry is None:
-        return [with_repository(name)]
+        return [expand_quantized_name(name)]
     return [repository.id for repository in (*entry.repositories, *entry.gguf)]
 
 
-def entry_called(name: str) -> CatalogEntry | None:
+def find_catalog_entry(name: str) -> CatalogEntry | None:
     """Find a short name. Its size may be left out if the list has only one."""
     name = normalize_model_name(name).lower()
     entries = [entry for entry in catalog() if name in (entry.name, entry.name.partition(":")[0])]
     return entries[0] if len(entries) == 1 else None
 
 
-def with_repository(name: str) -> str:
+def expand_quantized_name(name: str) -> str:
     """Turn a short name with a quantization, such as qwen3.6:35b-q8_0, into OWNER/REPO:TAG. Any
     other name stays as it is."""
     for entry in catalog():
@@ -219,39 +238,42 @@ def with_repository(name: str) -> str:
     return name
 
 
-def asked_for(name: str, models: Mapping[str, str]) -> str | None:
+def match_model_name(name: str, models: Mapping[str, str]) -> str | None:
     """Return the model that `name` means among `models`, which maps names to sources; else None. A
     short name also matches a model from any of its repositories."""
-    for candidate in (name, *repositories_of(name)):
+    for candidate in (name, *candidate_repositories(name)):
         if model := resolve_model_name(candidate, models):
             return model
     return None
 
 
-def unknown_model_advice(asked: str, names: Collection[str]) -> str:
+def unknown_model_advice(requested: str, names: Collection[str]) -> str:
     """Return what to say after "there is no such model": the nearest of `names` and of the
     well-known models, and how to find others."""
-    if known := entry_called(asked):
-        return f"`pxd pull {known.name}` downloads it; {suggest_names(asked, names)}"
-    advice = [suggest_names(asked, names)] if names else []
+    if known := find_catalog_entry(requested):
+        return f"`pxd pull {known.name}` downloads it; {suggest_names(requested, names)}"
+    advice = [suggest_names(requested, names)] if names else []
     known_models = {name: name for name in names}
-    similar = find_similar_names(asked, (entry.name for entry in catalog()))
-    if absent := [name for name in similar if not asked_for(name, known_models)]:
+    similar = find_similar_names(requested, (entry.name for entry in catalog()))
+    if absent := [name for name in similar if not match_model_name(name, known_models)]:
         advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
-    words = re.findall(r"[a-z]+|\d[\d.]*b?", normalize_model_name(asked).rpartition("/")[2].lower())
+    words = re.findall(
+        r"[a-z]+|\d[\d.]*b?", normalize_model_name(requested).rpartition("/")[2].lower()
+    )
     advice.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` searches Hugging Face")
     return "; ".join(advice)
 
 
-def other_files(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
-    """Name the pull that gets a model in the other format, which another executor runs."""
+def suggest_other_format(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
+    """Return advice on how to pull a GGUF model as safetensors, or the other way round."""
     for entry in catalog():
         sources = (
             entry.name,
             *(repository.id for repository in (*entry.gguf, *entry.repositories)),
         )
         if any(resolve_model_name(source, {model: model}) for source in sources):
-            for other in entry.repositories if is_gguf else entry.gguf:
+            alternatives = entry.repositories if is_gguf else entry.gguf
+            for other in alternatives:
                 if other.runs_on(node) or other.is_gguf:
                     return f"`pxd pull {other.id}` gets it for another engine"
     if is_gguf:

@@ -7,7 +7,7 @@ nests its language model's settings, which then take precedence over the top lev
 import json
 import re
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -33,7 +33,7 @@ _NUM_LAYERS_KEYS = (
     "num_transformer_layers",
 )
 _HIDDEN_SIZE_KEYS = ("hidden_size", "n_embd", "d_model", "model_dim", "dim")
-CONTEXT_NAMES = (
+CONTEXT_LENGTH_KEYS = (
     "max_position_embeddings",
     "n_positions",
     "max_seq_len",
@@ -44,7 +44,7 @@ CONTEXT_NAMES = (
     "n_ctx",
 )
 
-_NOT_APPLIED: Config = {
+_IGNORED_SETTINGS: Config = {
     "bad_words_ids": None, "begin_suppress_tokens": None, "dola_layers": None, "epsilon_cutoff": 0,
     "eta_cutoff": 0, "exponential_decay_length_penalty": None, "force_words_ids": None,
     "forced_bos_token_id": None, "forced_eos_token_id": None, "frequency_penalty": 0,
@@ -84,6 +84,20 @@ class RequestDefaults(msgspec.Struct, frozen=True):
     seed: int | None = None
 
 
+class SamplingDefaults(NamedTuple):
+    temperature: float | None = None
+    """None if the model has no preference."""
+    top_p: float = 1.0
+    top_k: int = 0
+    min_p: float = 0.0
+
+
+class PenaltyDefaults(NamedTuple):
+    repetition_penalty: float
+    window: int | None
+    """llama.cpp's `repeat_last_n`: -1 for all tokens, 0 for none. None if it is not set."""
+
+
 def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
     """Read a JSON object of at most `limit` bytes. Raises `ModelError`."""
     check_pointer(path)
@@ -109,7 +123,7 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
     return value
 
 
-def names_file(path: Path, setting: str) -> ModelError:
+def file_reference_error(path: Path, setting: str) -> ModelError:
     """Return the error for a setting in the file `path` that names another file."""
     return ModelError(
         f"{path} names a file in `{setting[:100]}`, and a model may not choose what is read: "
@@ -126,9 +140,11 @@ class ModelConfig:
     def __init__(self, config: Config, generation: Config | None = None) -> None:
         self.raw = config
         self._generation = generation or {}
-        self._text_config: Config = next(
-            (config[key] for key in _TEXT_CONFIG_KEYS if isinstance(config.get(key), dict)), {}
-        )
+        self._text_config: Config = {}
+        for key in _TEXT_CONFIG_KEYS:
+            if isinstance(config.get(key), dict):
+                self._text_config = config[key]
+                break
 
     @classmethod
     def read(cls, directory: Path) -> "ModelConfig":
@@ -137,7 +153,7 @@ class ModelConfig:
         check_directory(directory)
         config = read_json(directory / "config.json")
         if "configuration_files" in config:
-            raise names_file(directory / "config.json", "configuration_files")
+            raise file_reference_error(directory / "config.json", "configuration_files")
         check_pointer(directory / "generation_config.json")
         try:
             generation = read_json(directory / "generation_config.json")
@@ -181,7 +197,7 @@ class ModelConfig:
     @property
     def context(self) -> int | None:
         """The longest possible sequence, in positions."""
-        return self._first_integer(CONTEXT_NAMES, 1 << 40)
+        return self._first_integer(CONTEXT_LENGTH_KEYS, 1 << 40)
 
     @property
     def rope(self) -> Config:
@@ -223,16 +239,13 @@ class ModelConfig:
         return self.dtype == "float32" and self.quantization is None
 
     @property
-    def sampling(self) -> tuple[float | None, float, int, float]:
-        """(temperature, top-p, top-k, min-p) for requests that set none.
-
-        (None, 1, 0, 0) if the model has no preference.
-        """
+    def sampling(self) -> SamplingDefaults:
+        """The sampling parameters for requests that set none."""
         if self._generation.get("do_sample") is False:
-            return 0.0, 1.0, 0, 0.0  # greedy
+            return SamplingDefaults(temperature=0.0)  # greedy
         if not {"do_sample", "temperature", "top_p", "top_k", "min_p"} & self._generation.keys():
-            return None, 1.0, 0, 0.0
-        return (
+            return SamplingDefaults()
+        return SamplingDefaults(
             self._generation_number("temperature", limit=100.0, default=1.0),
             self._generation_number("top_p", limit=1.0, default=1.0),
             int(self._generation_number("top_k", limit=1 << 31, default=0.0)),
@@ -240,18 +253,17 @@ class ModelConfig:
         )
 
     @property
-    def penalties(self) -> tuple[float, int | None]:
-        """(repetition penalty, penalty window) for requests that set none. The window is
-        llama.cpp's `repeat_last_n`: -1 for all tokens, 0 for none; None if it is not set."""
+    def penalties(self) -> PenaltyDefaults:
+        """The repetition penalty for requests that set none."""
         window = self._generation.get("repeat_last_n")
         if not (isinstance(window, int) and -1 <= window < 1 << 31):
             window = None
         penalty = self._generation_number("repetition_penalty", limit=100.0, default=1.0) or 1.0
-        return max(penalty, 0.01), window
+        return PenaltyDefaults(max(penalty, 0.01), window)
 
     @property
     def modelfile(self) -> Modelfile:
-        """Empty unless the model is one of Ollama."""
+        """The Ollama Modelfile; empty for a model that does not come from Ollama."""
         return self._generation_value("modelfile", Modelfile) or Modelfile()
 
     @property
@@ -264,14 +276,14 @@ class ModelConfig:
         stop = self._generation_value("stop_strings", str | list[str]) or ()
         modelfile = self.modelfile
         return RequestDefaults(
-            (stop,) if isinstance(stop, str) else tuple(filter(None, stop)),
-            modelfile.num_predict if modelfile.num_predict > 0 else None,
-            modelfile.seed if modelfile.seed >= 0 else None,
+            stop=(stop,) if isinstance(stop, str) else tuple(filter(None, stop)),
+            max_tokens=modelfile.num_predict if modelfile.num_predict > 0 else None,
+            seed=modelfile.seed if modelfile.seed >= 0 else None,
         )
 
     @property
     def settings(self) -> ModelSettings:
-        """What the files say about the values that people can set."""
+        """The model's own defaults for the settings that `pxd set` can override."""
         temperature, top_p, top_k, min_p = self.sampling
         penalty, window = self.penalties
         keys = self._generation.keys()
@@ -294,7 +306,9 @@ class ModelConfig:
         """The names of the model's settings that pxd does not apply."""
         settings = self._generation
         unused = (
-            key for key, off in _NOT_APPLIED.items() if settings.get(key) not in (None, [], off)
+            key
+            for key, off in _IGNORED_SETTINGS.items()
+            if settings.get(key) not in (None, [], off)
         )
         return *unused, *self.modelfile.left_out
 

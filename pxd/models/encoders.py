@@ -10,7 +10,7 @@ from pxd.models.config import ModelConfig, read_json
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
 from pxd.models.gguf.cost import read_gguf_cost
-from pxd.models.pooling import read_embedding
+from pxd.models.pooling import read_embedding_config
 from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_cost, encoder_task, max_positions
 from pxd.planning.model import EncoderTask, ModelCost
 from pxd.weights.safetensors import read_header
@@ -26,7 +26,7 @@ _NOMIC_ASSUMPTIONS = {
 """What transformers' code for nomic_bert takes for granted."""
 
 
-def task_of(directory: Path) -> EncoderTask:
+def read_encoder_task(directory: Path) -> EncoderTask:
     """Return what the encoder in `directory` is for; empty for other models. Raises
     `ModelError`."""
     return encoder_task(ModelConfig.read(directory).raw)
@@ -36,34 +36,34 @@ def read_encoder_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     """Return an encoder's cost. Raises `ModelError` if no executor would compute it as its makers
     do."""
     config = ModelConfig.read(directory)
-    embedding = read_embedding(directory)
+    embedding = read_embedding_config(directory)
     is_gguf = model_files.format == "gguf"
-    config_flaw = "" if is_gguf else _why_unsupported(config)
-    if flaw := config_flaw or embedding.flaw:
-        raise ModelError(f"this {config.architecture} encoder cannot be served: {flaw}")
+    config_reason = "" if is_gguf else _why_unsupported(config)
+    if reason := config_reason or embedding.unsupported_reason:
+        raise ModelError(f"this {config.architecture} encoder cannot be served: {reason}")
     if is_gguf:
         return read_gguf_cost(directory, model_files)
-    if model_files.exact:  # All weights files are here.
+    if model_files.has_exact_sizes:  # All weights files are here.
         headers = (read_header(directory / file) for file in set(model_files.shards.values()))
-        parameters = sum(
+        num_parameters = sum(
             math.prod(tensor.shape) for header in headers for tensor in header.values()
         )
     else:
-        stored = sum(model_files.layer_bytes) + model_files.embedding_bytes
-        parameters = int(stored / config.element_bytes)
-    parameters += sum(layer.in_features * layer.out_features for layer in embedding.dense)
+        stored_bytes = sum(model_files.layer_bytes) + model_files.embedding_bytes
+        num_parameters = int(stored_bytes / config.element_bytes)
+    num_parameters += sum(layer.in_features * layer.out_features for layer in embedding.dense)
     try:
         context = min(
-            max_positions(config.raw), embedding.max_tokens or _tokenizer_limit(directory)
+            max_positions(config.raw), embedding.max_tokens or _read_tokenizer_limit(directory)
         )
         if context < MIN_CONTEXT:
             raise ValueError(f"it allows texts of only {context} tokens")
-        return encoder_cost(config.raw, parameters, int(context))
+        return encoder_cost(config.raw, num_parameters, int(context))
     except ValueError as error:
         raise ModelError(f"{directory / 'config.json'}: {error}") from error
 
 
-def _tokenizer_limit(directory: Path) -> float:
+def _read_tokenizer_limit(directory: Path) -> float:
     """Return the tokenizer's limit, by which sentence-transformers goes if it has none of its
     own."""
     path = directory / "tokenizer_config.json"
@@ -88,7 +88,7 @@ def _why_unsupported(config: ModelConfig) -> str:
             if raw.get(name, value) != value:
                 return f"its {name} is {raw[name]!r:.40}, which pxd does not support"
     labels = raw.get("id2label")
-    count = len(labels) if isinstance(labels, dict) else raw.get("num_labels", 2)
-    if encoder_task(raw) == "rerank" and count != 1:
-        return f"it is a classifier with {count!r:.20} labels, and a reranker has one"
+    num_labels = len(labels) if isinstance(labels, dict) else raw.get("num_labels", 2)
+    if encoder_task(raw) == "rerank" and num_labels != 1:
+        return f"it is a classifier with {num_labels!r:.20} labels, and a reranker has one"
     return ""

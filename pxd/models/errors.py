@@ -3,7 +3,7 @@
 from pxd.weights.errors import ModelError as ModelError
 
 
-class CodeRefused(ModelError):
+class RemoteCodeRefused(ModelError):
     """A model's tokenizer is remote code, and nobody has allowed it on this node."""
 
 
@@ -15,8 +15,8 @@ class ChecksumError(ModelError):
     """A file differs from its digest, and cannot be fetched again."""
 
 
-class ConversionError(ModelError):
-    """The process that makes a copy of a model has failed."""
+class MergeError(ModelError):
+    """The process that merges a LoRA adapter has failed."""
 
 
 class NoSuchModel(ModelError):

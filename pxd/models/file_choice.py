@@ -31,10 +31,12 @@ WEIGHT_PENALTIES = (0.0, 3.5, 5.5)
 KV_PENALTY = 0.05
 """For a KV cache of 8 bits."""
 SHORT_CONTEXT_PENALTY = 4.0
-"""For less than an agent's context. Each halving of the context adds half as much."""
-BEARABLE_SESSION_S = 720.0
+"""For a context below `AGENT_CONTEXT`. It grows with the shortfall: to 6 at half, 8 at a
+quarter."""
+ACCEPTABLE_SESSION_S = 720.0
 SLOW_PENALTY = 7.0
-"""Each doubling of a session's time costs one place, and so many more once it is unbearable."""
+"""Each doubling of the session time adds a penalty of 1. Above `ACCEPTABLE_SESSION_S`, it adds this
+much more."""
 KV_8_BIT_SHARE = 8.5 / 16
 """The size of an 8-bit KV cache, with its scales, relative to one of 16 bits."""
 
@@ -60,7 +62,7 @@ class FileChoice(NamedTuple):
 
     @property
     def context_share(self) -> float:
-        """The share that it has of an agent's context, or of the model's own if that is less."""
+        """The planned context as a fraction of `AGENT_CONTEXT`, or of the model's if shorter."""
         return min(1.0, self.plan.context / min(AGENT_CONTEXT, self.inputs.model.context))
 
     @property
@@ -68,7 +70,7 @@ class FileChoice(NamedTuple):
         """The sum of this choice's drawbacks, in catalog ranks; infinite if it does not fit."""
         if not self.plan.pipelines:
             return math.inf
-        doublings = math.log2(self.session_s / BEARABLE_SESSION_S)
+        doublings = math.log2(self.session_s / ACCEPTABLE_SESSION_S)
         penalty = self.quantization_penalty + doublings + SLOW_PENALTY * max(0.0, doublings)
         if self.context_share < 1:
             penalty += SHORT_CONTEXT_PENALTY * (1 - math.log2(self.context_share) / 2)
@@ -81,36 +83,40 @@ def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoi
     if not nodes:
         return plan_files(entry, entry.default_repository, nodes)
     choices = []
-    fast_executor, *other_executors = {_fast_executor(node) for node in nodes}
-    native = [
-        repository for repository in entry.repositories if fast_executor in repository.executors
-    ]
-    # Safetensors compete only if all nodes have the same fast executor. The first are the smallest.
-    if native and not other_executors:
-        choices.append(plan_files(entry, native[0], nodes))
+    # Safetensors compete only if all nodes have the same fast executor.
+    fast_executors = {_fast_executor(node) for node in nodes}
+    if len(fast_executors) == 1:
+        [fast_executor] = fast_executors
+        for repository in entry.repositories:  # smallest first
+            if fast_executor in repository.executors:
+                choices.append(plan_files(entry, repository, nodes))
+                break
     gguf = list(_gguf_choices(entry, nodes))
     # GGUF competes only if some node would use it on its main device. Tensor parallelism needs
     # safetensors, and a CPU with llama.cpp is slower than a GPU without it.
-    if any(node.devices[0].can_run_format(gguf=True) and not _forms_groups(node) for node in nodes):
+    if any(
+        node.devices[0].can_run_format(gguf=True) and not _uses_tensor_parallel(node)
+        for node in nodes
+    ):
         choices += gguf
-    if best := _best(choices):
+    if best := _pick_best(choices):
         return best
     # No preferred candidate fits. Try any usable safetensors, then any GGUF file.
-    safetensors = plan_files(entry, safetensors_for(entry, nodes), nodes)
+    safetensors = plan_files(entry, choose_safetensors(entry, nodes), nodes)
     if safetensors.repository.lacks_chat_template:
-        return _best(gguf) or plan_files(entry, entry.gguf[-1], nodes)
+        return _pick_best(gguf) or plan_files(entry, entry.gguf[-1], nodes)
     if safetensors.plan.pipelines or not gguf:
         return safetensors
-    return _best(gguf) or gguf[-1]
+    return _pick_best(gguf) or gguf[-1]
 
 
-def _forms_groups(node: NodeRecord) -> bool:
+def _uses_tensor_parallel(node: NodeRecord) -> bool:
     """Return whether a node asks for tensor parallelism, and has an executor that supports it."""
     can_shard = any(kind in node.devices[0].executors for kind in ("mlx", "sglang"))
     return node.tensor_parallel > 1 and can_shard
 
 
-def _best(choices: list[FileChoice]) -> FileChoice | None:
+def _pick_best(choices: list[FileChoice]) -> FileChoice | None:
     fitting = (choice for choice in choices if choice.plan.pipelines)
     return min(fitting, key=lambda choice: choice.penalty, default=None)
 
@@ -129,7 +135,7 @@ def _gguf_choices(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Iterato
             if with_8_bit_kv.num_stages < choice.num_stages or choice.context_share < 1:
                 choice = with_8_bit_kv
                 yield choice
-        is_fast = choice.num_stages == 1 or choice.session_s <= BEARABLE_SESSION_S
+        is_fast = choice.num_stages == 1 or choice.session_s <= ACCEPTABLE_SESSION_S
         if choice.context_share == 1 and is_fast:
             return
 
@@ -141,7 +147,7 @@ def plan_files(
     kv_bits: KvBits = 16,
 ) -> FileChoice:
     """Plan these files, with the vision encoder unless the model fits only without it."""
-    inputs = _inputs(repository, with_kv_bits(entry.cost(repository), kv_bits), nodes)
+    inputs = _build_plan_inputs(repository, with_kv_bits(entry.cost(repository), kv_bits), nodes)
     if cost := entry.cost_with_vision(repository):
         with_vision = replace(inputs, model=with_kv_bits(cost, kv_bits))
         if can_hold_model(with_vision) or not can_hold_model(inputs):
@@ -160,12 +166,14 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
     return replace(cost, kv_bytes_per_token=tuple(sizes))
 
 
-def _inputs(repository: Repository, cost: ModelCost, nodes: Collection[NodeRecord]) -> PlanInputs:
+def _build_plan_inputs(
+    repository: Repository, cost: ModelCost, nodes: Collection[NodeRecord]
+) -> PlanInputs:
     """Build the planner's inputs. Leave out what changes by the minute, as a download should not
     depend on it."""
     # Disks are left out: the model may already be on them, under another name.
-    able = (replace(node, free_disk=()) for node in nodes if repository.runs_on(node))
-    inputs = inputs_from_records(repository.id, cost, able)
+    capable_nodes = (replace(node, free_disk=()) for node in nodes if repository.runs_on(node))
+    inputs = inputs_from_records(repository.id, cost, capable_nodes)
     return replace(with_rated_speeds(inputs), links=())
 
 
@@ -175,43 +183,51 @@ def _plan(inputs: PlanInputs) -> ClusterPlan:
     return forecast(inputs).plan
 
 
-def safetensors_for(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repository:
+def choose_safetensors(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repository:
     """Choose the repository that most of `nodes` run, of those that fit their memory. If none
     fits, choose the smallest that any of them runs."""
 
     def rank(repository: Repository) -> tuple[int, int, bool]:
         """Return (nodes that run it, those with a fast executor, whether any node runs it). The
         counts are 0 if it does not fit."""
-        running = [node for node in nodes if repository.runs_on(node)]
-        if not can_hold_model(_inputs(repository, entry.cost(repository), running)):
-            return 0, 0, bool(running)
-        fast = [node for node in running if _fast_executor(node) in repository.executors]
-        return len(running), len(fast), True
+        capable_nodes = [node for node in nodes if repository.runs_on(node)]
+        if not can_hold_model(
+            _build_plan_inputs(repository, entry.cost(repository), capable_nodes)
+        ):
+            return 0, 0, bool(capable_nodes)
+        fast = [node for node in capable_nodes if _fast_executor(node) in repository.executors]
+        return len(capable_nodes), len(fast), True
 
     best = max(entry.repositories, key=rank)
     # Executors that were never tried are most likely to read the makers' files.
     return best if any(map(best.runs_on, nodes)) else entry.repositories[-1]
 
 
-def better_than(
-    entry: CatalogEntry, held: Repository, nodes: Collection[NodeRecord]
+def find_better_repository(
+    entry: CatalogEntry, downloaded: Repository, nodes: Collection[NodeRecord]
 ) -> Repository | None:
-    """Return the repository to suggest instead of `held`, the one already downloaded; else None.
-    Today's choice is suggested if it has another format or more bits, or if `held` does not fit."""
+    """Return the repository to suggest instead of `downloaded`, the one already downloaded; else
+    None. Today's choice is suggested if it has another format or more bits, or if `downloaded` does
+    not fit."""
     choice = choose_files(entry, nodes)
     best = choice.repository
-    if best == held or not choice.plan.pipelines:
+    if best == downloaded or not choice.plan.pipelines:
         return None
-    is_better = best.is_gguf != held.is_gguf or best.size > held.size
-    return best if is_better or not can_hold_model(_inputs(held, entry.cost(held), nodes)) else None
+    is_better = best.is_gguf != downloaded.is_gguf or best.size > downloaded.size
+    return (
+        best
+        if is_better
+        or not can_hold_model(_build_plan_inputs(downloaded, entry.cost(downloaded), nodes))
+        else None
+    )
 
 
-def _fast_executor(node: NodeRecord) -> str:
-    """Return "mlx" on a Mac, "sglang" where that works, and otherwise an empty string."""
+def _fast_executor(node: NodeRecord) -> str | None:
+    """Return "mlx" on a Mac, "sglang" where that works, and otherwise None."""
     device = node.devices[0]
-    kind = next(iter(device.executors_for_format(gguf=False)), "")
+    kind = next(iter(device.executors_for_format(gguf=False)), None)
     if kind == "mlx" and device.kind == "metal":
         return kind
     if kind == "sglang" and not node.downgrades:
         return kind
-    return ""
+    return None

@@ -34,16 +34,16 @@ _FAMILIES = (
 )
 
 
-def family_tokens(tokens: Container[str]) -> tuple[str, ...]:
+def find_fim_tokens(tokens: Container[str]) -> tuple[str, ...]:
     """Return the FIM tokens of a well-known family among a model's `tokens`; empty if there are
     none."""
-    return _family(tokens)[::2]  # without the placeholders between them
+    return _drop_placeholders(_match_family(tokens))
 
 
-def infill_template(added_tokens: Container[str], declared: str = "") -> str:
+def choose_infill_template(added_tokens: Container[str], declared: str = "") -> str:
     """Return the FIM template that a model's files have `declared`, or else that of its family.
     Empty if the model cannot fill in the middle."""
-    return declared if is_template(declared) else "".join(_family(added_tokens))
+    return declared if is_template(declared) else "".join(_match_family(added_tokens))
 
 
 def is_template(text: str) -> bool:
@@ -55,11 +55,14 @@ def is_template(text: str) -> bool:
     return len(text) <= MAX_TEMPLATE and placeholders == [PREFIX, SUFFIX]
 
 
-def _family(tokens: Container[str]) -> tuple[str, ...]:
+def _match_family(tokens: Container[str]) -> tuple[str, ...]:
     """Return the template parts of the first family whose tokens are all in `tokens`; else
     empty."""
     for parts in _FAMILIES:
-        # Tokens and placeholders alternate.
-        if all(token in tokens for token in parts[::2]):
+        if all(token in tokens for token in _drop_placeholders(parts)):
             return parts
     return ()
+
+
+def _drop_placeholders(parts: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(part for part in parts if part not in (PREFIX, SPACED_PREFIX, SUFFIX))

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, TypeVar, get_args
 import msgspec
 from msgspec.structs import replace
 
-from pxd.models.config import Config, ModelConfig, names_file, read_json
+from pxd.models.config import Config, ModelConfig, file_reference_error, read_json
 from pxd.models.errors import ModelError
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.model import EncoderTask
@@ -34,7 +34,11 @@ _LEGACY_POOLING_FLAGS = {
     "pooling_mode_mean_sqrt_len_tokens": "mean_sqrt_len_tokens",
 }
 _UNSUPPORTED = (
-    *("processing_kwargs", "query_length", "document_length", "query_expansion", "truncate_dim"),
+    "processing_kwargs",
+    "query_length",
+    "document_length",
+    "query_expansion",
+    "truncate_dim",
     "use_residual",
 )
 """Settings that would change the result, unless they are empty."""
@@ -56,14 +60,15 @@ class DenseLayer(msgspec.Struct, frozen=True):
 
 
 class EmbeddingConfig(msgspec.Struct, frozen=True):
-    """How a model's embeddings of `size` dimensions are made. `flaw` says why pxd cannot."""
+    """How a model turns hidden states into embeddings of `size` dimensions."""
 
     pooling: Pooling = "mean"
     normalizes: bool = True
-    shortens: bool = False
+    is_truncatable: bool = False
     """Whether embeddings may be truncated (Matryoshka, Kusupati et al. 2022)."""
     size: int | None = None
-    flaw: str = ""
+    unsupported_reason: str = ""
+    """Why pxd cannot compute them; empty if it can."""
     encoder: EncoderTask = ""
     embeds_only: bool = False
     """Whether its files are those of an embedding model. Such a decoder writes no sensible text."""
@@ -97,7 +102,7 @@ class _Module(msgspec.Struct):
     path: str = ""
 
 
-class _General(msgspec.Struct):
+class _GeneralSettings(msgspec.Struct):
     """The contents of config_sentence_transformers.json."""
 
     prompts: dict[str, str | None] | None = None
@@ -106,7 +111,7 @@ class _General(msgspec.Struct):
     model_type: str = ""
 
 
-class _Transformer(msgspec.Struct):
+class _TransformerSettings(msgspec.Struct):
     """The contents of sentence_*_config.json."""
 
     max_seq_length: Annotated[int, msgspec.Meta(ge=1)] | None = None
@@ -114,88 +119,89 @@ class _Transformer(msgspec.Struct):
     modality_config: dict[str, Any] = {}
 
 
-def read_embedding(directory: Path) -> EmbeddingConfig:
-    """Read how a model makes embeddings. Problems with the files are returned in `flaw` instead of
-    raised, because they concern only requests for embeddings."""
+def read_embedding_config(directory: Path) -> EmbeddingConfig:
+    """Read how a model makes embeddings. Problems with the files are returned in
+    `unsupported_reason` instead of raised, because they concern only requests for embeddings."""
     task: EncoderTask = ""
     modules = None
     try:
         config = ModelConfig.read(directory)
         task = encoder_task(config.raw)
-        modules = (
-            _read_modules(directory / _MODULES_FILE)
-            if (directory / _MODULES_FILE).is_file()
-            else None
-        )
-        embedding = _read(directory, config, task, modules)
+        if (directory / _MODULES_FILE).is_file():
+            modules = _read_modules(directory / _MODULES_FILE)
+        embedding = _build_config(directory, config, task, modules)
     except ModelError as error:
-        embedding = EmbeddingConfig(flaw=str(error), encoder=task)
+        embedding = EmbeddingConfig(unsupported_reason=str(error), encoder=task)
     return replace(embedding, embeds_only=any(module.type == "Pooling" for module in modules or ()))
 
 
-def _read(
+def _build_config(
     directory: Path, config: ModelConfig, task: EncoderTask, modules: list[_Module] | None
 ) -> EmbeddingConfig:
     if config.raw.get("is_causal") is False and not task:
         raise ModelError("its attention is bidirectional, which pxd does only for encoders")
-    general = _read_settings(directory / _GENERAL_FILE, _General)
-    first = next(iter(sorted(directory.glob("sentence_*_config.json"))), None)
-    transformer = _read_settings(first, _Transformer) if first else _Transformer()
+    general = _read_settings(directory / _GENERAL_FILE, _GeneralSettings)
+    settings_path = min(directory.glob("sentence_*_config.json"), default=None)
+    transformer = (
+        _read_settings(settings_path, _TransformerSettings)
+        if settings_path
+        else _TransformerSettings()
+    )
     if "message" in transformer.modality_config:
         raise ModelError(
             "its modality_config puts texts into a chat template, which pxd does not support"
         )
     max_length = transformer.max_seq_length
-    plain = EmbeddingConfig(
+    base = EmbeddingConfig(
         size=config.hidden_size,
         # Encoders that were trained for it, such as nomic-embed-text, do not say so.
-        shortens=config.raw.get("is_matryoshka") is True or bool(task),
+        is_truncatable=config.raw.get("is_matryoshka") is True or bool(task),
         encoder=task,
         max_tokens=None if max_length is None else min(max_length, MAX_CONTEXT),
         lowercases=transformer.do_lower_case,
-        prompts=_prompts(general),
+        prompts=_parse_prompts(general),
     )
     if task == "rerank":
         _check_module_order(modules or [], "(Transformer )?")
         activation = _reranker_activation(config, general)
-        return replace(plain, size=1, normalizes=False, activation=activation)
+        return replace(base, size=1, normalizes=False, activation=activation)
     if general.model_type == "CrossEncoder":
         raise ModelError(
             "it is a reranker without a classification head, which pxd does not support"
         )
-    return plain if modules is None else _with_modules(directory, plain, modules)
+    return base if modules is None else _apply_modules(directory, base, modules)
 
 
-def _reranker_activation(config: ModelConfig, general: _General) -> Activation:
+def _reranker_activation(config: ModelConfig, general: _GeneralSettings) -> Activation:
     """Return the activation from the first of the three settings that may name it."""
     name = general.activation_fn
     nested = config.raw.get("sentence_transformers")
     if not name and isinstance(nested, dict):
         name = nested.get("activation_fn")
     name = name or config.raw.get("sbert_ce_default_activation_function")
-    return _activation(name) if name else "Sigmoid"
+    return _parse_activation(name) if name else "Sigmoid"
 
 
-def _with_modules(
-    directory: Path, plain: EmbeddingConfig, modules: list[_Module]
+def _apply_modules(
+    directory: Path, base: EmbeddingConfig, modules: list[_Module]
 ) -> EmbeddingConfig:
-    """Return `plain` with the pooling, dense layers and normalization that `modules` ask for."""
-    dense = "(Dense )*" if plain.encoder else ""
+    """Return `base` with the pooling, dense layers and normalization that `modules` ask for."""
+    dense = "(Dense )*" if base.encoder else ""
     _check_module_order(modules, f"(Transformer )?Pooling {dense}(Normalize )?")
-    embedding = replace(plain, normalizes=modules[-1].type == "Normalize")
+    embedding = replace(base, normalizes=modules[-1].type == "Normalize")
     for module in modules:
         folder = directory / module.path
         # The path is untrusted. Allow only the model's directory, or a folder directly in it.
         if folder.name == ".." or "\0" in module.path or directory not in (folder, folder.parent):
-            raise names_file(directory / _MODULES_FILE, "path")
+            raise file_reference_error(directory / _MODULES_FILE, "path")
         if module.type == "Pooling":
             settings = read_json(folder / "config.json")
             if settings.get("include_prompt") is False and any(embedding.prompts.values()):
                 raise ModelError("its pooling leaves out the prompt, which pxd does not support")
-            embedding = replace(embedding, pooling=_pooling(settings))
+            embedding = replace(embedding, pooling=_parse_pooling(settings))
         elif module.type == "Dense":
             if not re.fullmatch("[0-9]{1,2}_Dense", module.path):
-                raise names_file(directory / _MODULES_FILE, "path")
+                raise file_reference_error(directory / _MODULES_FILE, "path")
             layer = replace(_read_settings(folder / "config.json", DenseLayer), folder=module.path)
             if layer.in_features != embedding.size:
                 raise ModelError(
@@ -212,14 +218,14 @@ def _read_settings(path: Path, kind: type[SettingsT]) -> SettingsT:
         if settings.get(name):
             raise ModelError(f"{path.name} sets {name}, which pxd does not support")
     if "activation_function" in settings:
-        settings["activation_function"] = _activation(settings["activation_function"])
+        settings["activation_function"] = _parse_activation(settings["activation_function"])
     try:
         return msgspec.convert(settings, kind)
     except msgspec.ValidationError as error:
         raise ModelError(f"{path} cannot be read: {error}") from error
 
 
-def _prompts(general: _General) -> dict[str, str]:
+def _parse_prompts(general: _GeneralSettings) -> dict[str, str]:
     prompts = {name: text or "" for name, text in (general.prompts or {}).items() if name}
     if default := general.default_prompt_name:
         if default not in prompts:
@@ -228,7 +234,7 @@ def _prompts(general: _General) -> dict[str, str]:
     return prompts
 
 
-def _activation(name: object) -> Activation:
+def _parse_activation(name: object) -> Activation:
     for known in get_args(Activation):
         if re.fullmatch(rf"torch\.[\w.]+\.{known}", str(name)[:200]):
             return known  # type: ignore[no-any-return]
@@ -251,9 +257,9 @@ def _check_module_order(modules: list[_Module], pattern: str) -> None:
         raise ModelError(f"{_MODULES_FILE} asks for {kinds}, which pxd does not support")
 
 
-def _pooling(config: Config) -> Pooling:
-    old = [name for key, name in _LEGACY_POOLING_FLAGS.items() if config.get(key)]
-    wanted: Any = config.get("pooling_mode", old or ["mean"])
+def _parse_pooling(config: Config) -> Pooling:
+    legacy_modes = [name for key, name in _LEGACY_POOLING_FLAGS.items() if config.get(key)]
+    wanted: Any = config.get("pooling_mode", legacy_modes or ["mean"])
     names = wanted if isinstance(wanted, list) else [wanted]
     for known in get_args(Pooling):
         if names == [known]:

@@ -5,13 +5,14 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.config import ModelConfig, read_json
-from pxd.models.describe import INDEX_NAME, ModelFiles, describe_files
+from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.encoders import read_encoder_cost
 from pxd.models.errors import ModelError
 from pxd.models.gguf.cost import read_gguf_cost
 from pxd.models.gguf.directory import is_gguf, weight_files
+from pxd.models.shards import INDEX_NAME
 from pxd.models.store.containment import check_directory
-from pxd.models.vision import read_vision, read_vision_cost, vision_of, with_vision
+from pxd.models.vision import add_vision_cost, read_vision, read_vision_cost, vision_from_config
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
@@ -29,36 +30,36 @@ def read_cost(directory: Path) -> ModelCost:
     path = directory / "config.json"
     config = read_json(path)
     if is_gguf(directory):
-        return read_gguf_cost(directory, describe_files(directory, to_plan=True))
+        return read_gguf_cost(directory, describe_files(directory, allow_partial=True))
     if encoder_task(config):
-        return read_encoder_cost(directory, describe_files(directory, to_plan=True))
+        return read_encoder_cost(directory, describe_files(directory, allow_partial=True))
     try:
         cost = cost_from_config(config)
         if not _has_layout(directory):
             return cost
-        model_files = describe_files(directory, to_plan=True)
-        if model_files.exact:
+        model_files = describe_files(directory, allow_partial=True)
+        if model_files.has_exact_sizes:
             return refine_with_tensors(cost, config, read_tensors(directory, model_files))
     except ValueError as error:
         raise ModelError(f"{path}: {error}") from error
-    return scaled_cost(
-        msgspec.structs.replace(cost, tied=model_files.tied), model_files.total_bytes
-    )
+    return scale_cost(msgspec.structs.replace(cost, tied=model_files.tied), model_files.total_bytes)
 
 
-def read_cost_with_vision(directory: Path, text: ModelCost) -> ModelCost | str:
-    """Add the vision encoder to `text`, the cost of the language model alone.
+def read_cost_with_vision(directory: Path, text_cost: ModelCost) -> ModelCost | str:
+    """Add the vision encoder to `text_cost`, the cost of the language model alone.
 
     Returns a string instead if there is no usable encoder: the reason why pxd cannot run it, or ""
     for a text-only model. Raises `ModelError`.
     """
     config = ModelConfig.read(directory)
     has_layout = _has_layout(directory)
-    vision = read_vision(directory) if has_layout else vision_of(config)
+    vision = read_vision(directory) if has_layout else vision_from_config(config)
     if vision is None or vision.refusal:
         return vision.refusal if vision else ""
     encoder = read_vision_cost(directory, vision)
-    return with_vision(text, config.raw, encoder) or msgspec.structs.replace(text, vision=encoder)
+    return add_vision_cost(text_cost, config.raw, encoder) or msgspec.structs.replace(
+        text_cost, vision=encoder
+    )
 
 
 def _has_layout(directory: Path) -> bool:
@@ -76,7 +77,7 @@ def read_tensors(directory: Path, model_files: ModelFiles) -> dict[str, StoredTe
     }
 
 
-def scaled_cost(cost: ModelCost, total: int) -> ModelCost:
+def scale_cost(cost: ModelCost, total: int) -> ModelCost:
     """Scale all of a model's sizes in proportion, so that it has `total` bytes."""
     factor = total / cost.total_bytes
     return msgspec.structs.replace(

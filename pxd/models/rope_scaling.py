@@ -28,7 +28,7 @@ class Yarn(msgspec.Struct, frozen=True):
         }
 
 
-def yarn_for(config: ModelConfig, context: int) -> Yarn | None:
+def choose_yarn_scaling(config: ModelConfig, context: int) -> Yarn | None:
     """Return the scaling for `context` tokens; None if the model needs none. Raises `ModelError` if
     it cannot have so many."""
     native_context = config.context

@@ -8,10 +8,10 @@ from pxd.models.config import MAX_CONFIG_BYTES, read_json
 from pxd.models.errors import ModelError
 from pxd.weights.safetensors import check_pointer
 
-DEFAULT = "default"
+DEFAULT_TEMPLATE = "default"
 TOOL_USE = "tool_use"
-JINJA = "chat_template.jinja"
-NAMED = "additional_chat_templates/*.jinja"
+TEMPLATE_FILE = "chat_template.jinja"
+NAMED_TEMPLATES_GLOB = "additional_chat_templates/*.jinja"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 PROCESSOR_TEMPLATE = "chat_template.json"
 
@@ -25,7 +25,8 @@ _CONFIGS = (
 
 
 def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, str]:
-    """Return the Jinja templates by name, with a `DEFAULT` if there are any. Raises `ModelError`.
+    """Return the Jinja templates by name, with a `DEFAULT_TEMPLATE` if there are any. Raises
+    `ModelError`.
 
     `for_images` prefers the processor's, as transformers does: the tokenizer's may know only text.
     """
@@ -33,18 +34,18 @@ def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, st
     for name in _CONFIGS[::-1] if for_images else _CONFIGS:
         path = directory / name
         if path.is_file():
-            templates |= _by_name(path, read_json(path).get("chat_template"))
+            templates |= _parse_template_setting(path, read_json(path).get("chat_template"))
     # Jinja files override the templates in JSON files.
-    for path in (*sorted(directory.glob(NAMED)), *directory.glob(JINJA)):
+    for path in (*sorted(directory.glob(NAMED_TEMPLATES_GLOB)), *directory.glob(TEMPLATE_FILE)):
         if text := _read_text(path):
-            templates[DEFAULT if path.parent == directory else path.stem] = text
-    if templates and DEFAULT not in templates:
+            templates[DEFAULT_TEMPLATE if path.parent == directory else path.stem] = text
+    if templates and DEFAULT_TEMPLATE not in templates:
         if len(templates) > 1 and TOOL_USE not in templates:
             raise ModelError(
                 f"{directory} has the chat templates {', '.join(sorted(templates))[:200]}, but "
-                f"none called {DEFAULT}: save the one for chats as {JINJA} there"
+                f"none called {DEFAULT_TEMPLATE}: save the one for chats as {TEMPLATE_FILE} there"
             )
-        templates[DEFAULT] = templates.get(TOOL_USE) or next(iter(templates.values()))
+        templates[DEFAULT_TEMPLATE] = templates.get(TOOL_USE) or next(iter(templates.values()))
     return templates
 
 
@@ -53,20 +54,20 @@ def write_templates(directory: Path, templates: dict[str, str]) -> None:
     `ModelError` and `OSError`."""
     if not templates or templates == read_templates(directory):
         return
-    for path in (*directory.glob(NAMED), *directory.glob(JINJA)):
+    for path in (*directory.glob(NAMED_TEMPLATES_GLOB), *directory.glob(TEMPLATE_FILE)):
         path.unlink()
     path = directory / TOKENIZER_CONFIG
     named = [{"name": name, "template": text} for name, text in templates.items()]
-    value = templates[DEFAULT] if templates.keys() == {DEFAULT} else named
+    value = templates[DEFAULT_TEMPLATE] if templates.keys() == {DEFAULT_TEMPLATE} else named
     settings = read_json(path) if path.is_file() else {}
     path.write_text(json.dumps(settings | {"chat_template": value}, indent=2))
 
 
-def _by_name(path: Path, value: Any) -> dict[str, str]:
+def _parse_template_setting(path: Path, value: Any) -> dict[str, str]:
     """Normalize a `chat_template` setting: one text, a dict, or a list of names and templates."""
     if isinstance(value, list) and all(isinstance(entry, dict) for entry in value):
         value = {str(entry.get("name")): entry.get("template") for entry in value}
-    named = value if isinstance(value, dict) else {DEFAULT: value or ""}
+    named = value if isinstance(value, dict) else {DEFAULT_TEMPLATE: value or ""}
     if not all(isinstance(text, str) for text in named.values()):
         raise ModelError(f"{path} is damaged: its chat_template is not a string")
     return {name: text for name, text in named.items() if text}

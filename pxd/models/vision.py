@@ -8,13 +8,13 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.config import Config, ModelConfig, read_json
-from pxd.models.describe import tensor_names
 from pxd.models.errors import ModelError
 from pxd.models.families.record import VisionTraits
 from pxd.models.families.table import FAMILIES
 from pxd.models.gguf.directory import MMPROJ, is_gguf
 from pxd.models.gguf.projector import Projector
-from pxd.models.template_files import DEFAULT, JINJA, read_templates
+from pxd.models.shards import read_tensor_names
+from pxd.models.template_files import DEFAULT_TEMPLATE, TEMPLATE_FILE, read_templates
 from pxd.planning.cost.tensors import VISION
 from pxd.planning.cost.vision import vision_cost
 from pxd.planning.model import ModelCost, VisionCost
@@ -64,10 +64,10 @@ def read_vision(directory: Path) -> Vision | None:
     if is_gguf(directory):
         return _read_gguf_vision(directory) if (directory / MMPROJ).exists() else None
     config = ModelConfig.read(directory)
-    vision = vision_of(config)
+    vision = vision_from_config(config)
     if vision is None or vision.refusal:
         return vision
-    refusal = _why_no_encoder(tensor_names(directory)) or _why_no_processor(directory)
+    refusal = _why_no_encoder(read_tensor_names(directory)) or _why_no_processor(directory)
     return msgspec.structs.replace(vision, refusal=refusal or _why_no_template(directory))
 
 
@@ -79,7 +79,7 @@ def _read_gguf_vision(directory: Path) -> Vision:
         return Vision(architecture="", refusal=str(error))
 
 
-def vision_of(config: ModelConfig) -> Vision | None:
+def vision_from_config(config: ModelConfig) -> Vision | None:
     """Like `read_vision`, as far as the configuration tells."""
     encoder = config.raw.get("vision_config")
     if not isinstance(encoder, dict):
@@ -116,12 +116,12 @@ def read_vision_cost(directory: Path, vision: Vision) -> VisionCost:
         raise ModelError(f"{directory / 'config.json'}: {error}") from error
 
 
-def with_vision(
+def add_vision_cost(
     text: ModelCost, config: Config, encoder: VisionCost | None = None
 ) -> ModelCost | None:
     """Add a vision `encoder` to the cost of a `text` model; by default, an estimated one. Return
     None if `config` has no encoder that pxd runs. Raises `ModelError` and `ValueError`."""
-    vision = vision_of(ModelConfig(config))
+    vision = vision_from_config(ModelConfig(config))
     if vision is None or vision.refusal:
         return None
     return msgspec.structs.replace(
@@ -141,7 +141,7 @@ def _unquantized_encoder_bytes(directory: Path) -> int:
         for name, info in read_header(file).items():
             if is_vision_tensor(name):
                 tensors[name] = info
-    if not tensors or {*filter(is_vision_tensor, tensor_names(directory))} - tensors.keys():
+    if not tensors or {*filter(is_vision_tensor, read_tensor_names(directory))} - tensors.keys():
         return 0
     is_packed = any(
         info.dtype in _QUANTIZED_DTYPES and len(info.shape) > 1 for info in tensors.values()
@@ -176,8 +176,9 @@ def _why_no_processor(directory: Path) -> str:
 def _why_no_template(directory: Path) -> str:
     """Return a reason if the chat template ignores images, else "". Base models have no template,
     and some fine-tuned ones have one for text alone."""
-    if _IMAGE_WORD.search(read_templates(directory, for_images=True).get(DEFAULT, "")):
+    if _IMAGE_WORD.search(read_templates(directory, for_images=True).get(DEFAULT_TEMPLATE, "")):
         return ""
     return (
-        f"this copy of it has no chat template for images; put the original model's {JINJA} there"
+        "this copy of it has no chat template for images; "
+        f"put the original model's {TEMPLATE_FILE} there"
     )

@@ -25,11 +25,11 @@ from pxd.chat.probes import ProbePrompts
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan
-from pxd.models.errors import CodeRefused, ModelError
+from pxd.models.errors import ModelError, RemoteCodeRefused
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
-from pxd.serving.model_manager.check_results import key_of
+from pxd.serving.model_manager.check_results import make_cache_key
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.attempt import RequestAttempt
@@ -162,7 +162,7 @@ class SelfTest:
                 member = members.get(rank.node)
                 software = member.record.software if member else ""
                 stages.append((stage.start, stage.end, rank.node, rank.device, software))
-        return key_of(model.spec.revision, model.variant_id, stages)
+        return make_cache_key(model.spec.revision, model.variant_id, stages)
 
     async def _wait_until(
         self, pipeline_id: str, condition: Callable[[ModelPlan, PipelinePlan], bool]
@@ -236,7 +236,7 @@ class SelfTest:
                 tokenizer = await self._tokenizers.tokenizer(model.name)
                 predict = partial(self._predict_top_tokens, model.name, pipeline)
                 warning = await find_warning(predict, await tokenizer.probes())
-            except CodeRefused as error:
+            except RemoteCodeRefused as error:
                 warning = f"this node could not test it: {error}"
             except (NetworkError, ModelError) as error:
                 num_failures += 1

@@ -90,12 +90,14 @@ def _flip_in_file(file: Path, offset: int) -> None:
 def _write_adapter(directory: Path) -> None:
     """A LoRA of rank 1 for the demo model, in mlx-lm's format."""
     directory.mkdir()
-    (directory / adapter_files.CONFIG).write_text('{"lora_parameters": {"rank": 1, "scale": 1}}')
+    (directory / adapter_files.ADAPTER_CONFIG).write_text(
+        '{"lora_parameters": {"rank": 1, "scale": 1}}'
+    )
     module = "model.layers.0.mlp.up_proj"
     rows, columns = read_header(DEMO_DIRECTORY / WEIGHTS)[f"{module}.weight"].shape
     shapes = {f"{module}.lora_a": (columns, 1), f"{module}.lora_b": (1, rows)}
     tensors = {name: np.full(shape, 0.03, np.float32) for name, shape in shapes.items()}
-    save_file(tensors, directory / adapter_files.MLX)
+    save_file(tensors, directory / adapter_files.MLX_WEIGHTS)
 
 
 async def flip_bits(root: Path, executor: str) -> list[Flip]:

@@ -421,7 +421,7 @@ class FakeDownloads:
         self.names.append(name)
         return AddedView(name=name, state="fetching")
 
-    async def completed(self, name: str) -> None:
+    async def wait_until_complete(self, name: str) -> None:
         await self.until_complete()
 
 

@@ -9,7 +9,7 @@ from transformers import PreTrainedTokenizerFast
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, PromptTooLong
 from pxd.models.errors import ModelError
-from pxd.models.infill_templates import infill_template
+from pxd.models.infill_templates import choose_infill_template
 from pxd.serving.model_manager.capabilities import read_capabilities
 from tests.models.gguf_files import TOKENS, directory_of, write_gguf
 
@@ -30,7 +30,7 @@ def tokenizer_with(tokens: str, *, spaces: bool = False, own: str = "") -> ChatT
     # Qwen's are not marked as special.
     (backend.add_tokens if tokens == QWEN else backend.add_special_tokens)(tokens.split())
     wrapped = PreTrainedTokenizerFast(tokenizer_object=backend)
-    return ChatTokenizer(wrapped, infill=infill_template(tokens.split(), own))
+    return ChatTokenizer(wrapped, infill=choose_infill_template(tokens.split(), own))
 
 
 def written(tokenizer: ChatTokenizer, prefix: str = "a", suffix: str = "z") -> list[str]:

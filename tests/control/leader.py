@@ -18,7 +18,7 @@ from pxd.planning.model import VisionCost
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.cluster import Cluster
 from pxd.serving.leader import Leader as LeaderLoop
-from pxd.serving.model_manager.specs import merged_cost
+from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.plan_sync import PlanSync
 from pxd.views.causes import explain
 from pxd.wire import ModelOptions
@@ -66,7 +66,7 @@ class Models:
         await trio.sleep(self.takes_s.get(name, 0))
         described = self.others.get(name, self.answer)()
         context = options.variant(described.context).scaled_context or described.context
-        cost = merged_cost(msgspec.structs.replace(described, context=context), None)
+        cost = combine_costs(msgspec.structs.replace(described, context=context), None)
         spec = ModelSpec(
             revision=Revision(described.fingerprint, "c0ffee" * ("/" in name), "m"),
             context=described.context,

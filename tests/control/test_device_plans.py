@@ -17,7 +17,7 @@ from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
 from pxd.control.inputs import inputs_from_members, inputs_from_records
 from pxd.control.several_models import PlanRequest, plan_models
-from pxd.doctor.executor_check import several_devices
+from pxd.doctor.executor_check import check_several_devices
 from pxd.models.catalog import catalog
 from pxd.page.dashboard import build_dashboard
 from pxd.planning.auto.cutting import score_placement
@@ -182,7 +182,7 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
     used_gib = sum(device.memory_used_gib for device in status.nodes[0].devices)
     assert status.models[0].size / 2**30 < used_gib <= 8
 
-    found = [finding.text for finding in several_devices(members["a"].record)]
+    found = [finding.text for finding in check_several_devices(members["a"].record)]
     assert found[1] == f"cuda:1 RTX: offers 4.0 GiB; sums {held['cuda:1']}"
 
     live = export_planner_inputs(leader.plan, members)

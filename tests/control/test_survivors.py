@@ -16,10 +16,10 @@ from pxd.control.moves import AWAY_S
 from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, Placement
 from pxd.planning.replan import replan
 from pxd.planning.result import PlanInputs, ReplanInputs, Spare
-from pxd.serving.model_manager.specs import merged_cost
+from pxd.serving.model_manager.specs import combine_costs
 from tests.control.leader import GIB, Leader, Models, description
 
-COST = merged_cost(description(), None)
+COST = combine_costs(description(), None)
 TWO_CUTS = (("a", 0, 4), ("b", 4, 6)), (("c", 0, 2), ("d", 2, 6))
 
 

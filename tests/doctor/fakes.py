@@ -33,7 +33,7 @@ def peer(name: str, host: str | None = "10.0.0.2", **more: Any) -> Peer:
     fields: dict[str, Any] = {
         "record": record(name, *((host,) if host else ())),
         "state": "alive",
-        "since": 60.0,
+        "seconds_in_state": 60.0,
         "host": host,
         "rtt": 0.0004,
     }

@@ -34,7 +34,7 @@ GIB = 1 << 30
 
 
 def test_a_daemon_in_good_order() -> None:
-    found = cluster_health.daemon(facts(BEN, CARL))
+    found = cluster_health.check_daemon(facts(BEN, CARL))
     assert levels(found) == {"node": "ok", "leader": "ok", "nodes": "ok"}
     assert "pxd 0.1.0" in found[0].text
     assert "this node leads" in found[1].text
@@ -43,30 +43,36 @@ def test_a_daemon_in_good_order() -> None:
 
 @pytest.mark.parametrize(("uptime", "level"), [(5.0, "note"), (300.0, "problem")])
 def test_no_leader(uptime: float, level: str) -> None:
-    found = cluster_health.daemon(facts(status=status(leader=None, uptime=uptime)))
+    found = cluster_health.check_daemon(facts(status=status(leader=None, uptime=uptime)))
     assert levels(found)["leader"] == level
 
 
 def test_a_machine_that_membership_has_dropped_is_still_offline() -> None:
-    found = cluster_health.daemon(facts(status=status(nodes=[node("ben", state="dead")])))
+    found = cluster_health.check_daemon(facts(status=status(nodes=[node("ben", state="dead")])))
     assert (found[-1].level, found[-1].text) == ("warning", "ben has been offline for 75 s")
 
 
 @pytest.mark.parametrize(
     ("other", "level", "words"),
     [
-        (peer("ben", state="suspect", since=12.0), "warning", "no response from ben for 12 s"),
+        (
+            peer("ben", state="suspect", seconds_in_state=12.0),
+            "warning",
+            "no response from ben for 12 s",
+        ),
         (peer("ben", host=None), "warning", "no connection with ben"),
     ],
 )
 def test_nodes_in_trouble(other: Peer, level: str, words: str) -> None:
-    found = cluster_health.daemon(facts(other))
+    found = cluster_health.check_daemon(facts(other))
     assert levels(found)["nodes"] == level
     assert words in found[-1].text
 
 
 def test_the_daemons_own_problem_is_repeated() -> None:
-    found = cluster_health.daemon(facts(own_record=record("me", problem="comes to another plan")))
+    found = cluster_health.check_daemon(
+        facts(own_record=record("me", problem="comes to another plan"))
+    )
     assert levels(found)["node"] == "warning"
     assert found[1].text == "comes to another plan"
 
@@ -78,17 +84,17 @@ def test_the_daemons_own_problem_is_repeated() -> None:
 def test_models(state: str, level: str) -> None:
     more = {"layers": 8, "pipelines": []}
     view = ModelView(name="m", state=state, reason="2 GiB missing", **more)  # type: ignore[arg-type]
-    found = only(cluster_health.models(facts(status=status(models=[view]))))
+    found = only(cluster_health.check_models(facts(status=status(models=[view]))))
     assert found.level == level
     assert ("2 GiB missing" in found.text) is (state != "serving")
 
 
 def test_no_model_yet_and_a_stage_that_failed() -> None:
-    assert only(cluster_health.models(facts(status=status(models=[])))).level == "note"
+    assert only(cluster_health.check_models(facts(status=status(models=[])))).level == "note"
     stage = StageReport(
         model="demo", pipeline="p", start=0, end=3, state="failed", reason="out of memory"
     )
-    found = cluster_health.models(facts(own_record=record("me", stages=(stage,))))
+    found = cluster_health.check_models(facts(own_record=record("me", stages=(stage,))))
     assert levels(found) == {"model": "problem"}
     assert "out of memory" in found[1].text
 
@@ -99,19 +105,19 @@ def refusal(reason: str, age: float = 5.0, **more: str) -> Refusal:
 
 
 def test_the_same_key() -> None:
-    assert "same cluster key as ben" in only(refused_peers.refusals(facts(BEN))).text
-    assert only(refused_peers.refusals(facts())).level == "ok"
+    assert "same cluster key as ben" in only(refused_peers.check_refusals(facts(BEN))).text
+    assert only(refused_peers.check_refusals(facts())).level == "ok"
     old = facts(BEN, refusals=(refusal("wrong-key", age=601),))
-    assert levels(refused_peers.refusals(old)) == {"cluster-key": "ok"}
+    assert levels(refused_peers.check_refusals(old)) == {"cluster-key": "ok"}
     inside = facts(BEN, refusals=(refusal("wrong-key", peer=BEN.id),))
-    assert levels(refused_peers.refusals(inside)) == {"cluster-key": "ok"}
+    assert levels(refused_peers.check_refusals(inside)) == {"cluster-key": "ok"}
     unreachable = facts(BEN, refusals=(refusal("no answer within 5 s"),))
-    assert levels(refused_peers.refusals(unreachable)) == {"cluster-key": "ok"}
+    assert levels(refused_peers.check_refusals(unreachable)) == {"cluster-key": "ok"}
 
 
 def test_another_key() -> None:
     twice = (refusal("wrong-key", 60, address="10.0.0.9:8471"), refusal("wrong-key", 3))
-    found = only(refused_peers.refusals(facts(BEN, refusals=twice)))
+    found = only(refused_peers.check_refusals(facts(BEN, refusals=twice)))
     assert found.level == "problem"
     assert "10.0.0.9 (~EEEEE) has a different key" in found.text
     assert "last 3 s ago" in found.text
@@ -121,7 +127,7 @@ def test_another_key() -> None:
 
 def test_another_key_and_alone() -> None:
     here = facts(refusals=(refusal("wrong-key"), refusal("wrong-key", address="x", peer="y")))
-    found = only(refused_peers.refusals(here))
+    found = only(refused_peers.check_refusals(here))
     assert "have different keys" in found.text
     assert "`pxd invite` there" in found.remedy
     assert "pxd join CODE --data-dir /nowhere/pxd" in found.remedy.splitlines()
@@ -140,29 +146,32 @@ def test_other_refusals_are_reported_as_the_network_did(
     reason: str, check: str, level: str
 ) -> None:
     refused = refusal(reason, message="refused 10.0.0.9: it is odd; mend it with `this`; or that")
-    found = refused_peers.refusals(facts(BEN, refusals=(refused,)))
+    found = refused_peers.check_refusals(facts(BEN, refusals=(refused,)))
     assert levels(found)[check] == level
     assert found[-1].text == "refused 10.0.0.9: it is odd (5 s ago)"
     assert found[-1].remedy == "mend it with `this`; or that"
 
 
 def test_versions() -> None:
-    assert only(versions_and_files.versions(facts(BEN))).text == "pxd 0.1.0 on 2 nodes"
+    assert only(versions_and_files.check_versions(facts(BEN))).text == "pxd 0.1.0 on 2 nodes"
     old = msgspec.structs.replace(BEN, record=record("ben", pxd="0.0.9"))
-    found = only(versions_and_files.versions(facts(old, CARL)))
+    found = only(versions_and_files.check_versions(facts(old, CARL)))
     assert found.level == "warning"
     assert found.text == "this node and carl with pxd 0.1.0, ben with pxd 0.0.9"
     assert found.remedy == "update ben to pxd 0.1.0"
     new = msgspec.structs.replace(BEN, record=record("ben", pxd="0.10.0"))
-    assert only(versions_and_files.versions(facts(new))).remedy == "update this node to pxd 0.10.0"
+    assert (
+        only(versions_and_files.check_versions(facts(new))).remedy
+        == "update this node to pxd 0.10.0"
+    )
     gone = msgspec.structs.replace(old, state="dead")
-    assert only(versions_and_files.versions(facts(gone))).level == "ok"
+    assert only(versions_and_files.check_versions(facts(gone))).level == "ok"
 
 
 @pytest.mark.parametrize("version", ["0.1.0.dev20261226005700+g282a1af", "9 and nonsense", ""])
 def test_a_release_is_newer_than_the_commits_before_it(version: str) -> None:
     ben = msgspec.structs.replace(BEN, record=record("ben", pxd=version))
-    assert only(versions_and_files.versions(facts(ben))).remedy == "update ben to pxd 0.1.0"
+    assert only(versions_and_files.check_versions(facts(ben))).remedy == "update ben to pxd 0.1.0"
 
 
 def holding(who: Peer, files_digest: str) -> Peer:
@@ -176,32 +185,35 @@ def test_revisions_of_a_model() -> None:
     own = record("me", models=(ModelOnDisk("demo", "aaa"),))
     same = facts(holding(BEN, "aaa"), own_record=own)
     assert (
-        only(versions_and_files.models(same)).text == "same revision of demo on this node and ben"
+        only(versions_and_files.check_models(same)).text
+        == "same revision of demo on this node and ben"
     )
     differ = only(
-        versions_and_files.models(facts(holding(BEN, "bbb"), holding(CARL, "aaa"), own_record=own))
+        versions_and_files.check_models(
+            facts(holding(BEN, "bbb"), holding(CARL, "aaa"), own_record=own)
+        )
     )
     assert differ.level == "warning"
     assert "`pxd pin demo`" in differ.remedy
     assert differ.details == ("aaa: this node and carl", "bbb: ben")
-    assert versions_and_files.models(facts(BEN)) == []
+    assert versions_and_files.check_models(facts(BEN)) == []
 
 
 def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert versions_and_files.files(facts(), {"demo": "demo"}) == []
+    assert versions_and_files.check_files(facts(), {"demo": "demo"}) == []
     gone = str(tmp_path / "gone")
-    assert only(versions_and_files.files(facts(), {"gone": gone})).level == "problem"
+    assert only(versions_and_files.check_files(facts(), {"gone": gone})).level == "problem"
     made_here = facts(own_record=record("me", models=(ModelOnDisk("gone"),)))
-    assert versions_and_files.files(made_here, {"gone": gone}) == []
+    assert versions_and_files.check_files(made_here, {"gone": gone}) == []
     holder = msgspec.structs.replace(BEN, record=record("ben", models=(ModelOnDisk("gone"),)))
     both = facts(holder, own_record=made_here.own_record)
-    assert versions_and_files.files(both, {"gone": gone}) == []
-    coming = only(versions_and_files.files(facts(holder, CARL), {"gone": gone}))
+    assert versions_and_files.check_files(both, {"gone": gone}) == []
+    coming = only(versions_and_files.check_files(facts(holder, CARL), {"gone": gone}))
     assert (coming.level, "from ben" in coming.text) == ("note", True)
     from huggingface_hub import constants
 
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
-    assert only(versions_and_files.files(facts(), {"model": "some/model"})).level == "note"
+    assert only(versions_and_files.check_files(facts(), {"model": "some/model"})).level == "note"
 
 
 def offsets(**seconds: float) -> dict[str, ClockOffset]:
@@ -209,42 +221,42 @@ def offsets(**seconds: float) -> dict[str, ClockOffset]:
 
 
 def test_clocks_that_agree() -> None:
-    found = only(clocks.clocks(offsets(ben=0.1, carl=-1.5)))
+    found = only(clocks.check_clocks(offsets(ben=0.1, carl=-1.5)))
     assert found.level == "ok"
     assert "3 nodes agree to within 1.5 s" in found.text
 
 
 def test_two_clocks_that_differ() -> None:
-    found = only(clocks.clocks(offsets(ben=7.0)))
+    found = only(clocks.check_clocks(offsets(ben=7.0)))
     assert found.level == "warning"
     assert found.text == "clocks differ: ben is 7 s ahead of this machine"
 
 
 def test_the_majority_is_right() -> None:
-    found = only(clocks.clocks(offsets(ben=-40.0, carl=0.0, dora=0.1)))
+    found = only(clocks.check_clocks(offsets(ben=-40.0, carl=0.0, dora=0.1)))
     assert "ben is 40 s behind this machine" in found.text
-    found = only(clocks.clocks(offsets(ben=40.0, carl=41.0, dora=40.5)))
+    found = only(clocks.check_clocks(offsets(ben=40.0, carl=41.0, dora=40.5)))
     assert "this machine's clock is 40 s behind most others" in found.text
 
 
 def test_an_uncertain_offset_is_no_difference() -> None:
-    assert only(clocks.clocks({"ben": ClockOffset(2.5, 1.0)})).level == "ok"
+    assert only(clocks.check_clocks({"ben": ClockOffset(2.5, 1.0)})).level == "ok"
 
 
 def test_clocks_that_nobody_reported() -> None:
-    assert only(clocks.clocks({})).level == "note"
-    assert only(clocks.clocks(None)).level == "note"
+    assert only(clocks.check_clocks({})).level == "note"
+    assert only(clocks.check_clocks(None)).level == "note"
 
 
 def test_short_ways() -> None:
     near = msgspec.structs.replace(CARL, rtt=0.0001, bandwidth=1.25)
-    found = only(slow_links.links(facts(BEN, near)))
+    found = only(slow_links.check_links(facts(BEN, near)))
     assert found.level == "ok"
     assert found.details == (
         "ben: 0.40 ms, bandwidth not measured yet",
         "carl: 0.10 ms, 1.25 GB/s",
     )
-    assert slow_links.links(facts()) == []
+    assert slow_links.check_links(facts()) == []
 
 
 @pytest.mark.parametrize(
@@ -257,7 +269,7 @@ def test_short_ways() -> None:
 )
 def test_long_ways(changes: dict[str, object], words: str) -> None:
     far = msgspec.structs.replace(BEN, **changes)
-    found = only(slow_links.links(facts(CARL, far)))
+    found = only(slow_links.check_links(facts(CARL, far)))
     assert found.level == "note"
     assert words in found.text
     assert found.details[0].startswith(("ben", "carl"))
@@ -267,9 +279,9 @@ def test_the_worst_ways_come_first_and_not_all_are_listed() -> None:
     crowd = [
         msgspec.structs.replace(BEN, id=f"{n}", name=f"n{n}", rtt=n / 10_000) for n in range(20)
     ]
-    details = only(slow_links.links(facts(*crowd))).details
+    details = only(slow_links.check_links(facts(*crowd))).details
     assert details[0].startswith("n19")
-    assert len(details) == slow_links.LISTED + 1
+    assert len(details) == slow_links.MAX_LISTED_PEERS + 1
     assert "4 more" in details[-1]
 
 
@@ -296,7 +308,7 @@ def the_machine(**more: object) -> DiskAndMemory:
     ],
 )
 def test_disk(more: dict[str, object], level: str) -> None:
-    assert only(disk_and_memory.disk(the_machine(**more))).level == level
+    assert only(disk_and_memory.check_disk(the_machine(**more))).level == level
 
 
 @pytest.mark.parametrize(
@@ -309,17 +321,17 @@ def test_disk(more: dict[str, object], level: str) -> None:
     ],
 )
 def test_memory(more: dict[str, object], offered: int | None, level: str) -> None:
-    assert levels(disk_and_memory.memory(the_machine(**more), offered)) == {"memory": level}
+    assert levels(disk_and_memory.check_memory(the_machine(**more), offered)) == {"memory": level}
 
 
 def test_memory_that_others_hold_says_what_to_offer() -> None:
-    [found] = disk_and_memory.memory(the_machine(available=19 * GIB), 24 * GIB)
+    [found] = disk_and_memory.check_memory(the_machine(available=19 * GIB), 24 * GIB)
     assert "pxd config memory 23" in found.remedy
 
 
 def test_no_measurements_in_time() -> None:
-    assert only(disk_and_memory.disk(None)).level == "note"
-    assert disk_and_memory.memory(None, None) == []
+    assert only(disk_and_memory.check_disk(None)).level == "note"
+    assert disk_and_memory.check_memory(None, None) == []
 
 
 def test_this_machine(tmp_path: Path) -> None:
@@ -331,13 +343,13 @@ def test_this_machine(tmp_path: Path) -> None:
 def test_executors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor_check, "is_installed", lambda kind: kind != "torch")
     works = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20, executors=("mlx",))
-    found = only(executor_check.executors(works))
+    found = only(executor_check.check_executors(works))
     assert (found.level, found.text) == (
         "ok", "mlx works on cpu: EPYC (500 GFLOP/s, 20 GB/s)")  # fmt: skip
     assert found.details[0] == "torch: not installed"
     assert found.details[1].startswith("sglang: installed, but not chosen")
-    assert only(executor_check.executors(None, "no module named mlx")).level == "problem"
-    assert only(executor_check.executors(Device())).level == "problem"
+    assert only(executor_check.check_executors(None, "no module named mlx")).level == "problem"
+    assert only(executor_check.check_executors(Device())).level == "problem"
 
 
 @pytest.mark.parametrize(
@@ -355,13 +367,13 @@ def test_a_gpu_that_computes_nothing(
     monkeypatch.setattr(unusable_gpu, "is_in_this_environment", lambda _: bool(version))
     monkeypatch.setattr(hardware, "nvidia_driver", lambda: "580.95")
     monkeypatch.setattr(metadata, "version", lambda package: version)
-    found = only(executor_check.executors(Device(kind="cpu", executors=("mlx",)), "", gpu))
+    found = only(executor_check.check_executors(Device(kind="cpu", executors=("mlx",)), "", gpu))
     assert found.level == "warning"
     assert words in found.text
     assert remedy in found.remedy
     works = Device(kind="cuda", executors=("torch",))
-    assert only(executor_check.executors(works, "", gpu)).level == "ok"
-    assert only(executor_check.executors(works, "it is gone", gpu)).level == "problem"
+    assert only(executor_check.check_executors(works, "", gpu)).level == "ok"
+    assert only(executor_check.check_executors(works, "it is gone", gpu)).level == "problem"
 
 
 def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -378,5 +390,5 @@ def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_mlx_on_a_cpu_is_not_credited_with_the_speed_of_llama_cpp() -> None:
-    [finding] = executor_check.executors(Device(tflops=0.5, executors=("llama.cpp", "mlx")))
+    [finding] = executor_check.check_executors(Device(tflops=0.5, executors=("llama.cpp", "mlx")))
     assert finding.text == "mlx works on cpu (slowly, so prefer GGUF models)"

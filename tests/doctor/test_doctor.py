@@ -10,7 +10,7 @@ import trio
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import Device, NodeRecord, PeerLink
 from pxd.doctor import doctor, firewall, multicast_probe
-from pxd.doctor.doctor import Doctor, all_within, examine_alone, run_check
+from pxd.doctor.doctor import Doctor, examine_without_daemon, run_check, run_probes
 from pxd.doctor.findings import DoctorReport, Finding, problem
 from pxd.doctor.firewall import Firewall
 from pxd.doctor.multicast_probe import MulticastResult
@@ -84,8 +84,8 @@ def quiet_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fine(*_: object) -> list[MulticastResult]:
         return [MulticastResult(ETH)]
 
-    monkeypatch.setattr(firewall, "detect", nothing)
-    monkeypatch.setattr(multicast_probe, "test_all", fine)
+    monkeypatch.setattr(firewall, "detect_firewalls", nothing)
+    monkeypatch.setattr(multicast_probe, "probe_interfaces", fine)
 
 
 async def cluster(nodes: Nodes, directory: Path) -> list[Node]:
@@ -180,7 +180,7 @@ async def test_blocked_multicast(
     async def lost(*_: object) -> list[MulticastResult]:
         return [MulticastResult(ETH, "it did not come back")]
 
-    monkeypatch.setattr(multicast_probe, "test_all", lost)
+    monkeypatch.setattr(multicast_probe, "probe_interfaces", lost)
     report = await anna.doctor.examine()
     assert not report.healthy
     assert by_level(report)["multicast"] == "problem"
@@ -233,7 +233,7 @@ async def test_a_part_that_hangs_or_fails_costs_only_itself(
     async def works() -> int:
         return 7
 
-    assert await all_within(5.0, hangs, fails, works) == [None, None, 7]
+    assert await run_probes(5.0, a=hangs, b=fails, c=works) == {"a": None, "b": None, "c": 7}
     assert trio.current_time() == pytest.approx(5.0)
     assert "a diagnostic test failed" in caplog.text
 
@@ -263,7 +263,7 @@ async def test_diagnoses_run_one_at_a_time(
         running -= 1
         return []
 
-    monkeypatch.setattr(multicast_probe, "test_all", counted)
+    monkeypatch.setattr(multicast_probe, "probe_interfaces", counted)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(anna.doctor.examine)
         nursery.start_soon(anna.doctor.examine)
@@ -278,21 +278,23 @@ async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         return [MulticastResult(ETH, "", ("10.0.0.2",))]
 
     monkeypatch.setattr(doctor, "_measure_device", measured)
-    monkeypatch.setattr(multicast_probe, "test_all", answered)
+    monkeypatch.setattr(multicast_probe, "probe_interfaces", answered)
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listener.socket.getsockname()[1]
     monkeypatch.setattr(doctor, "DEFAULT_LISTEN", f"*:{port}")
     settings = Settings(data_dir=tmp_path, name="me")
     first = problem("node", "no daemon runs", "start it:\npxd start")
     async with listener:
-        report = await examine_alone(settings, first)
+        report = await examine_without_daemon(settings, first)
     assert not report.daemon
     assert not report.healthy
     assert report.findings[0] == first
     found = by_level(report)
     assert (found["ports"], found["firewall"], found["engine"]) == ("note", "ok", "ok")
     assert "pxd runs on this network at 10.0.0.2" in [f.text for f in report.findings]
-    assert "ports" not in by_level(await examine_alone(settings, first, silent=True))
+    assert "ports" not in by_level(
+        await examine_without_daemon(settings, first, is_unresponsive=True)
+    )
 
 
 def test_the_deadline_is_what_was_promised() -> None:

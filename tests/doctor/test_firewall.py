@@ -35,21 +35,21 @@ def responders(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Answers:
 
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(firewall, "UFW_CONF", tmp_path / "ufw.conf")
-    monkeypatch.setattr(firewall, "run", run)
+    monkeypatch.setattr(firewall, "run_command", run)
     return found
 
 
 async def test_a_front_end_speaks_for_the_rules_beneath(responders: Answers) -> None:
     responders |= {"ufw": (0, UFW.format(rules="")), "nft": (0, ruleset("drop"))}
-    [found] = await firewall.detect(PORTS)
-    assert (found.name, found.ports(sure=True)) == ("ufw", [LISTEN, DATA])
+    [found] = await firewall.detect_firewalls(PORTS)
+    assert (found.name, found.certainly_blocked) == ("ufw", [LISTEN, DATA])
 
 
 async def test_a_front_end_that_is_off_says_nothing(responders: Answers) -> None:
     responders |= {"ufw": (0, "Status: inactive"), "firewall-cmd": (252, "not running")}
     responders["nft"] = 0, ruleset("tcp dport 8471 drop")
-    [found] = await firewall.detect(PORTS)
-    assert (found.name, found.ports(sure=True)) == ("nftables", [LISTEN])
+    [found] = await firewall.detect_firewalls(PORTS)
+    assert (found.name, found.certainly_blocked) == ("nftables", [LISTEN])
 
 
 @pytest.mark.parametrize(
@@ -67,23 +67,23 @@ async def test_firewalld(
 ) -> None:
     zone = FIREWALLD.format(target=target, services=services, ports=ports)
     responders |= {"firewall-cmd --state": (0, "running"), "firewall-cmd --list-all": (0, zone)}
-    [found] = await firewall.detect(PORTS)
-    assert (found.name, found.ports(sure=True)) == ("firewalld", blocked)
+    [found] = await firewall.detect_firewalls(PORTS)
+    assert (found.name, found.certainly_blocked) == ("firewalld", blocked)
 
 
 async def test_nothing_there_and_nothing_set(responders: Answers) -> None:
-    assert await firewall.detect(PORTS) == []
+    assert await firewall.detect_firewalls(PORTS) == []
     responders |= {"nft": (0, ""), "iptables": (0, "-P INPUT ACCEPT\n")}
-    assert await firewall.detect(PORTS) == []
+    assert await firewall.detect_firewalls(PORTS) == []
 
 
 async def test_not_being_root(responders: Answers, tmp_path: Path) -> None:
     responders |= {"ufw": REFUSED, "nft": REFUSED, "iptables": REFUSED}
-    assert [each.list_command for each in await firewall.detect(PORTS)] == [
+    assert [each.list_command for each in await firewall.detect_firewalls(PORTS)] == [
         "sudo ufw status verbose"
     ]
     (tmp_path / "ufw.conf").write_text("# the usual\nENABLED=no\n")
-    commands = [each.list_command for each in await firewall.detect(PORTS)]
+    commands = [each.list_command for each in await firewall.detect_firewalls(PORTS)]
     assert commands == ["sudo nft list ruleset", "sudo iptables -S INPUT"]
 
 
@@ -97,20 +97,20 @@ async def test_macos(
 ) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
     responders[firewall.MAC_FILTER] = 0, f"Firewall is as it is. (State = {state})"
-    found = await firewall.detect(PORTS)
-    assert [port for each in found for port in each.ports(sure=True)] == sure
-    assert [port for each in found for port in each.ports(sure=False)] == unsure
+    found = await firewall.detect_firewalls(PORTS)
+    assert [port for each in found for port in each.certainly_blocked] == sure
+    assert [port for each in found for port in each.possibly_blocked] == unsure
     responders["pfctl"] = 0, "Status: Enabled for 0 days"
-    assert (await firewall.detect(PORTS))[-1].list_command == "sudo pfctl -s rules"
+    assert (await firewall.detect_firewalls(PORTS))[-1].list_command == "sudo pfctl -s rules"
 
 
 async def test_tools_are_asked_and_may_be_absent() -> None:
-    assert await firewall.run("no-such-firewall-tool") is None
-    assert await firewall.run(sys.executable, "-c", "print('out'); exit(3)") == (3, "out\n")
+    assert await firewall.run_command("no-such-firewall-tool") is None
+    assert await firewall.run_command(sys.executable, "-c", "print('out'); exit(3)") == (3, "out\n")
 
 
-def blocking(name: str, *ports: Port, sure: bool = True) -> Firewall:
-    rule = Obstacle("tcp dport 8471 drop", "inet f in", sure=sure)
+def blocking(name: str, *ports: Port, is_certain: bool = True) -> Firewall:
+    rule = Obstacle("tcp dport 8471 drop", "inet f in", is_certain=is_certain)
     return Firewall(name, dict.fromkeys(ports, rule))
 
 
@@ -121,7 +121,7 @@ HIDDEN = Firewall("nftables", list_command="sudo nft list ruleset")
     ("reached", "level"), [(False, "problem"), (None, "warning"), (True, "warning")]
 )
 def test_a_blocked_port_is_named_with_the_command(reached: bool | None, level: str) -> None:
-    found = only(firewall.firewall([blocking("nftables", LISTEN)], reached, 8471))
+    found = only(firewall.check_firewall([blocking("nftables", LISTEN)], reached, 8471))
     assert found.level == level
     assert "blocks TCP 8471 (inet f in: tcp dport 8471 drop)" in found.text
     assert ("yet others" in found.text) is (reached is True)
@@ -129,7 +129,7 @@ def test_a_blocked_port_is_named_with_the_command(reached: bool | None, level: s
 
 
 def test_only_the_data_port_is_no_problem() -> None:
-    assert only(firewall.firewall([blocking("ufw", DATA)], False, 8471)).level == "warning"
+    assert only(firewall.check_firewall([blocking("ufw", DATA)], False, 8471)).level == "warning"
 
 
 @pytest.mark.parametrize(
@@ -142,28 +142,28 @@ def test_only_the_data_port_is_no_problem() -> None:
     ],
 )
 def test_commands(name: str, command: str) -> None:
-    found = only(firewall.firewall([blocking(name, DATA, MDNS)], None, 8471))
+    found = only(firewall.check_firewall([blocking(name, DATA, MDNS)], None, 8471))
     assert found.remedy.splitlines().count(command) == 1
 
 
 def test_firewalls_in_good_order() -> None:
-    assert only(firewall.firewall([Firewall("ufw")], True, 8471)).level == "ok"
-    assert only(firewall.firewall([], None, 8471)).level == "ok"
+    assert only(firewall.check_firewall([Firewall("ufw")], True, 8471)).level == "ok"
+    assert only(firewall.check_firewall([], None, 8471)).level == "ok"
 
 
 def test_what_cannot_be_determined() -> None:
-    assert only(firewall.firewall([HIDDEN], True, 8471)).level == "ok"
-    found = only(firewall.firewall([HIDDEN], False, 8471))
+    assert only(firewall.check_firewall([HIDDEN], True, 8471)).level == "ok"
+    found = only(firewall.check_firewall([HIDDEN], False, 8471))
     assert found.level == "note"
     assert "sudo nft list ruleset" in found.remedy
-    uncertain = blocking("the macOS firewall", LISTEN, sure=False)
-    assert only(firewall.firewall([uncertain], None, 8471)).level == "note"
-    assert only(firewall.firewall([uncertain], True, 8471)).level == "ok"
-    assert only(firewall.firewall(None, None, 8471)).level == "note"
+    uncertain = blocking("the macOS firewall", LISTEN, is_certain=False)
+    assert only(firewall.check_firewall([uncertain], None, 8471)).level == "note"
+    assert only(firewall.check_firewall([uncertain], True, 8471)).level == "ok"
+    assert only(firewall.check_firewall(None, None, 8471)).level == "note"
 
 
 def test_how_to_open_goes_by_what_was_found() -> None:
-    uncertain = blocking("iptables", LISTEN, sure=False)
+    uncertain = blocking("iptables", LISTEN, is_certain=False)
     assert "see `firewall`" in how_to_open([blocking("ufw", LISTEN)], [LISTEN])
     assert "iptables on this machine may be why" in how_to_open([uncertain], [LISTEN])
     assert "sudo nft list ruleset" in how_to_open([HIDDEN], [LISTEN])

@@ -8,9 +8,9 @@ from pxd.doctor.firewall_rules import (
     Chain,
     Port,
     find_obstacle,
-    iptables_chains,
-    nft_chains,
-    ufw_chains,
+    parse_iptables_chains,
+    parse_nft_chains,
+    parse_ufw_chains,
 )
 from tests.doctor.rulesets import DATA, LISTEN, UFW, ruleset
 
@@ -19,7 +19,7 @@ MDNS: Port = ("udp", 5353)
 
 def verdict(chains: list[Chain], port: Port) -> str:
     obstacle = find_obstacle(chains, port)
-    return "open" if obstacle is None else "blocked" if obstacle.sure else "unknown"
+    return "open" if obstacle is None else "blocked" if obstacle.is_certain else "unknown"
 
 
 @pytest.mark.parametrize(
@@ -57,26 +57,26 @@ def verdict(chains: list[Chain], port: Port) -> str:
     ],
 )
 def test_nftables(rules: list[str], policy: str, expected: str) -> None:
-    assert verdict(nft_chains(ruleset(*rules, policy=policy)), LISTEN) == expected
+    assert verdict(parse_nft_chains(ruleset(*rules, policy=policy)), LISTEN) == expected
 
 
 def test_the_rule_that_blocks_is_named() -> None:
     rules = ["ip saddr 10.0.0.5 drop", "tcp dport { 22, 8471 } drop"]
-    found = find_obstacle(nft_chains(ruleset(*rules)), LISTEN)
+    found = find_obstacle(parse_nft_chains(ruleset(*rules)), LISTEN)
     assert found
     assert (found.chain, found.rule) == ("inet filter in", "tcp dport { 22, 8471 } drop")
-    by_policy = find_obstacle(nft_chains(ruleset(policy="drop")), LISTEN)
+    by_policy = find_obstacle(parse_nft_chains(ruleset(policy="drop")), LISTEN)
     assert by_policy
     assert by_policy.rule == "its policy is to drop"
 
 
 def test_only_what_arrives_counts() -> None:
-    assert nft_chains(ruleset("drop", hook="forward")) == []
-    assert nft_chains("") == []
+    assert parse_nft_chains(ruleset("drop", hook="forward")) == []
+    assert parse_nft_chains("") == []
 
 
 def test_every_chain_must_let_it_through() -> None:
-    both = nft_chains(
+    both = parse_nft_chains(
         ruleset("tcp dport 8471 accept", policy="drop") + ruleset("tcp dport 8471 drop")
     )
     assert verdict(both, LISTEN) == "blocked"
@@ -113,13 +113,13 @@ TYPICAL = """\
     ],
 )  # fmt: skip
 def test_iptables(text: str, port: Port, expected: str) -> None:
-    assert verdict(iptables_chains(text), port) == expected
+    assert verdict(parse_iptables_chains(text), port) == expected
 
 
 @given(st.lists(st.sampled_from([*"-!", "-p", "tcp", "--dport", "8471", "-j", "DROP", "-A"])))
 def test_odd_rules_are_judged_somehow(tokens: list[str]) -> None:
     text = f"-P INPUT ACCEPT\n-A INPUT {' '.join(tokens)}\n"
-    assert verdict(iptables_chains(text), LISTEN) in ("open", "blocked", "unknown")
+    assert verdict(parse_iptables_chains(text), LISTEN) in ("open", "blocked", "unknown")
 
 
 @pytest.mark.parametrize(
@@ -137,14 +137,14 @@ def test_odd_rules_are_judged_somehow(tokens: list[str]) -> None:
 def test_ufw(rules: str, blocked: list[Port]) -> None:
     text = UFW.format(rules=rules)
     ports = (LISTEN, DATA, MDNS)
-    assert [port for port in ports if verdict(ufw_chains(text), port) == "blocked"] == blocked
-    allowing = ufw_chains(text.replace("deny (incoming)", "allow (incoming)"))
+    assert [port for port in ports if verdict(parse_ufw_chains(text), port) == "blocked"] == blocked
+    allowing = parse_ufw_chains(text.replace("deny (incoming)", "allow (incoming)"))
     assert {verdict(allowing, port) for port in ports} == {"open"}
 
 
 def test_ufw_that_denies_one_port_only() -> None:
     text = UFW.format(rules="8472/tcp                   DENY IN     Anywhere")
-    chains = ufw_chains(text.replace("deny (incoming)", "allow (incoming)"))
+    chains = parse_ufw_chains(text.replace("deny (incoming)", "allow (incoming)"))
     assert (verdict(chains, LISTEN), verdict(chains, DATA)) == ("open", "blocked")
 
 
@@ -157,4 +157,4 @@ def test_ufw_that_denies_one_port_only() -> None:
     ],
 )
 def test_ufw_rules_that_let_some_in(rule: str) -> None:
-    assert verdict(ufw_chains(UFW.format(rules=rule)), LISTEN) == "unknown"
+    assert verdict(parse_ufw_chains(UFW.format(rules=rule)), LISTEN) == "unknown"

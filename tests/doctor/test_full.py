@@ -11,7 +11,7 @@ import pytest
 from pxd.doctor.findings import Finding
 from pxd.doctor.full.engine_alone import TOP_K, Completion, compare
 from pxd.doctor.full.model_check import GREEDY, ModelCheck
-from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny
+from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny_model
 from pxd.doctor.full.report import examine_fully
 from pxd.identity import NodeState, write_state
 from pxd.models.errors import ModelError
@@ -32,7 +32,7 @@ def test_a_token_is_judged_by_how_much_the_engine_prefers_another() -> None:
 
 
 def test_a_model_is_found_by_its_name_without_a_node(tmp_path: Path) -> None:
-    files, path = DataFiles(tmp_path), write_tiny(HYBRID, 2, "llama.cpp", tmp_path).path
+    files, path = DataFiles(tmp_path), write_tiny_model(HYBRID, 2, "llama.cpp", tmp_path).path
     write_state(files.state, NodeState(local_sources={"Mine": str(path)}))
     assert find_on_disk("mine", files).path == path
     with pytest.raises(ModelError, match="pxd pull"):
@@ -55,7 +55,7 @@ def test_there_is_a_report_without_paths_if_nothing_starts(
 @pytest.mark.slow
 def test_a_private_node_agrees_with_the_engine_alone(tmp_path: Path) -> None:
     findings: list[Finding] = []
-    model = write_tiny(HYBRID, 2, "llama.cpp", tmp_path)
+    model = write_tiny_model(HYBRID, 2, "llama.cpp", tmp_path)
     check = ModelCheck(model, "llama.cpp", tmp_path, findings, lambda _: None)
     assert check.passes_whole(GREEDY), findings
     assert "of 72 tokens as on llama.cpp alone" in findings[-1].text

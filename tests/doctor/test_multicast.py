@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from pxd.doctor import multicast_probe
-from pxd.doctor.facts import interfaces
+from pxd.doctor.facts import list_interfaces
 from pxd.doctor.firewall import Firewall
-from pxd.doctor.multicast import loopback, multicast
+from pxd.doctor.multicast import check_loopback, check_multicast
 from pxd.doctor.multicast_probe import MulticastResult
 from pxd.p2p.address.own_addresses import LocalAddress
 from pxd.settings import Settings
@@ -31,34 +31,36 @@ BEN = peer("ben", "10.0.0.2")
 
 
 def test_this_machine() -> None:
-    assert only(loopback([GOOD], [])).level == "ok"
-    found = only(loopback([BAD], []))
+    assert only(check_loopback([GOOD], [])).level == "ok"
+    found = only(check_loopback([BAD], []))
     assert found.level == "problem"
     assert "multicast is blocked on eth0" in found.text
     assert "UDP 5353" in found.remedy
-    assert only(loopback([], [])).level == "note"
-    assert only(loopback(None, None)).level == "note"
+    assert only(check_loopback([], [])).level == "note"
+    assert only(check_loopback(None, None)).level == "note"
 
 
 def test_a_neighbour_is_heard_or_answers() -> None:
     good = {"multicast": "ok", "neighbours": "ok"}
     here = facts(BEN, discovered=discovered(heard("ben")))
-    assert levels(multicast(here, [GOOD], [Firewall("ufw")])) == good
-    assert levels(multicast(here, [GOOD], None)) == good
-    assert levels(multicast(facts(BEN), [MulticastResult(ETH, "", ("10.0.0.2",))], [])) == good
+    assert levels(check_multicast(here, [GOOD], [Firewall("ufw")])) == good
+    assert levels(check_multicast(here, [GOOD], None)) == good
+    assert (
+        levels(check_multicast(facts(BEN), [MulticastResult(ETH, "", ("10.0.0.2",))], [])) == good
+    )
 
 
 def test_without_a_firewall_here_silence_now_outweighs_what_was_heard_before() -> None:
     here = facts(BEN, discovered=discovered(heard("ben")))
-    assert levels(multicast(here, [GOOD], []))["neighbours"] == "warning"
+    assert levels(check_multicast(here, [GOOD], []))["neighbours"] == "warning"
 
 
 def test_a_neighbour_is_connected_but_never_heard() -> None:
-    found = multicast(facts(BEN), [GOOD], [])
+    found = check_multicast(facts(BEN), [GOOD], [])
     assert levels(found) == {"multicast": "ok", "neighbours": "warning"}
     assert "ben on the same network cannot be found" in found[1].text
     assert "pxd join CODE --at HOST" in found[1].remedy
-    own_fault = multicast(facts(BEN), [BAD], [])
+    own_fault = check_multicast(facts(BEN), [BAD], [])
     assert levels(own_fault) == {"multicast": "problem"}
 
 
@@ -66,59 +68,59 @@ def test_a_neighbour_is_connected_but_never_heard() -> None:
     "other",
     [
         peer("ben", "192.168.7.7"),
-        peer("ben", "10.0.0.1", here=True),
+        peer("ben", "10.0.0.1", is_local=True),
         peer("ben", "10.0.0.2", state="dead"),
     ],
 )
 def test_only_neighbours_need_be_heard(other: object) -> None:
-    found = multicast(facts(other), [GOOD], [])  # type: ignore[arg-type]
+    found = check_multicast(facts(other), [GOOD], [])  # type: ignore[arg-type]
     assert levels(found).get("neighbours") in (None, "note")
 
 
 def test_a_young_node_has_time() -> None:
     young = facts(BEN, status=status(uptime=3.0))
-    assert levels(multicast(young, [GOOD], []))["neighbours"] == "ok"
+    assert levels(check_multicast(young, [GOOD], []))["neighbours"] == "ok"
 
 
 def test_alone() -> None:
-    found = multicast(facts(), [GOOD], [])
+    found = check_multicast(facts(), [GOOD], [])
     assert "no other pxd node was found on this network" in found[1].text
     assert levels(found)["neighbours"] == "note"
 
 
 def test_another_cluster_is_near() -> None:
     foreign = discovered(foreign=(heard("evil", "10.0.0.9"),))
-    alone = multicast(facts(discovered=foreign), [GOOD], [])
+    alone = check_multicast(facts(discovered=foreign), [GOOD], [])
     assert levels(alone)["other-clusters"] == "warning"
     assert "at 10.0.0.9" in alone[-1].text
     nowhere = msgspec.structs.replace(heard("evil"), addresses=())
     assert "other-clusters" not in levels(
-        multicast(facts(discovered=discovered(foreign=(nowhere,))), [GOOD], [])
+        check_multicast(facts(discovered=discovered(foreign=(nowhere,))), [GOOD], [])
     )
-    together = multicast(facts(BEN, discovered=foreign), [GOOD], [])
+    together = check_multicast(facts(BEN, discovered=foreign), [GOOD], [])
     assert levels(together)["other-clusters"] == "note"
 
 
 def test_mdns_does_not_run() -> None:
-    broken = multicast(facts(discovered=discovered(mdns="no such device")), [GOOD], [])
+    broken = check_multicast(facts(discovered=discovered(mdns="no such device")), [GOOD], [])
     assert levels(broken) == {"multicast": "problem"}
     assert "no such device" in broken[-1].text
     settings = Settings(data_dir=facts().settings.data_dir, name="me", mdns=False)
-    off = only(multicast(facts(BEN, settings=settings), [BAD], []))
+    off = only(check_multicast(facts(BEN, settings=settings), [BAD], []))
     assert (off.level, "--no-mdns" in off.text) == ("note", True)
 
 
 def test_interfaces_of_this_machine() -> None:
-    for interface in interfaces():
+    for interface in list_interfaces():
         assert interface.subnet_contains(interface.host)
         assert not interface.host.startswith("127.")
 
 
 def test_the_query_is_a_dns_question() -> None:
-    packet = multicast_probe.query()
+    packet = multicast_probe.build_query()
     assert packet[4:6] == b"\0\1"
     assert b"\4_pxd\4_tcp\5local\0\0\14\0\1" in packet
-    assert len({multicast_probe.query()[:2] for _ in range(8)}) > 1
+    assert len({multicast_probe.build_query()[:2] for _ in range(8)}) > 1
 
 
 def _loopback_multicast() -> bool:
@@ -136,13 +138,13 @@ def _loopback_multicast() -> bool:
 async def test_a_packet_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(multicast_probe, "WAIT_S", 0.3)
     local = LocalAddress("127.0.0.1", "lo", "127.0.0.0/8")
-    [loop] = await multicast_probe.test_all([local, TUNNEL])
+    [loop] = await multicast_probe.probe_interfaces([local, TUNNEL])
     assert (loop.interface, loop.failure) == (local, "")
 
 
 async def test_an_interface_that_is_gone() -> None:
     gone = LocalAddress("192.0.2.77", "eth9", "192.0.2.0/24")
-    assert (await multicast_probe.test(gone)).failure
+    assert (await multicast_probe.probe_interface(gone)).failure
 
 
 class Void:

@@ -1,7 +1,7 @@
 import pytest
 
-from pxd.doctor.rdma import RdmaFacts, rdma
-from pxd.doctor.trusted_links import trusted_links
+from pxd.doctor.rdma import RdmaFacts, check_rdma
+from pxd.doctor.trusted_links import check_trusted_links
 from pxd.p2p.address.own_addresses import LocalAddress, Medium
 from pxd.p2p.address.rdma import parse_devinfo
 
@@ -29,7 +29,7 @@ FAST, SLOW = "Speed: 40 Gb/s\nSpeed: Up to 120 Gb/s", "Speed: Up to 40 Gb/s x1"
 def test_the_next_step_to_rdma_is_named(
     facts: RdmaFacts, trusted: str, level: str, said: str
 ) -> None:
-    (found,) = rdma(facts, trusted, AMONG)
+    (found,) = check_rdma(facts, trusted, AMONG)
     assert found.level == level
     assert said in f"{found.text} {found.remedy}"
 
@@ -41,6 +41,6 @@ def test_only_active_ports_count() -> None:
 
 
 def test_a_trusted_link_must_be_a_cable_of_this_machine() -> None:
-    found = trusted_links("en3, 192.168.0.0/16 eth7", AMONG)
+    found = check_trusted_links("en3, 192.168.0.0/16 eth7", AMONG)
     assert [each.level for each in found] == ["ok", "warning", "warning"]
     assert "Wi-Fi" in found[1].text

@@ -1,6 +1,6 @@
 import pytest
 
-from pxd.doctor.full.redact import model_name, redact
+from pxd.doctor.full.redact import redact, redact_model_name
 
 
 @pytest.mark.parametrize(
@@ -30,4 +30,4 @@ def test_private_parts_are_replaced(text: str, expected: str) -> None:
 @pytest.mark.parametrize("folder", ["", "mlx-community/", "/home/jo/", "C:\\Users\\jo\\"])
 def test_a_model_keeps_only_its_own_name(folder: str) -> None:
     name = "Qwen3-Coder-30B-A3B-Instruct-2507-UD-Q4_K_XL.gguf"
-    assert model_name(folder + name, ["jo"]) == name
+    assert redact_model_name(folder + name, ["jo"]) == name

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pxd.cluster.records import Device
-from pxd.doctor.vulkan import vulkan
+from pxd.doctor.vulkan import check_vulkan
 
 
 def test_a_card_needs_its_makers_driver_and_access(
@@ -18,20 +18,20 @@ def test_a_card_needs_its_makers_driver_and_access(
 
     monkeypatch.setattr("pxd.doctor.vulkan.find_library", lambda _: "libvulkan.so.1")
     cpu = Device(executors=("llama.cpp",))
-    assert not vulkan([cpu], tmp_path)
+    assert not check_vulkan([cpu], tmp_path)
 
     write("sys/bus/pci/devices/0000:03:00.0/vendor", "0x1002\n")
     write("sys/bus/pci/devices/0000:03:00.0/class", "0x030000\n")
     write("usr/share/vulkan/icd.d/lvp_icd.x86_64.json")
     write("dev/dri/renderD128")
-    [finding] = vulkan([cpu], tmp_path)
+    [finding] = check_vulkan([cpu], tmp_path)
     assert finding.level == "warning"
     assert "AMD GPU has no Vulkan driver" in finding.text
-    assert not vulkan([Device(kind="rocm", executors=("llama.cpp",)), cpu], tmp_path)
+    assert not check_vulkan([Device(kind="rocm", executors=("llama.cpp",)), cpu], tmp_path)
 
     write("usr/share/vulkan/icd.d/radeon_icd.x86_64.json")
-    assert not vulkan([cpu], tmp_path)
+    assert not check_vulkan([cpu], tmp_path)
 
     monkeypatch.setattr(os, "access", lambda *_: False)
-    [finding] = vulkan([cpu], tmp_path)
+    [finding] = check_vulkan([cpu], tmp_path)
     assert "usermod -aG render" in finding.remedy

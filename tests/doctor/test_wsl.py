@@ -20,5 +20,5 @@ async def test_nat_is_recognised_also_without_wslinfo(
     if says:
         (program := tmp_path / "wslinfo").write_text(f"#!/bin/sh\necho {says}\n")
         program.chmod(0o755)
-    remedies = [each.remedy for each in wsl.nat(await wsl.networking_mode(), (81, 82))]
+    remedies = [each.remedy for each in wsl.check_nat(await wsl.detect_networking_mode(), (81, 82))]
     assert ["=mirrored" in each and "81,82" in each for each in remedies] == [True] * warns

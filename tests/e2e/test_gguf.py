@@ -46,7 +46,7 @@ def test_files_are_used_in_place_and_others_store_only_their_layers(
         for daemon in daemons:
             stored = [describe_files(each) for each in daemon.data_dir.glob("cache/models/*")]
             expected = [] if daemon is ben else [layers[daemon.id]]
-            assert [each.layers_here() for each in stored] == expected
+            assert [each.present_layer_ranges() for each in stored] == expected
 
 
 def _links(daemon: Daemon) -> Iterator[Path]:

@@ -120,11 +120,11 @@ def keep_part(name: str, source: Path, root: Path, tensors: frozenset[str]) -> P
     """A directory as one is after `tensors` of `source` have come from another node; `root` is that
     of a `ModelLibrary`."""
     library = ModelLibrary(root)
-    files = SharedFiles(source, library.digests)
+    files = SharedFiles(source, library.digests_dir)
     manifest = files.manifest
     directory = library.store.directory_of(name, manifest)
     make_directory(directory)
-    for file in manifest.everything:
+    for file in manifest.all_files:
         write_header(directory, file, files.read(file.name, 0, file.header_size))
     write_label(directory, ModelLabel(name, *manifest.identity))
     for weights in open_weights(directory):

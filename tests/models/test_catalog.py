@@ -9,9 +9,9 @@ from pxd.models.catalog import (
     CatalogEntry,
     Repository,
     StoredCost,
-    asked_for,
     catalog,
-    entry_called,
+    find_catalog_entry,
+    match_model_name,
 )
 from pxd.models.file_choice import choose_files
 from pxd.planning.cost.config import cost_from_config
@@ -68,8 +68,8 @@ def repository(id: str, quantization: dict[str, Any], executors: tuple[str, ...]
     """Of Qwen3-8B."""
     [config] = [known.config for known in catalog() if known.name == "qwen3:8b"]
     cost = cost_from_config(config | quantization)
-    assert StoredCost.of(cost).expanded() == cost
-    return Repository(id, cost=StoredCost.of(cost), executors=executors)
+    assert StoredCost.compress(cost).decompress() == cost
+    return Repository(id, cost=StoredCost.compress(cost), executors=executors)
 
 
 def test_the_stored_costs_are_those_of_the_published_models() -> None:
@@ -78,13 +78,13 @@ def test_the_stored_costs_are_those_of_the_published_models() -> None:
 
 
 def test_a_short_name_finds_a_model_from_any_of_its_repositories() -> None:
-    assert asked_for("qwen3:8b", {"Qwen3-8B": "Qwen/Qwen3-8B"}) == "Qwen3-8B"
+    assert match_model_name("qwen3:8b", {"Qwen3-8B": "Qwen/Qwen3-8B"}) == "Qwen3-8B"
     name = "Qwen3-8B-GGUF:UD-Q3_K_XL"
     for source in (
         name,
         "/hub/models--unsloth--Qwen3-8B-GGUF/snapshots/0/Qwen3-8B-UD-Q3_K_XL.gguf",
     ):
-        assert asked_for("qwen3:8b", {name: source}) == name
+        assert match_model_name("qwen3:8b", {name: source}) == name
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ DENSE, EXPERTS, HUGE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
     ],
 )
 def test_the_planner_chooses_the_files(name: str, nodes: list[NodeRecord], expected: str) -> None:
-    entry = entry_called(name)
+    entry = find_catalog_entry(name)
     assert entry is not None
     assert choose_files(entry, nodes).repository.id.endswith(expected)
 

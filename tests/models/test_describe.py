@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
-from pxd.models.describe import INDEX_NAME, describe_files
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.shards import INDEX_NAME
 from tests.models.files import (
     CONFIG,
     flip,
@@ -24,7 +25,7 @@ def test_bytes_are_exact(tmp_path: Path) -> None:
     assert (untied.embedding_bytes, untied.lm_head_bytes, untied.tied) == (160, 16 + 160, False)
     tied = describe_files(write_model(tmp_path / "tied", model_shapes(tied=True)))
     assert (tied.embedding_bytes, tied.lm_head_bytes, tied.tied) == (160, 16 + 160, True)
-    assert untied.exact
+    assert untied.has_exact_sizes
     assert untied.missing == ()
 
 
@@ -86,7 +87,7 @@ def test_parts_of_a_sharded_model_have_one_fingerprint(tmp_path: Path) -> None:
         file.unlink()
     estimated = describe_files(part)
     assert estimated.fingerprint == whole.fingerprint
-    assert not estimated.exact
+    assert not estimated.has_exact_sizes
     assert len(estimated.missing) == 3
     total = sum(whole.layer_bytes) + whole.embedding_bytes + whole.lm_head_bytes
     estimate = sum(estimated.layer_bytes) + estimated.embedding_bytes + estimated.lm_head_bytes

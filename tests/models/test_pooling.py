@@ -4,7 +4,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pxd.models.pooling import EmbeddingConfig, read_embedding
+from pxd.models.pooling import EmbeddingConfig, read_embedding_config
 
 from .files import write_model
 
@@ -27,7 +27,7 @@ def write(directory: Path, pooling: dict[str, object], *kinds: str) -> Path:
 
 
 def test_models_that_say_nothing_give_the_mean_with_a_length_of_1(tmp_path: Path) -> None:
-    embedding = read_embedding(write_model(tmp_path))
+    embedding = read_embedding_config(write_model(tmp_path))
     assert embedding == EmbeddingConfig(pooling="mean", normalizes=True, size=8)
     vector = np.array([3, 4, 12], "<f4").tobytes()
     assert embedding.finish(vector, None) == pytest.approx([3 / 13, 4 / 13, 12 / 13])
@@ -36,24 +36,34 @@ def test_models_that_say_nothing_give_the_mean_with_a_length_of_1(tmp_path: Path
 
 def test_the_files_of_sentence_transformers_are_followed(tmp_path: Path) -> None:
     old = {"pooling_mode_mean_tokens": False, "pooling_mode_lasttoken": True}
-    assert read_embedding(write(tmp_path / "old", old, *KINDS)).pooling == "lasttoken"
-    new = read_embedding(write(tmp_path / "new", {"pooling_mode": "weightedmean"}, *KINDS[:2]))
-    assert (new.pooling, new.normalizes, new.flaw) == ("weightedmean", False, "")
+    assert read_embedding_config(write(tmp_path / "old", old, *KINDS)).pooling == "lasttoken"
+    new = read_embedding_config(
+        write(tmp_path / "new", {"pooling_mode": "weightedmean"}, *KINDS[:2])
+    )
+    assert (new.pooling, new.normalizes, new.unsupported_reason) == ("weightedmean", False, "")
 
 
 def test_what_pxd_cannot_do_is_named(tmp_path: Path) -> None:
     both = {"pooling_mode_mean_tokens": True, "pooling_mode_max_tokens": True}
-    assert "mean and max" in read_embedding(write(tmp_path / "both", both, *KINDS)).flaw
-    assert "Dense" in read_embedding(write(tmp_path / "dense", {}, *KINDS[:2], "Dense")).flaw
+    assert (
+        "mean and max"
+        in read_embedding_config(write(tmp_path / "both", both, *KINDS)).unsupported_reason
+    )
+    assert (
+        "Dense"
+        in read_embedding_config(
+            write(tmp_path / "dense", {}, *KINDS[:2], "Dense")
+        ).unsupported_reason
+    )
     path = write(tmp_path / "template", {}, *KINDS)
     (path / "sentence_bert_config.json").write_text('{"modality_config": {"message": {}}}')
-    assert "chat template" in read_embedding(path).flaw
-    assert read_embedding(path).task == "embedding"
+    assert "chat template" in read_embedding_config(path).unsupported_reason
+    assert read_embedding_config(path).task == "embedding"
     path = write(tmp_path / "prompt", {}, *KINDS)
     (path / "config_sentence_transformers.json").write_text('{"default_prompt_name": "query"}')
-    assert "prompt" in read_embedding(path).flaw
+    assert "prompt" in read_embedding_config(path).unsupported_reason
     prompts = {"default_prompt_name": "query", "prompts": {"query": "Q: "}}
     (path / "config_sentence_transformers.json").write_text(json.dumps(prompts))
-    assert read_embedding(path).prompts == {"": "Q: ", "query": "Q: "}
+    assert read_embedding_config(path).prompts == {"": "Q: ", "query": "Q: "}
     (path / "modules.json").write_text("[3]")
-    assert "modules.json" in read_embedding(path).flaw
+    assert "modules.json" in read_embedding_config(path).unsupported_reason

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from pxd.control.imagined_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records
-from pxd.models.catalog import Repository, entry_called
-from pxd.models.read_cost import scaled_cost
+from pxd.models.catalog import Repository, find_catalog_entry
+from pxd.models.read_cost import scale_cost
 from pxd.planning.auto.problem import Problem, StepTimes
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
@@ -32,11 +32,11 @@ def read_rows(path: Path = PUBLISHED) -> list[Row]:
 
 def _problem(row: Row) -> Problem:
     """The row's model and machines. Memory is ample, because the row says where the layers are."""
-    entry = entry_called(row["model"])
+    entry = find_catalog_entry(row["model"])
     assert entry is not None
     size = int(row["file_gb"] * 1e9)
     if "MLX" in row["engine"]:
-        cost = scaled_cost(entry.cost(entry.repositories[0]), size)
+        cost = scale_cost(entry.cost(entry.repositories[0]), size)
     else:
         cost = entry.cost(Repository("", size=size))
     nodes = [

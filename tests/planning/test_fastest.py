@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pxd.control.imagined_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, without_machine
-from pxd.models.catalog import entry_called
+from pxd.models.catalog import find_catalog_entry
 from pxd.planning.auto.problem import Problem
 from pxd.planning.forecast import forecast
 from pxd.planning.links import Link
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 
 
 def gguf_cost(name: str) -> ModelCost:
-    entry = entry_called(name)
+    entry = find_catalog_entry(name)
     assert entry is not None
     return entry.cost_with_vision(entry.gguf[0]) or entry.cost(entry.gguf[0])
 

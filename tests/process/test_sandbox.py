@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from pxd.doctor.sandbox_check import sandbox
+from pxd.doctor.sandbox_check import check_sandbox
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorError
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
@@ -61,14 +61,14 @@ def test_a_confined_process_sees_only_what_it_was_given(tmp_path: Path) -> None:
     allowed = {"read model", "write copy", "write temporary", "import"}
     allowed |= {"older thread"} if landlock_version() < 8 else set()
     assert {name for name, works in probe(tmp_path).items() if works} == allowed
-    assert sandbox(tmp_path)[0].level == "ok"
-    assert sandbox(Path("/opt/pxd"))[0].level == "warning"
+    assert check_sandbox(tmp_path)[0].level == "ok"
+    assert check_sandbox(Path("/opt/pxd"))[0].level == "warning"
 
 
 def test_it_can_be_turned_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENV_VAR, "off")
     assert probe(tmp_path)["read secret"]
-    assert "without a sandbox" in sandbox(tmp_path)[0].text
+    assert "without a sandbox" in check_sandbox(tmp_path)[0].text
 
 
 def test_workers_do_not_get_the_secrets_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,8 +93,8 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
     [
         "from pxd.chat.tokenization.chat_worker import *; "
         f"TokenizerWorker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
-        "from pxd.executors.worker.copy_worker import *; "
-        f"restrict(CopyJob({str(DEMO_DIRECTORY)!r}, 'copy', {str(DEMO_DIRECTORY)!r}))",
+        "from pxd.executors.worker.merge_worker import *; "
+        f"enter_sandbox(MergeJob({str(DEMO_DIRECTORY)!r}, 'copy', {str(DEMO_DIRECTORY)!r}))",
     ],
     ids=["tokenizer", "converter"],
 )

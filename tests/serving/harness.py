@@ -240,12 +240,12 @@ class FakeModels:
     async def tokenizer(self, name: str) -> FakeTokenizer:
         return FakeTokenizer()
 
-    async def directory(
+    async def fetch_layers(
         self, name: str, fingerprint: str, start: int, end: int, progress: object, **_: bool
     ) -> Path:
         return Path("/models") / name
 
-    fetch_verified = directory
+    fetch_verified = fetch_layers
 
     async def weight_stamps(self, directory: Path) -> WeightStamps:
         return WeightStamps(directory)

@@ -34,7 +34,7 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
 from pxd.serving.describer import Describer
 from pxd.serving.leader import Leader as LeaderLoop
-from pxd.serving.model_manager.specs import merged_cost
+from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
 from pxd.views.status_types import ModelView
@@ -95,7 +95,7 @@ class Models:
 
     async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
         own = await self.describe(name)
-        cost = merged_cost(await self.describe(name, options.variant(own.context)), None)
+        cost = combine_costs(await self.describe(name, options.variant(own.context)), None)
         return ModelSpec(revision=Revision(own.fingerprint), context=own.context, cost=cost)
 
     def holders(self, name: str) -> list[str]:

@@ -25,7 +25,7 @@ from pxd.executors.protocol import (
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.result import ReplanInputs
 from pxd.serving import lost_gpus
-from pxd.serving.model_manager.specs import merged_cost
+from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.pipeline.supervisor import RETRY_FAILED_S
 from pxd.serving.status.view import _list_problems
 from pxd.wire import ModelOptions
@@ -92,7 +92,7 @@ def test_offers_follow_refusals_and_running_stages() -> None:
     leader = Leader(Models(description), a=12)
     cpu = Device(executors=("torch",), offer=GIB)
     leader.record("a", devices=(GPU, cpu))
-    plain = replace(merged_cost(description(), None), expansion=2.0)
+    plain = replace(combine_costs(description(), None), expansion=2.0)
 
     def offers(*refusing: str) -> list[tuple[float, bool, bool]]:
         cost = replace(plain, refusals=tuple(map(ExecutorRefusal, refusing)))
@@ -209,7 +209,7 @@ async def test_a_refusal_in_the_plan_starts_no_sglang(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         node, plan = node_with(cluster), cluster.make_plan("a")
         refusals = (ExecutorRefusal("sglang", "MLX's format"),)
-        cost = merged_cost(replace(description(), refusals=refusals), None)
+        cost = combine_costs(replace(description(), refusals=refusals), None)
         basis = ReplanInputs(inputs=inputs_from_members("sums", cost, {}))
         node.take(plan := Plan(plan.epoch, (replace(plan.models[0], basis=basis),)))
         await cluster.ready(plan)

@@ -7,7 +7,7 @@ from starlette.requests import Request
 from pxd.api.access.callers import caller_of
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError
-from pxd.models.catalog import asked_for
+from pxd.models.catalog import match_model_name
 from pxd.views.status_types import ClusterStatus
 
 
@@ -49,13 +49,13 @@ def usable_models(request: Request, status: ClusterStatus) -> set[str]:
     if caller.may_load:
         names |= {model.name for model in status.stored if model.complete}
     if caller.key is not None and caller.key.models:
-        names &= {asked_for(name, sources) for name in caller.key.models}
+        names &= {match_model_name(name, sources) for name in caller.key.models}
     return names
 
 
 def _match_models(names: Iterable[str], sources: dict[str, str]) -> list[str]:
     """Return the cluster's model for each of the `names` that matches one."""
-    matches = (asked_for(name, sources) for name in names)
+    matches = (match_model_name(name, sources) for name in names)
     return [model for model in matches if model]
 
 

@@ -18,7 +18,7 @@ from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_names import split_adapter
 from pxd.cluster.records import ModelDetails
-from pxd.models.catalog import asked_for
+from pxd.models.catalog import match_model_name
 from pxd.serving.requests.find_model import make_unknown_model_error
 from pxd.settings import DEMO_MODEL
 from pxd.views.status_types import ModelView, NodeView, StoredModel
@@ -112,7 +112,7 @@ class ModelRoutes:
     def _find(self, request: Request, name: str) -> _ListedModel:
         models = {model.name: model for model in self._models(request)}
         sources = {model.name: model.source for model in models.values()}
-        match = asked_for(self._daemon.model_settings.resolve(name), sources)
+        match = match_model_name(self._daemon.model_settings.resolve(name), sources)
         if match is None:
             raise make_unknown_model_error(name, models)
         return models[match]

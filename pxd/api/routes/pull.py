@@ -24,7 +24,7 @@ from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
-from pxd.models.catalog import asked_for, repositories_of, unknown_model_advice
+from pxd.models.catalog import candidate_repositories, match_model_name, unknown_model_advice
 from pxd.models.hub.hugging_face import DEMO, is_hub_id
 from pxd.views.status_types import ClusterStatus
 from pxd.views.stored import listed_models, removal_sentences
@@ -87,11 +87,11 @@ class PullAndDelete:
     def _resolve_public_name(self, name: str) -> str:
         """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
         # The pattern strips a suffix such as ":Q4_K_M".
-        if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", repositories_of(name)[0])):
+        if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", candidate_repositories(name)[0])):
             return name
         status = self._daemon.status()
         names = [model.name for model in listed_models(status)]
-        if match := asked_for(name, {listed: listed for listed in names}):
+        if match := match_model_name(name, {listed: listed for listed in names}):
             return match
         # A plain name is just unknown. Anything else may be a path.
         if re.fullmatch(r"\w[\w.:-]*", name):
@@ -119,11 +119,11 @@ class _Pull:
         """Return when all files are here. Raises `ChoiceError`."""
         downloads = self._daemon.downloads
         self._name = (await downloads.add(self._asked, hub_only=self._hub_only)).name
-        await downloads.completed(self._name)
+        await downloads.wait_until_complete(self._name)
 
     def progress(self, status: ClusterStatus) -> Line:
         """Return a line about the download from the hub, or else about the copy from peers."""
-        repositories = {repository.lower() for repository in repositories_of(self._asked)}
+        repositories = {repository.lower() for repository in candidate_repositories(self._asked)}
         repositories |= {repository.partition(":")[0] for repository in repositories}
         for download in status.downloads:
             if download.node != status.self_id:

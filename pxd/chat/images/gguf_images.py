@@ -1,8 +1,8 @@
 """Scales images for the vision encoder of a GGUF model, and says which tokens stand for them.
 
-The encoder is in the model's mmproj file, which `Projector` describes. Its `sizes` are the (width,
-height) to which an image is scaled in turn, so the last is the final size. Its `text` is what
-stands for an image of that size in a prompt.
+The encoder is in the model's mmproj file, which `Projector` describes. Its `resize_steps` are the
+(width, height) to which an image is scaled in turn, so the last is the final size. Its `text` is
+what stands for an image of that size in a prompt.
 """
 
 import zlib
@@ -33,14 +33,14 @@ class GgufImageProcessor:
 
     def estimate(self, file: bytes) -> int:
         """Return how many tokens an image adds to a prompt, from its header alone."""
-        width, height = self._projector.sizes(*read_image_size(file))[-1]
-        return len(self._encode(self._projector.text(width, height)))
+        width, height = self._projector.resize_steps(*read_image_size(file))[-1]
+        return len(self._encode(self._projector.format_prompt(width, height)))
 
     def lay_out(self, file: bytes) -> ImageLayout:
         """Decode an image, and return what stands for it in a prompt."""
         projector = self._projector
-        width, height = projector.sizes(*decode_image(file).size)[-1]
-        text = projector.text(width, height)
+        width, height = projector.resize_steps(*decode_image(file).size)[-1]
+        text = projector.format_prompt(width, height)
         return ImageLayout(
             placeholder=projector.kind.placeholder,
             expansion=zlib.compress(text.encode()),
@@ -48,8 +48,8 @@ class GgufImageProcessor:
             token_text=projector.kind.token,
             count=len(self._encode_image_span(text)),
             # Only M-RoPE needs the grid of tokens. One token covers `side` x `side` pixels.
-            rows=height // projector.side if projector.mrope else 0,
-            columns=width // projector.side if projector.mrope else 0,
+            rows=height // projector.token_size_px if projector.uses_mrope else 0,
+            columns=width // projector.token_size_px if projector.uses_mrope else 0,
             bidirectional=projector.bidirectional,
         )
 
@@ -58,12 +58,12 @@ class GgufImageProcessor:
         projector = self._projector
         image = decode_image(file)
         method = _FILTERS.get(projector.name, Image.Resampling.BICUBIC)
-        for width, height in projector.sizes(*image.size):
+        for width, height in projector.resize_steps(*image.size):
             # In llama.cpp's order, which decides the rounding.
             image = image.resize((width, image.height), method).resize((width, height), method)
         pixels = ImageArray("uint8", (image.height, image.width, 3), image.tobytes())
         return ImageInputs(
-            tuple(self._encode_image_span(projector.text(*image.size))), {"pixels": pixels}
+            tuple(self._encode_image_span(projector.format_prompt(*image.size))), {"pixels": pixels}
         )
 
     def _encode_image_span(self, text: str) -> list[int]:

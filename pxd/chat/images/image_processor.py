@@ -27,7 +27,7 @@ from pxd.models.errors import ModelError
 from pxd.models.families.record import VisionTraits
 from pxd.models.families.table import family_of
 from pxd.models.image_inputs import ImageArray, ImageInputs
-from pxd.models.vision import PROCESSOR_CONFIG, read_image_processor, vision_of
+from pxd.models.vision import PROCESSOR_CONFIG, read_image_processor, vision_from_config
 from pxd.patches import alias_torchvision_processor
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 
@@ -60,7 +60,7 @@ class ModelImageProcessor:
     def __init__(self, directory: Path, tokenizer: Any) -> None:
         """Read the processor's settings, and import its classes."""
         config = ModelConfig.read(directory)
-        vision = vision_of(config)
+        vision = vision_from_config(config)
         self._image_settings = read_image_processor(directory)
         if vision is None or vision.refusal or self._image_settings is None:
             raise ModelError("the model cannot see images")

@@ -31,9 +31,9 @@ from transformers.integrations.gguf.gguf_tokenizer_mapping import (
 
 from pxd.install_advice import how_to_add
 from pxd.models.config import Config, read_json
-from pxd.models.encoders import task_of
+from pxd.models.encoders import read_encoder_task
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import read_model, weight_files
+from pxd.models.gguf.directory import read_model_header, weight_files
 from pxd.models.template_files import TOKENIZER_CONFIG
 
 _TOKEN_TYPE_CONTROL = 3
@@ -61,7 +61,7 @@ def load_gguf_tokenizer(directory: Path) -> Any:
 
     Raises `ModelError`. A damaged vocabulary may raise any other exception.
     """
-    header = read_model(directory)
+    header = read_model_header(directory)
     prefix = "tokenizer.ggml."
     keys = (key for key in header.metadata if key.startswith(prefix))
     metadata = {key.removeprefix(prefix): header.metadata[key] for key in keys}
@@ -76,7 +76,9 @@ def load_gguf_tokenizer(directory: Path) -> Any:
     prefers_llama_cpp = kind == "llama" and has_llama_cpp
     tokenizer = None
     if not prefers_llama_cpp:
-        tokenizer = _build_tokenizer(header.architecture, metadata, added, task_of(directory))
+        tokenizer = _build_tokenizer(
+            header.architecture, metadata, added, read_encoder_task(directory)
+        )
     if tokenizer is None:
         if not has_llama_cpp:
             raise ModelError(

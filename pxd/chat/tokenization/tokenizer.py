@@ -42,10 +42,10 @@ from pxd.chat.tokenization.tokenizer_settings import build_safe_load_options
 from pxd.models.config import ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf
-from pxd.models.infill_templates import infill_template
-from pxd.models.pooling import EmbeddingConfig, read_embedding
-from pxd.models.store.manifest import TOKENIZERS
-from pxd.models.template_files import DEFAULT, read_templates
+from pxd.models.infill_templates import choose_infill_template
+from pxd.models.pooling import EmbeddingConfig, read_embedding_config
+from pxd.models.store.manifest import TOKENIZER_PATTERNS
+from pxd.models.template_files import DEFAULT_TEMPLATE, read_templates
 from pxd.patches import accept_llama_cpp_templates, cache_transformers_index
 from pxd.weights.safetensors import check_pointer
 from pxd.wire import ImageSpan
@@ -66,10 +66,10 @@ def check_tokenizer(path: Path) -> None:
 
     For some models, transformers would make up an empty one.
     """
-    for pattern in (*TOKENIZERS, *_COMPANION_FILES):
+    for pattern in (*TOKENIZER_PATTERNS, *_COMPANION_FILES):
         for file in path.glob(pattern):
             check_pointer(file)
-    if not is_gguf(path) and not any(any(path.glob(pattern)) for pattern in TOKENIZERS):
+    if not is_gguf(path) and not any(any(path.glob(pattern)) for pattern in TOKENIZER_PATTERNS):
         raise ModelError(
             f"{path} has no tokenizer; copy tokenizer.json and tokenizer_config.json there from "
             "the original model"
@@ -177,17 +177,19 @@ class ChatTokenizer:
         config = ModelConfig.read(path)
         tokenizer = _load_tokenizer(path, run_code=run_code)
         if templates := read_templates(path):
-            tokenizer.chat_template = templates if len(templates) > 1 else templates[DEFAULT]
+            tokenizer.chat_template = (
+                templates if len(templates) > 1 else templates[DEFAULT_TEMPLATE]
+            )
         eos = list(config.eos)
         if isinstance(tokenizer.eos_token_id, int):
             eos.append(tokenizer.eos_token_id)
         render = load_python_template(tokenizer.init_kwargs.get("chat_template_type"))
-        embedding = read_embedding(path)
+        embedding = read_embedding_config(path)
         # Some tokenizers add FIM tokens for which their models have no embeddings.
         added = tokenizer.added_tokens_decoder
         vocab_size = config.vocabulary or MAX_TOKENS
         usable = {entry.content for token, entry in added.items() if token < vocab_size}
-        infill = infill_template(usable, config.infill_template)
+        infill = choose_infill_template(usable, config.infill_template)
         for_images = read_templates(path, for_images=True) if "vision_config" in config.raw else {}
         chat_tokenizer = cls(
             tokenizer,
@@ -197,7 +199,7 @@ class ChatTokenizer:
             render=render,
             modelfile=config.modelfile,
             infill=infill,
-            image_template="" if for_images == templates else for_images.get(DEFAULT, ""),
+            image_template="" if for_images == templates else for_images.get(DEFAULT_TEMPLATE, ""),
         )
         if not chat_tokenizer.base_vocabulary.has_chat_template and not embedding.encoder:
             log.warning(

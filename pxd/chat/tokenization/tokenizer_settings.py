@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from pxd.models.config import Config, names_file, read_json
+from pxd.models.config import Config, file_reference_error, read_json
 from pxd.models.errors import ModelError
 from pxd.wire import DECODE_ERRORS
 
@@ -44,7 +44,7 @@ def build_safe_load_options(directory: Path) -> dict[str, None]:
     for name, values in (("tokenizer_config.json", used), ("special_tokens_map.json", tokens)):
         for keys, text in _walk_strings(values):
             if _is_path(keys, text):
-                raise names_file(directory / name, ".".join(keys))
+                raise file_reference_error(directory / name, ".".join(keys))
     _check_vocabulary(directory / "tokenizer.json")
     _check_class(directory / "config.json", config)
     _check_class(directory / "tokenizer_config.json", settings)
@@ -99,7 +99,7 @@ def _check_vocabulary(path: Path) -> None:
         raise ModelError(f"{path} cannot be loaded; pull it again: {error}") from error
     for key, value in msgspec.structs.asdict(model).items():
         if bytes(memoryview(value)[:1]) == b'"':  # Raw JSON that begins with a quote is a string.
-            raise names_file(path, f"model.{key}")
+            raise file_reference_error(path, f"model.{key}")
 
 
 def _check_class(path: Path, settings: Config) -> None:

@@ -45,12 +45,14 @@ def _examine_without_daemon(
     ensure_usable_home(data_dir)
     import trio
 
-    from pxd.doctor.doctor import examine_alone
+    from pxd.doctor.doctor import examine_without_daemon
 
     # The findings include what an executor says when it fails.
     logging.getLogger("pxd").setLevel(logging.CRITICAL)
     settings = Settings(data_dir=data_dir, name=default_name())
-    return trio.run(partial(examine_alone, settings, first_finding, silent=silent))
+    return trio.run(
+        partial(examine_without_daemon, settings, first_finding, is_unresponsive=silent)
+    )
 
 
 def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:

@@ -14,7 +14,7 @@ from pxd.cluster.model_names import resolve_model_name
 from pxd.cluster.records import NodeRecord
 from pxd.control.imagined_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, offer_labels
-from pxd.models.catalog import entry_called
+from pxd.models.catalog import find_catalog_entry
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import choose_files, with_kv_bits
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_json, parse_cluster
@@ -65,7 +65,7 @@ def _imagined_nodes(cluster: ClusterSpec) -> list[NodeRecord]:
 
 def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> PlanQuery:
     """Build the query for a model. A catalog name gets the files that `pxd pull` would choose."""
-    entry = entry_called(model)
+    entry = find_catalog_entry(model)
     if entry is None:
         cost, with_vision = _read_model_costs(model, all_mlx=all_mlx)
         query = PlanQuery(
@@ -123,11 +123,11 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
 def _resolve_local_model(name: str) -> str:
     """Return the source of another program's usable model of this name, or else the name."""
     from pxd.models.gguf.linked_directory import why_unusable
-    from pxd.models.store.local_models import find_local
+    from pxd.models.store.local_models import find_local_model
 
     if os.path.exists(name):
         return name
-    model = find_local(name)
+    model = find_local_model(name)
     if model is None or why_unusable(model.source):
         return name
     return model.source
@@ -230,7 +230,7 @@ def _read_model_costs(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost
 
 def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
     from pxd.models.gguf.hub_copy import read_headers, store_headers
-    from pxd.models.gguf.linked_directory import temporary_directory
+    from pxd.models.gguf.linked_directory import temporary_model_directory
     from pxd.models.hub.hugging_face import fetch_metadata, hub_gguf_source
     from pxd.models.read_cost import read_cost, read_cost_with_vision
     from pxd.models.store.model_store import ModelStore
@@ -238,7 +238,7 @@ def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
     try:
         with ExitStack() as stack:
             if os.path.isfile(name):
-                directory = stack.enter_context(temporary_directory(Path(name).absolute()))
+                directory = stack.enter_context(temporary_model_directory(Path(name).absolute()))
             elif hub_gguf_source(name):
                 store = ModelStore(Path(stack.enter_context(TemporaryDirectory(prefix="pxd-"))))
                 directory = store_headers(store, name, read_headers(name))
@@ -252,14 +252,14 @@ def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
 
 def _file_cost(path: Path, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
     """Read a Hugging Face config.json or plain cost fields."""
-    from pxd.models.vision import with_vision
+    from pxd.models.vision import add_vision_cost
     from pxd.planning.cost.config import cost_from_config
     from pxd.planning.cost.reference import read_cost_fields, to_model_cost
 
     content = decode_json(_read_limited(path), dict[str, Any])
     if "model_type" in content:
         cost = cost_from_config(content)
-        return cost, with_vision(cost, content) or ""
+        return cost, add_vision_cost(cost, content) or ""
     return to_model_cost(read_cost_fields(content), mlx=all_mlx), ""
 
 

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -21,13 +22,20 @@ Score = Callable[[Sequence[int], Sequence[int]], Iterator[np.ndarray]]
 """Reads a prompt, then tokens one by one, and yields the float32 logits ``(vocab,)`` before each.
 `load(path)` in each executor's `alone.py` returns one."""
 
+
+class ReferenceEngine(NamedTuple):
+    name: str
+    package: str
+    """The package in `pxd.executors` whose `alone.py` runs it."""
+
+
 ENGINES = {
-    "mlx": ("mlx-lm", "mlx"),
-    "torch": ("transformers", "torch"),
-    "sglang": ("transformers", "torch"),
-    "llama.cpp": ("llama.cpp", "llama_cpp"),
+    "mlx": ReferenceEngine("mlx-lm", "mlx"),
+    "torch": ReferenceEngine("transformers", "torch"),
+    "sglang": ReferenceEngine("transformers", "torch"),
+    "llama.cpp": ReferenceEngine("llama.cpp", "llama_cpp"),
 }
-"""By the kind of executor: the engine to compare it with, and the package of its `alone.py`."""
+"""The engine to compare with, for each kind of executor."""
 COMPLETIONS = "completions.json"
 COMPARISONS = "comparisons.json"
 TOP_K = 40
@@ -87,8 +95,8 @@ def compare(completion: Completion, logits: Sequence[np.ndarray], times: list[fl
         position = len(completion.prompt) + index
         top_k_cutoff = descending[TOP_K - 1]
         scores = logprobs + gumbel_noise(completion.seed, position, len(row))
-        rival = scores.max(where=logprobs > top_k_cutoff + TIE_NATS, initial=scores[token])
-        gaps.append(float(max(rival - scores[token], top_k_cutoff - logprobs[token])))
+        best_score = scores.max(where=logprobs > top_k_cutoff + TIE_NATS, initial=scores[token])
+        gaps.append(float(max(best_score - scores[token], top_k_cutoff - logprobs[token])))
     return Comparison(errors, gaps, times)
 
 
@@ -97,7 +105,7 @@ def main(kind: str, model: str, directory: str) -> None:
     completions = msgspec.json.decode(
         Path(directory, COMPLETIONS).read_bytes(), type=list[Completion]
     )
-    _, package = ENGINES[kind]
+    package = ENGINES[kind].package
     score: Score = import_module(f"pxd.executors.{package}.alone").load(Path(model))
     # A long prompt is read only once if the whole and the split model have continued it alike.
     indices_by_tokens = defaultdict(list)
@@ -105,12 +113,12 @@ def main(kind: str, model: str, directory: str) -> None:
     for index, completion in enumerate(completions):
         indices_by_tokens[tuple(completion.prompt), tuple(completion.tokens)].append(index)
     for (prompt, tokens), indices in indices_by_tokens.items():
-        began = time.monotonic()
+        start_time = time.monotonic()
         logits = []
         times = []
         for row in score(prompt, tokens):
             logits.append(row)
-            times.append(time.monotonic() - began)
+            times.append(time.monotonic() - start_time)
         comparisons |= {index: compare(completions[index], logits, times) for index in indices}
     in_order = [comparisons[index] for index in range(len(completions))]
     Path(directory, COMPARISONS).write_bytes(msgspec.json.encode(in_order))

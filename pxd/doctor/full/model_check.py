@@ -27,7 +27,7 @@ from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.findings import Finding, ok, problem, warning
 from pxd.doctor.full import engine_alone
 from pxd.doctor.full.engine_alone import ENGINES, Comparison, Completion
-from pxd.doctor.full.models import DEPTHS, HYBRID, KNOWN_LOGPROBS, CheckedModel, write_tiny
+from pxd.doctor.full.models import DEPTHS, HYBRID, KNOWN_LOGPROBS, CheckedModel, write_tiny_model
 from pxd.doctor.full.private_cluster import (
     TIMEOUT_S,
     CheckFailed,
@@ -35,10 +35,10 @@ from pxd.doctor.full.private_cluster import (
     last_line,
     private_cluster,
 )
-from pxd.doctor.full.requests import Requests, tokens_per_s
+from pxd.doctor.full.requests import CheckClient, tokens_per_s
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.protocol import ExecutorError
-from pxd.models.store.local_models import gguf_of
+from pxd.models.gguf.file_names import resolve_gguf_path
 from pxd.units import format_layer_range
 from pxd.views.formats import rate, seconds
 from pxd.views.status_types import ClusterStatus
@@ -50,12 +50,12 @@ MAX_ERROR = 0.3
 MAX_TINY_ERROR = 0.15
 MAX_TINY_GGUF_ERROR = 0.05
 MAX_GAP = 2.0
-STRICTER = 0.5
+BISECT_TOLERANCE_SCALE = 0.5
 """Scales the allowed error in the search for a layer, as fewer layers add less rounding."""
 TINY_NODE_GIB = {"sglang": 4.0}
 NODE_GIB = 2.0
 """The memory of a node with a tiny model."""
-SLOW = 0.5
+MIN_RELATIVE_SPEED = 0.5
 """Below this share of the engine's speed, a real model gets a warning."""
 
 WHOLE = "whole"
@@ -63,13 +63,13 @@ SPLIT = "two stages"
 GREEDY = "greedy"
 LONG = "long prompt"
 KILLED = "killed stage"
-CHECKS: dict[str, Callable[[Requests], list[Completion]]] = {
-    GREEDY: Requests.greedy,
-    "sampled": Requests.sampled,
-    "batch": Requests.batch,
-    "cached prompt": Requests.cached,
-    LONG: Requests.long,
-    KILLED: Requests.killed,
+CHECKS: dict[str, Callable[[CheckClient], list[Completion]]] = {
+    GREEDY: CheckClient.run_greedy,
+    "sampled": CheckClient.run_sampled,
+    "batch": CheckClient.run_batch,
+    "cached prompt": CheckClient.run_cached_prompt,
+    LONG: CheckClient.run_long_prompt,
+    KILLED: CheckClient.run_with_killed_stage,
 }
 _FAILURES = (CheckFailed, httpx.HTTPError, ExecutorError, subprocess.TimeoutExpired)
 
@@ -84,6 +84,9 @@ class ModelCheck:
         root: Path,
         findings: list[Finding],
         show: Callable[[str], None],
+        *,
+        tolerance_scale: float = 1.0,
+        long_prompt_tokens: int | None = None,
     ) -> None:
         """Set up the check.
 
@@ -91,6 +94,9 @@ class ModelCheck:
             kind: The executor, as for `pxd start --executor`.
             root: A scratch directory that no other kind of executor uses.
             show: Is called with a line of progress.
+            tolerance_scale: Multiplies the allowed error.
+            long_prompt_tokens: The length of the long prompt. By default, the first layout picks
+                one, and the second reuses it.
         """
         self._model = model
         self._kind = kind
@@ -101,14 +107,13 @@ class ModelCheck:
         if model.is_tiny:
             self._options += ["--memory", str(TINY_NODE_GIB.get(kind, NODE_GIB))]
         tiny_error = MAX_TINY_GGUF_ERROR if kind == LLAMA_CPP else MAX_TINY_ERROR
-        self._max_error = tiny_error if model.is_tiny else MAX_ERROR
+        self._max_error = tolerance_scale * (tiny_error if model.is_tiny else MAX_ERROR)
         self._completions: dict[tuple[str, str], list[Completion]] = {}
         """The completions of each layout and check."""
         self._stage_lines: dict[str, list[str]] = {}
-        self._long_prompt = 0
-        """The long prompt's tokens; 0 until the first layout has chosen a length for both."""
+        self._long_prompt_tokens = long_prompt_tokens
         self._failed_whole: list[str] = []
-        """The checks that failed on one node. `_find_layer` repeats the first."""
+        """The checks that failed on one node. `_bisect_layers` repeats the first."""
 
     @property
     def _title(self) -> str:
@@ -118,11 +123,11 @@ class ModelCheck:
     def _show(self, activity: str) -> None:
         self._on_progress(f"{self._title}: {activity}")
 
-    def _add(self, level: Callable[..., Finding], text: str, *details: str) -> None:
+    def _add_finding(self, level: Callable[..., Finding], text: str, *details: str) -> None:
         self._findings.append(level(self._title, text, details=details))
 
     def _fail(self, layout: str, checks: Sequence[str], reason: object, *details: str) -> None:
-        self._add(problem, f"{layout}, {', '.join(checks)}: {reason}", *details)
+        self._add_finding(problem, f"{layout}, {', '.join(checks)}: {reason}", *details)
         if layout == WHOLE:
             # A failure outside `CHECKS`, such as in loading, is reproduced with the simplest check.
             self._failed_whole.append(checks[0] if checks[0] in CHECKS else GREEDY)
@@ -138,7 +143,7 @@ class ModelCheck:
             self._serve(SPLIT, list(CHECKS), options)
         self._compare()
         if self._failed_whole and self._model.is_tiny:
-            self._find_layer(self._failed_whole[0])
+            self._bisect_layers(self._failed_whole[0])
 
     def passes_whole(self, check: str) -> bool:
         """Run only one of `CHECKS`, on one node."""
@@ -168,54 +173,56 @@ class ModelCheck:
                 status = nodes[0].status()
                 serving_node = next(node for node in status.nodes if node.stages)
                 self._kind = serving_node.stages[0].executor  # Resolves "auto".
-                requests = Requests(nodes, self._long_prompt)
+                requests = CheckClient(nodes, self._long_prompt_tokens)
                 check = "known answers"
-                self._check_known(layout, requests)
+                self._check_known_answers(layout, requests)
                 for check in checks:
                     show(check)
                     if check == KILLED:
                         # Afterwards, the stage's restart would look like a crash.
                         status = nodes[0].status()
                     self._completions[layout, check] = CHECKS[check](requests)
-                self._long_prompt = requests.long_prompt
+                self._long_prompt_tokens = requests.long_prompt_tokens
                 self._record_stages(layout, status if KILLED in checks else nodes[0].status())
                 return status
         except _FAILURES as error:
             if isinstance(error, DoesNotFit) and layout == SPLIT and not self._model.is_tiny:
-                self._add(
+                self._add_finding(
                     warning, f"{layout}: not checked, because it cannot be split here", str(error)
                 )
             else:
                 self._fail(layout, [check], error)
             return None
 
-    def _check_known(self, layout: str, requests: Requests) -> None:
+    def _check_known_answers(self, layout: str, requests: CheckClient) -> None:
         """Compare with known answers, since an engine that is wrong here would agree with pxd."""
         name = self._model.name
         depth = self._model.depth
         is_tiny = self._model.is_tiny
         if is_tiny:
             known = json.loads(KNOWN_LOGPROBS.read_text())[f"{name} {depth}"]
-            error = median(abs(a - b) for a, b in zip(requests.known(), known, strict=True))
+            error = median(
+                abs(a - b) for a, b in zip(requests.score_known_prompt(), known, strict=True)
+            )
             text = f"log probabilities differ by {error:.3f} from stored ones"
             if error > self._max_error:
                 self._fail(layout, ["known answers"], text)
             elif layout == WHOLE:
-                self._add(ok, text)
+                self._add_finding(ok, text)
         # A tiny model cannot chat if it has random weights, or was cut to fewer layers.
         can_chat = not is_tiny or (name != HYBRID and depth == DEPTHS[name][-1])
         if layout == WHOLE and can_chat:
             answer = requests.chat("What is the capital of France?")
             level_if_wrong = problem if is_tiny else warning
             level = ok if "Paris" in answer else level_if_wrong
-            self._add(level, f"asked for the capital of France, it says {answer[:80]!r}")
+            self._add_finding(level, f"asked for the capital of France, it says {answer[:80]!r}")
 
     def _record_stages(self, layout: str, status: ClusterStatus) -> None:
         """Keep a line about each stage for the report, and add findings for their problems."""
         lines = self._stage_lines[layout] = []
         for node in sorted(status.nodes, key=lambda node: [stage.start for stage in node.stages]):
             if node.problem:
-                self._add(warning, f"{layout}: {node.problem}")
+                self._add_finding(warning, f"{layout}: {node.problem}")
             for stage in node.stages:
                 device = node.devices[stage.device]
                 layers = format_layer_range(stage.start, stage.end)
@@ -224,7 +231,9 @@ class ModelCheck:
                 lines.append(f"{where}, with {paths}" if paths else where)
                 for path in stage.fast_paths:
                     if path.reason:
-                        self._add(warning, f"{layout}: {where}, without {path.name}", path.reason)
+                        self._add_finding(
+                            warning, f"{layout}: {where}, without {path.name}", path.reason
+                        )
                 if stage.restarts:
                     self._fail(layout, [f"layers {layers}"], "the engine has crashed")
 
@@ -232,26 +241,30 @@ class ModelCheck:
         """Have the engine alone score all completions, and add a finding for each layout."""
         if not self._completions:
             return
-        engine, _ = ENGINES[self._kind]
+        engine = ENGINES[self._kind].name
         self._show(f"comparing with {engine} alone")
         try:
-            comparisons = self._ask_engine()
+            comparisons = self._run_reference_engine()
         except _FAILURES as error:
-            self._add(problem, f"{engine} alone did not run, so nothing was compared: {error}")
+            self._add_finding(
+                problem, f"{engine} alone did not run, so nothing was compared: {error}"
+            )
             return
         by_layout: dict[str, dict[str, list[Comparison]]] = {WHOLE: {}, SPLIT: {}}
         for (layout, check), completions in self._completions.items():
             by_layout[layout][check] = [next(comparisons) for _ in completions]
         for layout, checks in by_layout.items():
-            wrong = {}
+            failures = {}
             for check, group in checks.items():
-                summary, is_right = self._judge(group)
-                if not is_right:
-                    wrong[check] = summary
-            if wrong:
-                lines = (f"{check}: {summary}" for check, summary in wrong.items())
+                summary, has_passed = self._judge(group)
+                if not has_passed:
+                    failures[check] = summary
+            if failures:
+                lines = (f"{check}: {summary}" for check, summary in failures.items())
                 reason = f"pxd's output differs from {engine}"
-                self._fail(layout, list(wrong), reason, *self._stage_lines.get(layout, ()), *lines)
+                self._fail(
+                    layout, list(failures), reason, *self._stage_lines.get(layout, ()), *lines
+                )
             elif checks:
                 self._report_passed(layout, checks)
 
@@ -260,7 +273,7 @@ class ModelCheck:
         errors = [median(comparison.errors) for comparison in comparisons if comparison.errors]
         gaps = [gap for comparison in comparisons for gap in comparison.gaps]
         text = (
-            f"{gaps.count(0)} of {len(gaps)} tokens as on {ENGINES[self._kind][0]} alone, "
+            f"{gaps.count(0)} of {len(gaps)} tokens as on {ENGINES[self._kind].name} alone, "
             f"error {max(errors):.3f} (limit {self._max_error:g}), gap {max(gaps):.2f}"
         )
         return text, max(errors) <= self._max_error and max(gaps) <= MAX_GAP
@@ -270,36 +283,41 @@ class ModelCheck:
         lines = [f"passed: {', '.join(checks)}"]
         is_slow = False
         for check, comparisons in checks.items():
-            alone = comparisons[-1]
+            reference = comparisons[-1]
             ours = self._completions[layout, check][-1]
             if check == GREEDY:
                 activity = "decodes"
                 our_speed = tokens_per_s(ours.times)
-                alone_speed = tokens_per_s(alone.times)
+                reference_speed = tokens_per_s(reference.times)
             elif check == LONG:
                 activity = f"reads {len(ours.prompt):,} tokens at"
                 our_speed = len(ours.prompt) / ours.times[0]
-                alone_speed = len(ours.prompt) / alone.times[0]
+                reference_speed = len(ours.prompt) / reference.times[0]
             else:
                 continue
-            lines.append(f"{activity} {rate(our_speed)} tokens a second; alone {rate(alone_speed)}")
-            if our_speed < SLOW * alone_speed:
+            lines.append(
+                f"{activity} {rate(our_speed)} tokens a second; alone {rate(reference_speed)}"
+            )
+            if our_speed < MIN_RELATIVE_SPEED * reference_speed:
                 is_slow = True
         if KILLED in checks:
             times = self._completions[layout, KILLED][0].times
             pause = max(later - earlier for earlier, later in pairwise(times))
             lines.append(f"resumes {seconds(pause)} after its last stage is killed")
-        self._add(ok, f"{layout}: {text}", *self._stage_lines.get(layout, ()), *lines)
+        self._add_finding(ok, f"{layout}: {text}", *self._stage_lines.get(layout, ()), *lines)
         if is_slow and layout == WHOLE and not self._model.is_tiny:
-            self._add(warning, f"it has less than {SLOW:.0%} of the speed of the engine alone")
+            self._add_finding(
+                warning,
+                f"it has less than {MIN_RELATIVE_SPEED:.0%} of the speed of the engine alone",
+            )
 
-    def _ask_engine(self) -> Iterator[Comparison]:
+    def _run_reference_engine(self) -> Iterator[Comparison]:
         """Run `engine_alone` in a subprocess. Return a comparison for each completion, in order."""
         completions = [completion for group in self._completions.values() for completion in group]
         (self._root / engine_alone.COMPLETIONS).write_bytes(msgspec.json.encode(completions))
         path = self._model.path
         python, environment = resolve_worker_python(self._kind)
-        arguments = (self._kind, path if path.is_dir() else gguf_of(path), self._root)
+        arguments = (self._kind, path if path.is_dir() else resolve_gguf_path(path), self._root)
         # On a busy machine, more threads than idle cores would mostly wait for each other.
         num_cores = psutil.cpu_count(logical=False) or 1
         num_idle_cores = num_cores * (1 - psutil.cpu_percent(0.3) / 100)
@@ -318,17 +336,23 @@ class ModelCheck:
         result = (self._root / engine_alone.COMPARISONS).read_bytes()
         return iter(msgspec.json.decode(result, type=list[Comparison]))
 
-    def _find_layer(self, check: str) -> None:
+    def _bisect_layers(self, check: str) -> None:
         """Repeat a check that has failed with fewer layers, by bisection."""
         name = self._model.name
         depths = DEPTHS[self._model.name]
 
         def fails(depth: int) -> bool:
             self._show(f"finding the wrong layer: trying the first {depth}")
-            model = write_tiny(name, depth, self._kind, self._root)
-            trial = ModelCheck(model, self._kind, self._root, [], lambda _: None)
-            trial._max_error *= STRICTER
-            trial._long_prompt = self._long_prompt
+            model = write_tiny_model(name, depth, self._kind, self._root)
+            trial = ModelCheck(
+                model,
+                self._kind,
+                self._root,
+                [],
+                lambda _: None,
+                tolerance_scale=BISECT_TOLERANCE_SCALE,
+                long_prompt_tokens=self._long_prompt_tokens,
+            )
             return not trial.passes_whole(check)
 
         # The full depth is known to fail, and is the result if all smaller ones pass.
@@ -337,6 +361,10 @@ class ModelCheck:
         start = end - depths.step
         layers = f"layer {end}" if depths.step == 1 else f"layers {format_layer_range(start, end)}"
         if start:
-            self._add(problem, f"the fault first appears in {layers}: the layers before that pass")
+            self._add_finding(
+                problem, f"the fault first appears in {layers}: the layers before that pass"
+            )
         elif self._completions:
-            self._add(problem, f"the fault is in {layers}, or in code that all layers share")
+            self._add_finding(
+                problem, f"the fault is in {layers}, or in code that all layers share"
+            )

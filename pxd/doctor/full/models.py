@@ -17,12 +17,12 @@ import numpy as np
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
 from pxd.identity import read_state
-from pxd.models.catalog import asked_for, repositories_of
+from pxd.models.catalog import candidate_repositories, match_model_name
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf, weight_files
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY, cached_directory, is_hub_id
-from pxd.models.store.local_models import find_local
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY, find_cached_directory, is_hub_id
+from pxd.models.store.local_models import find_local_model
 from pxd.models.store.model_store import ModelStore
 from pxd.settings import DEMO_MODEL, GGUF, DataFiles
 from pxd.weights.dtypes import to_bfloat16, to_float32
@@ -96,7 +96,7 @@ class CheckedModel(NamedTuple):
         return self.depth > 0
 
 
-def write_tiny(name: str, depth: int, kind: str, directory: Path) -> CheckedModel:
+def write_tiny_model(name: str, depth: int, kind: str, directory: Path) -> CheckedModel:
     """Write a tiny model's first `depth` layers, in the format of the executor `kind`."""
     config = json.loads((DEMO_DIRECTORY / "config.json").read_text()) | {"num_hidden_layers": depth}
     if name == HYBRID:
@@ -179,17 +179,19 @@ def find_on_disk(asked: str, files: DataFiles) -> CheckedModel:
     nothing. Raises `ModelError` and `IdentityError`."""
     state = read_state(files.state)
     sources = {**dict(state.sources), **state.local_sources}
-    name = asked_for(asked, sources) or asked
-    candidates = (asked,) if asked.startswith("/") else repositories_of(sources.get(name, name))
+    name = match_model_name(asked, sources) or asked
+    candidates = (
+        (asked,) if asked.startswith("/") else candidate_repositories(sources.get(name, name))
+    )
     for source in candidates:
-        if local := find_local(source):
+        if local := find_local_model(source):
             source = local.source
-        path = cached_directory(source) if is_hub_id(source) else Path(source)
+        path = find_cached_directory(source) if is_hub_id(source) else Path(source)
         if path and path.is_absolute() and path.exists():
             return CheckedModel(name, path)
     if copy := ModelStore(files.cache / "models").find(name):
         if not is_gguf(copy):
             return CheckedModel(name, copy)
-        if not describe_files(copy).absent:
+        if not describe_files(copy).incomplete_tensors:
             return CheckedModel(name, weight_files(copy)[0])
     raise ModelError(f"{asked} is not on this machine; `pxd pull {asked}` downloads it")

@@ -26,7 +26,9 @@ BLOCKED_S = 10.0
 """How long a model may be blocked before the check gives up."""
 STOP_S = 15.0
 POLL_S = 0.1
-_PRIVATE = "--no-mdns --http 127.0.0.1:0 --listen 127.0.0.1:0 --kv-offload 0 --leave-timeout 0"
+_ISOLATION_FLAGS = (
+    "--no-mdns --http 127.0.0.1:0 --listen 127.0.0.1:0 --kv-offload 0 --leave-timeout 0"
+)
 
 
 class CheckFailed(Exception):
@@ -44,13 +46,15 @@ def last_line(output: str) -> str:
 class PrivateNode:
     """A `pxd start` subprocess. Its methods raise `CheckFailed` and `httpx.HTTPError`."""
 
-    def __init__(self, root: Path, options: Sequence[str], ticket: str, measured: Path) -> None:
-        """Start the node. Nodes share their device measurements in the file `measured`."""
+    def __init__(
+        self, root: Path, options: Sequence[str], ticket: str, hardware_cache: Path
+    ) -> None:
+        """Start the node. Nodes share their device measurements in the file `hardware_cache`."""
         self._files = DataFiles(Path(tempfile.mkdtemp(dir=root)))
-        self._measured = measured
+        self._hardware_cache = hardware_cache
         self._output = self._files.root / "output"
-        if measured.exists():
-            shutil.copyfile(measured, self._files.hardware)
+        if hardware_cache.exists():
+            shutil.copyfile(hardware_cache, self._files.hardware)
         environment = {
             name: value
             for name, value in worker_environment().items()
@@ -59,7 +63,7 @@ class PrivateNode:
         environment |= {"PXD_JOIN": ticket, "PXD_DATA_DIR": str(self._files.root)}
         with self._output.open("wb") as output:
             self._process = psutil.Popen(
-                [sys.executable, "-P", "-m", "pxd", "start", *_PRIVATE.split(), *options],
+                [sys.executable, "-P", "-m", "pxd", "start", *_ISOLATION_FLAGS.split(), *options],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -74,7 +78,7 @@ class PrivateNode:
         self.http.base_url = address["http"]
         self.http.headers["X-Pxd-Control"] = address["token"]
         if self._files.hardware.exists():
-            shutil.copyfile(self._files.hardware, self._measured)
+            shutil.copyfile(self._files.hardware, self._hardware_cache)
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
         deadline = time.monotonic() + TIMEOUT_S
@@ -129,22 +133,26 @@ def private_cluster(
             nodes.append(PrivateNode(root, node_options, ticket, root / "hardware.json"))
             stack.callback(nodes[-1].stop)
             nodes[-1].connect()
-        unblocked_at = time.monotonic()
-
-        def serves() -> bool:
-            """Show progress, and return whether the model is served. Raise if it stays blocked."""
-            nonlocal unblocked_at
-            status = nodes[0].status()
-            view: ModelView | None = next(iter(status.models + status.pending), None)
-            if view is None or not view.is_blocked:
-                unblocked_at = time.monotonic()
-            elif time.monotonic() - unblocked_at > BLOCKED_S:
-                if view.state == "failed":
-                    raise CheckFailed(view.reason)
-                raise DoesNotFit(view.reason)
-            progress = next(iter(status.progress.values()), "")
-            show(f"loading {progress}".strip() if view and view.state == "loading" else "loading")
-            return view is not None and view.state == "serving"
-
-        nodes[0].wait_until(serves)
+        _wait_until_serving(nodes[0], show)
         yield nodes
+
+
+def _wait_until_serving(node: PrivateNode, show: Callable[[str], None]) -> None:
+    unblocked_at = time.monotonic()
+
+    def is_serving() -> bool:
+        """Show progress, and return whether the model is served. Raise if it stays blocked."""
+        nonlocal unblocked_at
+        status = node.status()
+        view: ModelView | None = next(iter(status.models + status.pending), None)
+        if view is None or not view.is_blocked:
+            unblocked_at = time.monotonic()
+        elif time.monotonic() - unblocked_at > BLOCKED_S:
+            if view.state == "failed":
+                raise CheckFailed(view.reason)
+            raise DoesNotFit(view.reason)
+        progress = next(iter(status.progress.values()), "")
+        show(f"loading {progress}".strip() if view and view.state == "loading" else "loading")
+        return view is not None and view.state == "serving"
+
+    node.wait_until(is_serving)

@@ -30,6 +30,6 @@ def redact(text: str, names: Iterable[str]) -> str:
     return text
 
 
-def model_name(name: str, names: Iterable[str]) -> str:
+def redact_model_name(name: str, names: Iterable[str]) -> str:
     """Return the redacted last part of a model's name. The rest may be a path or an account."""
     return redact(re.split(r"[/\\]", name.rstrip("/\\"))[-1], names)

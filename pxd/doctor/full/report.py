@@ -19,8 +19,8 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.doctor.findings import DoctorReport, Finding, note, problem
 from pxd.doctor.full import model_check
 from pxd.doctor.full.model_check import ModelCheck
-from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny
-from pxd.doctor.full.redact import model_name, redact
+from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny_model
+from pxd.doctor.full.redact import redact, redact_model_name
 from pxd.executors.client.environments import describe_versions, is_installed
 from pxd.views.formats import GIB, device, gib, plural
 
@@ -39,13 +39,13 @@ def examine_fully(
     installed = [kind for kind in EXECUTOR_KINDS if is_installed(kind)]
     kinds = installed if executor == "auto" and not model else [executor]
     if model:
-        model = model._replace(name=model_name(model.name, names))
+        model = model._replace(name=redact_model_name(model.name, names))
     if not installed:
         findings.append(problem("engine", "none is installed", "run `pxd update`"))
     try:
         for kind in kinds:
             if _check_free_memory(kind, findings):
-                _check(model, kind, findings, show)
+                _check_executor(model, kind, findings, show)
     except KeyboardInterrupt:
         findings.append(problem("report", "it was interrupted, and is incomplete"))
     return DoctorReport(
@@ -54,17 +54,19 @@ def examine_fully(
         daemon=True,
         healthy=all(finding.level != "problem" for finding in findings),
         seconds=round(time.monotonic() - began, 2),
-        findings=tuple(_redacted(finding, names) for finding in findings),
+        findings=tuple(_redact_finding(finding, names) for finding in findings),
     )
 
 
-def _check(
+def _check_executor(
     model: CheckedModel | None, kind: str, findings: list[Finding], show: Callable[[str], None]
 ) -> None:
     try:
         with tempfile.TemporaryDirectory(prefix="pxd-doctor-") as directory:
             root = Path(directory)
-            tiny = (write_tiny(name, depths[-1], kind, root) for name, depths in DEPTHS.items())
+            tiny = (
+                write_tiny_model(name, depths[-1], kind, root) for name, depths in DEPTHS.items()
+            )
             models: Iterable[CheckedModel] = [model] if model else tiny
             for checked in models:
                 ModelCheck(checked, kind, root, findings, show).run()
@@ -115,7 +117,7 @@ def _private_names() -> list[str]:
     return names
 
 
-def _redacted(finding: Finding, names: list[str]) -> Finding:
+def _redact_finding(finding: Finding, names: list[str]) -> Finding:
     """Redact a warning or a problem. Other findings never quote other programs."""
     if finding.level in ("ok", "note"):
         return finding

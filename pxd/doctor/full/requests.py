@@ -19,16 +19,17 @@ from pxd.doctor.full.engine_alone import TOP_K, Completion
 from pxd.doctor.full.models import KNOWN_PROMPT
 from pxd.doctor.full.private_cluster import TIMEOUT_S, CheckFailed, PrivateNode
 
-TOKENS = 24
+NUM_OUTPUT_TOKENS = 24
 TOP_LOGPROBS = 8
 LONG_PROMPT = 30_000
+MIN_LONG_PROMPT = 400
 CPU_PROMPT_S = 60.0
 """On a CPU, the long prompt is shortened so that its prefill takes about this long at most."""
 BATCH_PROMPTS = (5, 40, 100, 300)
 """The lengths in tokens of the prompts that run concurrently."""
 MAX_TOKENS_TO_KILL = 1500
 # Greedy decoding, whatever sampling defaults the model has.
-_PLAIN: dict[str, Any] = {
+_GREEDY_PARAMS: dict[str, Any] = {
     "temperature": 0, "top_k": 0, "top_p": 1, "min_p": 0, "repetition_penalty": 1,
     "presence_penalty": 0, "frequency_penalty": 0, "ignore_eos": True, "timeout": TIMEOUT_S,
 }  # fmt: skip
@@ -39,21 +40,22 @@ def tokens_per_s(times: Sequence[float]) -> float:
     return (len(times) - 1) / max(times[-1] - times[0], 1e-6)
 
 
-class Requests:
+class CheckClient:
     """Sends the requests of the checks to the first of `nodes`.
 
-    `long_prompt` is the long prompt's length in tokens. If it is 0, `long` chooses and sets it.
+    `long_prompt_tokens` is the length for `run_long_prompt`, which picks and stores one if it is
+    None.
     """
 
-    def __init__(self, nodes: Sequence[PrivateNode], long_prompt: int) -> None:
+    def __init__(self, nodes: Sequence[PrivateNode], long_prompt_tokens: int | None) -> None:
         self._nodes = nodes
         self._node = nodes[0]
-        self.long_prompt = long_prompt
+        self.long_prompt_tokens = long_prompt_tokens
         # There is no tokenizer here, so a first request supplies valid token ids for all prompts.
         text = prompt_text(random_words(64, random.Random(0)))
         self._prompt_ids = self._complete(text, max_tokens=2).prompt
         self._tokens_per_s = 0.0
-        """The decode speed, which `greedy` measures and `killed` uses."""
+        """The decode speed, which `run_greedy` measures and `run_with_killed_stage` uses."""
 
     def _random_prompt(self, length: int) -> list[int]:
         # The first token may be one that the model needs at the start.
@@ -66,7 +68,11 @@ class Requests:
         self, prompt: str | list[int], on_token: Callable[[], None] = lambda: None, **fields: Any
     ) -> Completion:
         """Stream one completion. `fields` override the defaults in the request's body."""
-        body = _PLAIN | {"prompt": prompt, "max_tokens": TOKENS, "logprobs": TOP_LOGPROBS}
+        body = _GREEDY_PARAMS | {
+            "prompt": prompt,
+            "max_tokens": NUM_OUTPUT_TOKENS,
+            "logprobs": TOP_LOGPROBS,
+        }
         body |= {"stream": True, "return_token_ids": True, "cache_salt": secrets.token_hex(8)}
         body |= fields
         completion = Completion(seed=fields.get("seed"))
@@ -91,63 +97,67 @@ class Requests:
             raise CheckFailed(f"{len(completion.tokens)} of {body['max_tokens']} tokens arrived")
         return completion
 
-    def known(self) -> list[float]:
+    def score_known_prompt(self) -> list[float]:
         """Return the log probabilities of `KNOWN_PROMPT`'s tokens, except the first."""
         body = {"prompt": KNOWN_PROMPT, "echo": True, "logprobs": 0, "max_tokens": 0}
-        [choice] = self._node.call("/v1/completions", _PLAIN | body)["choices"]
+        [choice] = self._node.call("/v1/completions", _GREEDY_PARAMS | body)["choices"]
         return list(choice["logprobs"]["token_logprobs"][1:])
 
     def chat(self, question: str) -> str:
-        body = _PLAIN | {"messages": user_message(question), "reasoning_effort": "none"}
+        body = _GREEDY_PARAMS | {"messages": user_message(question), "reasoning_effort": "none"}
         body |= {"max_tokens": 200, "ignore_eos": False}
         [choice] = self._node.call("/v1/chat/completions", body)["choices"]
         return str(choice["message"]["content"] or "")
 
-    def greedy(self) -> list[Completion]:
+    def run_greedy(self) -> list[Completion]:
         """Decode with log probabilities, and then without, as they can rule out a fast path."""
         scored = self._complete(self._prompt_ids)
-        plain = self._complete(self._random_prompt(32), logprobs=None, max_tokens=2 * TOKENS)
+        plain = self._complete(
+            self._random_prompt(32), logprobs=None, max_tokens=2 * NUM_OUTPUT_TOKENS
+        )
         self._tokens_per_s = tokens_per_s(plain.times)
         return [scored, plain]
 
-    def sampled(self) -> list[Completion]:
+    def run_sampled(self) -> list[Completion]:
         return [self._complete(self._prompt_ids, temperature=1, top_k=TOP_K, seed=7)]
 
-    def batch(self) -> list[Completion]:
+    def run_batch(self) -> list[Completion]:
         pool = ThreadPoolExecutor(len(BATCH_PROMPTS))
         try:
             return list(pool.map(self._complete, map(self._random_prompt, BATCH_PROMPTS)))
         finally:
             pool.shutdown(wait=False)  # After Ctrl-C, the requests end with their node.
 
-    def cached(self) -> list[Completion]:
+    def run_cached_prompt(self) -> list[Completion]:
         """Send one prompt twice, and return the completion that could use the prefix cache."""
         prompt = self._random_prompt(BATCH_PROMPTS[-1])
         self._complete(prompt, cache_salt="cached", max_tokens=1)
         return [self._complete(prompt, cache_salt="cached")]
 
-    def long(self) -> list[Completion]:
+    def run_long_prompt(self) -> list[Completion]:
         """Complete a long prompt. On a CPU, start short and double it while time allows."""
         status = self._node.status()
-        longest = min(self.long_prompt or LONG_PROMPT, status.models[0].context - TOKENS)
+        longest = min(
+            self.long_prompt_tokens or LONG_PROMPT, status.models[0].context - NUM_OUTPUT_TOKENS
+        )
         on_cpu = any(
             node.devices[stage.device].label.startswith("cpu")
             for node in status.nodes
             for stage in node.stages
         )
-        max_halvings = 0
-        if on_cpu and not self.long_prompt:
-            # The shortest prompt still has at least 400 tokens.
-            max_halvings = max(0, (longest // 400).bit_length() - 1)
-        for halvings in range(max_halvings, -1, -1):
-            completion = self._complete(self._random_prompt(longest >> halvings))
+        lengths = [longest]
+        if on_cpu and self.long_prompt_tokens is None:
+            while lengths[-1] // 2 >= MIN_LONG_PROMPT:
+                lengths.append(lengths[-1] // 2)
+        for length in reversed(lengths):
+            completion = self._complete(self._random_prompt(length))
             # Twice the length takes two to four times as long.
             if 3 * completion.times[0] > CPU_PROMPT_S:
                 break
-        self.long_prompt = len(completion.prompt)
+        self.long_prompt_tokens = len(completion.prompt)
         return [completion]
 
-    def killed(self) -> list[Completion]:
+    def run_with_killed_stage(self) -> list[Completion]:
         """Generate for about a second, and kill the last stage's executor at the first token."""
         status = self._node.status()
         last_node_id = status.models[0].pipelines[0][-1].node
@@ -158,7 +168,7 @@ class Requests:
             while victims:
                 victims.pop().kill()
 
-        num_tokens = min(max(TOKENS, round(self._tokens_per_s)), MAX_TOKENS_TO_KILL)
+        num_tokens = min(max(NUM_OUTPUT_TOKENS, round(self._tokens_per_s)), MAX_TOKENS_TO_KILL)
         completion = self._complete(self._prompt_ids, kill, max_tokens=num_tokens)
         if not any(node.resumed_answers for node in self._node.status().nodes):
             raise CheckFailed("the completion ended before its stage was killed")

@@ -25,7 +25,7 @@ from pxd.executors.loading.model_files import (
     open_files,
 )
 from pxd.executors.protocol import ModelDescription, ModelRefused
-from pxd.models.gguf.directory import read_model
+from pxd.models.gguf.directory import read_model_header
 from pxd.planning.model import Sharding
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
@@ -34,7 +34,7 @@ from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
     """Describe a model for planning. Raises `ExecutorError` if llama.cpp cannot run it."""
     files = open_files(path, variant)
-    header = read_model(path)
+    header = read_model_header(path)
     model = simulate(header)
     if model.layers != files.layers:
         raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")

@@ -19,8 +19,8 @@ from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.protocol import LoadSpec, ModelRefused
 from pxd.executors.worker.encoder_engine import EncoderModel, Integers
 from pxd.models.describe import ModelFiles
-from pxd.models.gguf.directory import WEIGHTS, read_model
-from pxd.models.pooling import read_embedding
+from pxd.models.gguf.directory import WEIGHTS, read_model_header
+from pxd.models.pooling import read_embedding_config
 from pxd.wire import MAX_VECTORS
 
 CALL_TOKENS = 256
@@ -75,12 +75,12 @@ def check_encoder(path: Path) -> None:
 
 
 def _find_unsupported_feature(path: Path) -> str | None:
-    header = read_model(path)
+    header = read_model_header(path)
     model = simulate(header)
     if llama.llama_model_is_diffusion(model.pointer):
         return "it is a diffusion model"
 
-    is_reranker = read_embedding(path).encoder == "rerank"
+    is_reranker = read_embedding_config(path).encoder == "rerank"
     if not is_reranker:
         if llama.llama_model_n_embd_out(model.pointer) != model.hidden_size:
             return "its embeddings are not as wide as its hidden states"
@@ -101,6 +101,6 @@ def load_encoder(spec: LoadSpec, _model_files: ModelFiles, size: int) -> Encoder
     path = Path(spec.path)
     check_encoder(path)
     check_weights_fit(size, free_memory(), LOW_MEMORY_ADVICE)
-    embedding = read_embedding(path)
+    embedding = read_embedding_config(path)
     pooling = "rerank" if embedding.encoder == "rerank" else embedding.pooling
     return LlamaEncoder(LlamaModel(sorted(path.glob(WEIGHTS))), pooling)

@@ -58,7 +58,7 @@ from pxd.executors.protocol import (
     ModelRefused,
     Progress,
 )
-from pxd.models.gguf.directory import WEIGHTS, read_model
+from pxd.models.gguf.directory import WEIGHTS, read_model_header
 from pxd.models.gguf.projector import Projector
 from pxd.weights.gguf import GgufHeader
 
@@ -83,13 +83,13 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         fail_if_gpu_required("this build of llama.cpp found no GPU")
     path = Path(spec.path)
     files = open_stage_files(spec)
-    header = read_model(path)
+    header = read_model_header(path)
     layers = range(spec.start, spec.end)
     is_last = spec.end == files.layers
     projector, encoder = _load_vision(spec)
 
     # A partial model gets a header of its own. So does one that needs M-RoPE for images.
-    has_image_grids = projector is not None and projector.mrope
+    has_image_grids = projector is not None and projector.uses_mrope
     is_whole = len(layers) == files.layers and not has_image_grids
     stage = header
     ports = StagePorts()

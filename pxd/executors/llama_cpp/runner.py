@@ -99,7 +99,7 @@ class LlamaRunner:
         self._mtp_head = mtp_head
         model = self._context.model
         self._threads = ThreadCount(count_cores()).starting_at_half()
-        self._has_mrope = projector is not None and projector.mrope
+        self._has_mrope = projector is not None and projector.uses_mrope
         first = layers.start == 0
         ports = self._context.ports
         self._input_width = ports.input.width if ports.input else model.hidden_size

@@ -18,7 +18,7 @@ from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, StageRejected
-from pxd.models.gguf.directory import MMPROJ, read_model
+from pxd.models.gguf.directory import MMPROJ, read_model_header
 from pxd.models.gguf.projector import Projector
 from pxd.models.image_inputs import ImageInputs
 from pxd.weights.gguf import read_header
@@ -37,8 +37,8 @@ class _Usage(ctypes.Structure):
 
 def find_vision_problem(directory: Path) -> str:
     """Simulate loading the encoder, and say why that fails; empty if it does not."""
-    if Projector(directory).mrope:
-        header = read_model(directory)
+    if Projector(directory).uses_mrope:
+        header = read_model_header(directory)
         try:
             SplitProver(header).prove_stage(0, count_layers(header), grids=True)
         except StageRejected:
@@ -59,7 +59,7 @@ def _build_mtmd_params(directory: Path) -> Any:
     params.print_timings = False
     if not is_fast_path_allowed("flash-attention"):
         params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED
-    if not projector.tiled:  # Images come scaled, and must stay as they are.
+    if not projector.is_tiled:  # Images come scaled, and must stay as they are.
         params.image_min_tokens = 1
         params.image_max_tokens = projector.max_tokens
     return params
@@ -83,11 +83,11 @@ class VisionEncoder:
 
     def __init__(self, directory: Path) -> None:
         """Load the mmproj file in `directory`. Raises `ModelRefused` or `ModelError`."""
-        header = read_model(directory)
+        header = read_model_header(directory)
         # mtmd wants the vocabulary, which a stage lacks, and checks the width of the embeddings.
         self._text_model = LlamaModel(header, simulate=True)
         self._embedding = Embedding(header)
-        self._patch_size = Projector(directory).side  # pixels per token, along one side
+        self._patch_size = Projector(directory).token_size_px  # pixels per token, along one side
         self._row_break = _read_row_break(directory)
         with capture_log() as messages:
             path = bytes(directory / MMPROJ)

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from pxd.executors.loading.model_files import as_executor_error, kv_bits_error
 from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.models.describe import ModelFiles
-from pxd.models.encoders import read_encoder_cost, task_of
+from pxd.models.encoders import read_encoder_cost, read_encoder_task
 from pxd.models.errors import ModelError
 from pxd.models.pooling import DenseLayer
 from pxd.weights.dtypes import NUMPY_DTYPES, to_float32
@@ -38,7 +38,9 @@ _OLD_NAMES = {"gamma": "weight", "beta": "bias"}
 @as_executor_error()
 def is_encoder(path: Path) -> bool:
     """Whether `path` holds an encoder. Raises `ExecutorError` if its files cannot be read."""
-    return path.is_dir() and bool(task_of(path))  # The loader says if there is no directory.
+    return path.is_dir() and bool(
+        read_encoder_task(path)
+    )  # The loader says if there is no directory.
 
 
 @as_executor_error()

@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused
-from pxd.models.config import CONTEXT_NAMES, ModelConfig
+from pxd.models.config import CONTEXT_LENGTH_KEYS, ModelConfig
 from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
-from pxd.models.rope_scaling import yarn_for
+from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.models.vision import Vision, read_vision
 from pxd.units import format_layer_range
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
@@ -40,7 +40,7 @@ def open_files(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelFile
     # The daemon compares the weights with their digests, before and after a load.
     model_files = describe_files(path, layout_only=True)
     scaled = variant.scaled_context
-    if scaled and (yarn := yarn_for(ModelConfig.read(path), scaled)):
+    if scaled and (yarn := choose_yarn_scaling(ModelConfig.read(path), scaled)):
         return msgspec.structs.replace(model_files, context=scaled, yarn=yarn)
     return model_files
 
@@ -135,7 +135,7 @@ def build_description(
 def find_context_length(*settings: object) -> int:
     """Return the context length in a library's config objects, for a config.json without one."""
     for config in settings:
-        for name in CONTEXT_NAMES:
+        for name in CONTEXT_LENGTH_KEYS:
             value = getattr(config, name, None)
             if isinstance(value, int) and value > 0:
                 return value
@@ -173,7 +173,7 @@ def check_tensors(
     """Check that the files' tensors match the library's model. Raises `ModelRefused`."""
     if misshapen:
         raise ModelRefused(f"tensors of the wrong shape: {format_names(misshapen)}")
-    unused = [name for name in unused if not model_files.is_left_out(name)]
+    unused = [name for name in unused if not model_files.is_ignorable(name)]
     if lacking:
         instead = f"; it has {format_names(unused)} instead" if unused else ""
         raise ModelRefused(f"the checkpoint lacks {format_names(lacking)}{instead}")

@@ -163,7 +163,7 @@ class _LazyLoader:
         layer = self.model_files.layer_of(name)
         if layer is not None and layer not in self.layer_range:
             return bool(self.model_files.missing)
-        return name in self.model_files.absent
+        return name in self.model_files.incomplete_tensors
 
     def _load_weights(
         self,
@@ -207,7 +207,7 @@ class _LazyLoader:
                 name
                 for name in weights.keys() - expected.keys()
                 # Comparing a copy reads all of it, so that comes last.
-                if self.model_files.is_left_out(name) or not _duplicates_embedding(name, weights)
+                if self.model_files.is_ignorable(name) or not _duplicates_embedding(name, weights)
             ],
         )
 

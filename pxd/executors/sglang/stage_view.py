@@ -13,7 +13,8 @@ from safetensors.torch import save_file
 
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
-from pxd.models.describe import INDEX_NAME, ModelFiles
+from pxd.models.describe import ModelFiles
+from pxd.models.shards import INDEX_NAME
 
 TIED_LM_HEAD = "model-tied-head.safetensors"
 
@@ -47,7 +48,7 @@ def make_view(
 def _copy_lm_head(target: Path, model_files: ModelFiles, index: dict[str, str]) -> None:
     """Write the embedding to a separate file, as `lm_head`."""
     # Multi-token prediction layers may have embeddings too.
-    used_tensors = (tensor for tensor in index if not model_files.is_left_out(tensor))
+    used_tensors = (tensor for tensor in index if not model_files.is_ignorable(tensor))
     name = next((tensor for tensor in used_tensors if tensor.endswith("embed_tokens.weight")), None)
     if name is None:
         raise ExecutorError("the checkpoint lacks lm_head.weight and model.embed_tokens.weight")

@@ -131,7 +131,7 @@ def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str
 
     def watched(tensors: Iterator[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in tensors:
-            left_out = model_files.is_left_out(name)
+            left_out = model_files.is_ignorable(name)
             layer = model_files.layer_of(name)
             if layer is not None and layer not in layers:
                 continue

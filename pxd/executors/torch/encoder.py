@@ -18,7 +18,7 @@ from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.skeleton import read_config
 from pxd.executors.worker.encoder_engine import EncoderModel, Integers
 from pxd.models.describe import ModelFiles
-from pxd.models.encoders import task_of
+from pxd.models.encoders import read_encoder_task
 
 
 class TorchEncoder:
@@ -55,7 +55,7 @@ def load_encoder(spec: LoadSpec, model_files: ModelFiles, size: int) -> EncoderM
     limit_memory(device, spec.memory_limit)
     check_weights_fit(size, free_memory(device), LOW_MEMORY_ADVICE)
     config = read_config(path)
-    reranks = task_of(path) == "rerank"
+    reranks = read_encoder_task(path) == "rerank"
     config.update({"return_dict": True, "output_hidden_states": False, "output_attentions": False})
     auto_class = AutoModelForSequenceClassification if reranks else AutoModel
     weights = read_weights(path, model_files, reranks=reranks)

@@ -68,7 +68,7 @@ class TorchVisionEncoder:
             for name, tensor in tensors.named.items()
             if is_vision_tensor(name)
         }
-        if absent := [*filter(is_vision_tensor, model_files.absent)]:
+        if absent := [*filter(is_vision_tensor, model_files.incomplete_tensors)]:
             raise ModelRefused(f"this node has not fetched {format_names(absent)}")
         needed_bytes = sum(weight.nbytes for weight in skeleton.parameters())
         check_weights_fit(needed_bytes, free_memory(device), LOW_MEMORY_ADVICE)
@@ -92,7 +92,7 @@ class TorchVisionEncoder:
         [self._token_embedding] = (
             tensor
             for name, tensor in tensors.named.items()
-            if name.endswith("embed_tokens.weight") and not model_files.is_left_out(name)
+            if name.endswith("embed_tokens.weight") and not model_files.is_ignorable(name)
         )
         decoder = self.model.get_decoder()
         decoder.embed_tokens.register_forward_pre_hook(self._read_rows)

@@ -33,7 +33,7 @@ from pxd.executors.worker.step_checks import check_max_len, check_tokens, unique
 from pxd.executors.worker.step_errors import NotFinite, classify_step_error
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
-from pxd.models.pooling import Activation, read_embedding
+from pxd.models.pooling import Activation, read_embedding_config
 from pxd.scheduler.blocks import round_up_to_blocks
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import Pooler
@@ -103,7 +103,7 @@ class EncoderEngine:
         if (spec.start, spec.end) != (0, description.layers):
             raise ExecutorError(description.unsupported)
         config = ModelConfig.read(path)
-        self._embedding = read_embedding(path)
+        self._embedding = read_embedding_config(path)
         self._vocab_size = config.vocabulary or 0
         self._context = description.context
         self._pad_token_id = config.raw.get("pad_token_id") or 0

@@ -14,7 +14,7 @@ import msgspec
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import read_metadata_value, read_model
+from pxd.models.gguf.directory import read_metadata_value, read_model_header
 from pxd.planning.cost.config import RECURRENT_STATE_BYTES
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.weights import check_size_limits
@@ -31,14 +31,14 @@ _RECURRENT = ("ssm_", "time_mix_", "shortconv.")
 
 def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     """Estimate the cost of the GGUF model in `directory`. Raises `ModelError`."""
-    header = read_model(directory)
+    header = read_model_header(directory)
     num_layers = model_files.layers
     hidden_size = model_files.hidden_size or 0
     layer_tensors: defaultdict[int | None, dict[str, GgufTensor]] = defaultdict(dict)
     for name, tensor in header.tensors.items():
         # "blk.7.attn_q.weight" becomes layer_tensors[7]["attn_q.weight"].
         layer_tensors[model_files.layer_of(name)][name.split(".", 2)[-1]] = tensor
-    windows = _windows(header, num_layers, model_files.context or 0)
+    windows = _read_sliding_windows(header, num_layers, model_files.context or 0)
     num_experts = _per_layer_setting(header, "expert_count", num_layers)
     num_active = _per_layer_setting(header, "expert_used_count", num_layers)
     heads = _per_layer_setting(header, "attention.head_count", num_layers)
@@ -53,15 +53,17 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     kv_bytes = [0] * num_layers
     state_bytes = [0] * num_layers
     experts: list[Experts | None] = [None] * num_layers
-    for n in range(num_layers):
-        flops[n], experts[n] = _flops_and_experts(layer_tensors[n], num_experts[n], num_active[n])
-        if any(name.startswith(_RECURRENT) for name in layer_tensors[n]):
-            state_bytes[n] = RECURRENT_STATE_BYTES * hidden_size
-        elif kv_heads[n] > 0:
-            attention_flops[n] = 2 * heads[n] * (key_dims[n] + value_dims[n])
+    for layer in range(num_layers):
+        flops[layer], experts[layer] = _flops_and_experts(
+            layer_tensors[layer], num_experts[layer], num_active[layer]
+        )
+        if any(name.startswith(_RECURRENT) for name in layer_tensors[layer]):
+            state_bytes[layer] = RECURRENT_STATE_BYTES * hidden_size
+        elif kv_heads[layer] > 0:
+            attention_flops[layer] = 2 * heads[layer] * (key_dims[layer] + value_dims[layer])
             # Latent attention (MLA) caches one vector that serves as both key and value.
-            cached_dim = key_dims[n] if is_latent else key_dims[n] + value_dims[n]
-            kv_bytes[n] = 2 * kv_heads[n] * cached_dim  # float16
+            cached_dim = key_dims[layer] if is_latent else key_dims[layer] + value_dims[layer]
+            kv_bytes[layer] = 2 * kv_heads[layer] * cached_dim  # float16
     task = encoder_task(ModelConfig.read(directory).raw)
     if task:
         # An embedding model or reranker has no KV cache. Count instead a rough estimate of the
@@ -116,20 +118,27 @@ def _count_parameters(tensors: list[GgufTensor]) -> int:
     return sum(math.prod(tensor.shape) for tensor in tensors)
 
 
-def _per_layer_setting(header: GgufHeader, name: str, layers: int, default: int = 0) -> list[int]:
+def _per_layer_setting(
+    header: GgufHeader, name: str, num_layers: int, default: int = 0
+) -> list[int]:
     """Return a setting's value for each layer. The file may have one value or a list."""
     value = read_metadata_value(header, f".{name}", _Count | list[_Count | bool], default)
-    return (value + [default] * layers)[:layers] if isinstance(value, list) else [value] * layers
+    if not isinstance(value, list):
+        return [value] * num_layers
+    padded = value + [default] * num_layers
+    return padded[:num_layers]
 
 
-def _windows(header: GgufHeader, layers: int, context: int) -> tuple[int, ...]:
+def _read_sliding_windows(header: GgufHeader, num_layers: int, context: int) -> tuple[int, ...]:
     """Return each layer's sliding window in tokens; 0 for full attention."""
     name = "attention.sliding_window_pattern"
     period = _WINDOW_PERIODS.get(header.architecture, 1)
     # The setting is either a flag for each layer, or a single number: the period.
-    slides = _per_layer_setting(header, name, layers, period)
+    is_sliding = _per_layer_setting(header, name, num_layers, period)
     if not isinstance(header.setting(name), list):
-        period = slides[0]  # The last layer of each period has no window; with 0, all have one.
-        slides = [period == 0 or (n + 1) % period != 0 for n in range(layers)]
-    sizes = zip(_per_layer_setting(header, "attention.sliding_window", layers), slides, strict=True)
+        period = is_sliding[0]  # The last layer of each period has no window; with 0, all have one.
+        is_sliding = [period == 0 or (layer + 1) % period != 0 for layer in range(num_layers)]
+    sizes = zip(
+        _per_layer_setting(header, "attention.sliding_window", num_layers), is_sliding, strict=True
+    )
     return tuple(size if has_window and size < context else 0 for size, has_window in sizes)

@@ -35,7 +35,7 @@ def weight_files(directory: Path) -> list[Path]:
     return [path for pattern in patterns for path in sorted(directory.glob(pattern))]
 
 
-def read_model(directory: Path) -> GgufHeader:
+def read_model_header(directory: Path) -> GgufHeader:
     """Return the header of the language model. Raises `ModelError`."""
     return read_parts(sorted(directory.glob(WEIGHTS)))
 

@@ -14,9 +14,8 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -25,17 +24,17 @@ import msgspec
 from pxd.models.describe import contents_digest, describe_files
 from pxd.models.errors import HubUnavailable, ModelError
 from pxd.models.gguf.directory import MMPROJ, part_file_names, read_metadata_value
+from pxd.models.gguf.file_names import all_part_paths
 from pxd.models.gguf.hub_repository import GgufRepository, RemoteGguf
-from pxd.models.gguf.linked_directory import metadata_texts
-from pxd.models.gguf.origin import ORIGIN, HubFile, read_origin
+from pxd.models.gguf.linked_directory import generate_metadata_files
+from pxd.models.gguf.origin import ORIGIN_FILE, HubFile, read_origin
 from pxd.models.hub.hub_reader import HubReader
 from pxd.models.store import model_store
-from pxd.models.store.chunks import ChunkedFile, digest_of, journal_path
+from pxd.models.store.chunks import ChunkedFile, group_consecutive, hash_bytes, journal_path
 from pxd.models.store.files_digest import digest_metadata
-from pxd.models.store.integrity import damaged_metadata
-from pxd.models.store.local_models import part_names
+from pxd.models.store.integrity import find_damaged_metadata
 from pxd.models.store.manifest import (
-    LABEL,
+    LABEL_FILE,
     MAX_METADATA_BYTES,
     MetadataFile,
     ModelLabel,
@@ -57,7 +56,7 @@ def read_headers(source: str, commit: str = "") -> dict[str, RemoteGguf]:
     repository = GgufRepository(repository_id, commit)
     first_part_path = repository.find_model(tag)
     parts: list[RemoteGguf] = []
-    for path in part_names(Path(first_part_path)):
+    for path in all_part_paths(Path(first_part_path)):
         parts.append(repository.read(str(path)))
         if sum(len(part.header_bytes) for part in parts) > MAX_METADATA_BYTES:
             raise ModelError(
@@ -80,7 +79,9 @@ def store_headers(
     parts = [remote for local_name, remote in remotes.items() if local_name != MMPROJ]
     header = join_parts({Path(part.file.path): part.header for part in parts})
     first_part = parts[0].file
-    texts = metadata_texts(Path(first_part.path), header)  # config.json and other small files
+    texts = generate_metadata_files(
+        Path(first_part.path), header
+    )  # config.json and other small files
     hub_files = {local_name: remote.file for local_name, remote in remotes.items()}
     store.root.mkdir(parents=True, exist_ok=True)
     # The copy's directory is named after two digests of its files. To compute them, write the
@@ -100,10 +101,10 @@ def store_headers(
     model_store.make_directory(directory)
     for earlier in store.directories(name):
         _link_unchanged(earlier, directory, hub_files)
-    _write_files(directory, texts | {ORIGIN: msgspec.json.encode(hub_files).decode()}, remotes)
+    _write_files(directory, texts | {ORIGIN_FILE: msgspec.json.encode(hub_files).decode()}, remotes)
     # The label file comes last, because it makes the store list the directory. An intact label is
     # kept: the same bytes in a later commit are the same revision.
-    if not (directory / LABEL).exists() or damaged_metadata(directory):
+    if not (directory / LABEL_FILE).exists() or find_damaged_metadata(directory):
         model_store.write_label(directory, label)
     return directory
 
@@ -115,10 +116,10 @@ def _write_files(
     leading_bytes: dict[MetadataFile | WeightsFile, bytes] = {}
     for local_name, text in texts.items():
         data = text.encode()
-        leading_bytes[MetadataFile(local_name, len(data), digest_of(data))] = data
+        leading_bytes[MetadataFile(local_name, len(data), hash_bytes(data))] = data
     for local_name, remote in remotes.items():
         data = remote.header_bytes
-        leading_bytes[WeightsFile(local_name, remote.file.size, len(data), digest_of(data))] = data
+        leading_bytes[WeightsFile(local_name, remote.file.size, len(data), hash_bytes(data))] = data
     for entry, data in leading_bytes.items():
         # To the store, all of a small file is its "header".
         if not model_store.has_header(directory, entry):
@@ -163,7 +164,7 @@ def download_chunks(
     """
     deadline = time.monotonic() + max_seconds
     with closing(reader):
-        for run in _consecutive_runs(numbers):
+        for run in group_consecutive(numbers, max_length=CHUNKS_PER_REQUEST):
             last_offset, last_size = file.span(run[-1], 1)
             run_end_offset = last_offset + last_size
             for index in range(0, len(run), CHUNKS_PER_WRITE):
@@ -183,15 +184,6 @@ def download_chunks(
                 return
 
 
-def _consecutive_runs(numbers: Sequence[int]) -> Iterator[list[int]]:
-    """Split chunks into consecutive runs, one for each request."""
-    # In (index, number), the difference stays the same while the numbers are consecutive.
-    for _, group in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
-        run = [number for _, number in group]
-        for index in range(0, len(run), CHUNKS_PER_REQUEST):
-            yield run[index : index + CHUNKS_PER_REQUEST]
-
-
 def _write_chunks(file: ChunkedFile, first: int, chunks: list[bytes]) -> None:
     if chunks:
-        file.write(first, memoryview(b"".join(chunks)), b"".join(map(digest_of, chunks)))
+        file.write(first, memoryview(b"".join(chunks)), b"".join(map(hash_bytes, chunks)))

@@ -20,18 +20,19 @@ import msgspec
 from pxd.cluster.model_names import parse_quantization
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
 from pxd.models.gguf.directory import auxiliary_kind, is_projector_for
-from pxd.models.gguf.origin import HubFile
-from pxd.models.hub.hub_reader import HubReader
-from pxd.models.hub.hugging_face import ASK_TIMEOUT_S, hub_errors
-from pxd.models.store.local_models import (
-    DEFAULT_QUANTIZATION,
+from pxd.models.gguf.file_names import (
+    all_part_paths,
     choose_projectors,
-    first_part,
-    is_model,
-    is_projector,
+    first_part_name,
+    is_model_name,
+    is_projector_name,
     model_stem,
-    part_names,
 )
+from pxd.models.gguf.origin import HubFile
+from pxd.models.hub.hub_errors import translate_hub_errors
+from pxd.models.hub.hub_reader import HubReader
+from pxd.models.hub.hugging_face import API_TIMEOUT_S
+from pxd.models.store.local_models import DEFAULT_QUANTIZATION
 from pxd.settings import GGUF
 from pxd.weights.gguf import GgufHeader, parse_header
 from pxd.weights.safetensors import MAX_HEADER_BYTES
@@ -62,9 +63,9 @@ class GgufRepository:
     def __init__(self, name: str, commit: str = "") -> None:
         from huggingface_hub import HfApi
 
-        with hub_errors(name):
+        with translate_hub_errors(name):
             info = HfApi().model_info(
-                name, revision=commit or None, files_metadata=True, timeout=ASK_TIMEOUT_S
+                name, revision=commit or None, files_metadata=True, timeout=API_TIMEOUT_S
             )
             self._listing = {entry.rfilename: entry for entry in info.siblings or ()}
             self.paths = sorted(path for path in self._listing if path.endswith(GGUF))
@@ -78,21 +79,24 @@ class GgufRepository:
     def find_model(self, tag: str) -> str:
         """Return the path of the model that `tag` means, or of its first part."""
         problem = f"{self.name} has no GGUF model {tag}".rstrip()
-        for path in matching_files(self.paths, tag)[:MAX_CANDIDATES]:
+        for path in find_files_by_tag(self.paths, tag)[:MAX_CANDIDATES]:
             kind = auxiliary_kind(self.read(path).header)
             if not kind:
                 return path
             problem = f"{path} is {kind}, not a language model"
-        tags = [self.tag_of(path) for path in list(filter(is_model, self.paths))[:30]]
+        tags = [self.shortest_tag(path) for path in list(filter(is_model_name, self.paths))[:30]]
         raise NoSuchModel(f"{problem}; choose one of {', '.join(tags)}" if tags else problem)
 
-    def tag_of(self, path: str) -> str:
+    def shortest_tag(self, path: str) -> str:
         """Return the shortest tag that means this file."""
-        tags = (parse_quantization(path), Path(path).name)
-        return next((tag for tag in tags if matching_files(self.paths, tag)[:1] == [path]), path)
+        for tag in (parse_quantization(path), Path(path).name):
+            matches = find_files_by_tag(self.paths, tag)
+            if matches and matches[0] == path:
+                return tag
+        return path
 
     def parts_of(self, path: str) -> list[HubFile]:
-        return [self._describe(str(part)) for part in part_names(Path(path))]
+        return [self._describe(str(part)) for part in all_part_paths(Path(path))]
 
     def find_projector(self, model: str, hidden_size: int) -> RemoteGguf | None:
         """Find the vision encoder in the model's folder or above it."""
@@ -102,7 +106,7 @@ class GgufRepository:
         by_name = choose_projectors(model, nearby)
         by_name.sort(key=lambda path: -path.count("/"))
         others = [path for path in nearby if model_stem(path) != model_stem(model)]
-        others.sort(key=lambda path: not is_projector(path))
+        others.sort(key=lambda path: not is_projector_name(path))
         for path in list(dict.fromkeys(by_name + others))[:MAX_CANDIDATES]:
             try:
                 candidate = self.read(path)
@@ -134,7 +138,7 @@ class GgufRepository:
         if path not in self._listing:
             raise ModelError(f"{self.name} lacks {path}; try again when its upload is complete")
         fields: dict[str, object] = {"commit": self.commit, "path": path}
-        with hub_errors(self.name):
+        with translate_hub_errors(self.name):
             if lfs := self._listing[path].lfs:
                 fields |= {"size": lfs.size, "digest": lfs.sha256}
             else:
@@ -143,32 +147,34 @@ class GgufRepository:
             return msgspec.convert(fields, HubFile)
 
 
-def resolve_source(asked: str) -> str:
+def resolve_hub_source(requested: str) -> str:
     """Return OWNER/REPO:TAG with the one tag that all names of that file share. A name without a
     tag stays as it is unless the repository has only GGUF weights."""
-    name, _, tag = asked.partition(":")
+    name, _, tag = requested.partition(":")
     repository = GgufRepository(name)
     if not tag and (repository.has_safetensors or not repository.paths):
-        return asked
-    return f"{name}:{repository.tag_of(repository.find_model(tag))}"
+        return requested
+    return f"{name}:{repository.shortest_tag(repository.find_model(tag))}"
 
 
-def matching_files(paths: Collection[str], tag: str) -> list[str]:
+def find_files_by_tag(paths: Collection[str], tag: str) -> list[str]:
     """List the files that a quantization, a file name or a folder may mean, in llama.cpp's order.
 
     Files that are named like draft heads or projectors come last. Only their headers tell for sure.
     """
-    firsts = sorted(path for path in paths if path == first_part(path))
+    first_parts = sorted(path for path in paths if path == first_part_name(path))
     if tag:
-        matches = list(_with_tag(firsts, tag))
+        matches = list(_filter_by_tag(first_parts, tag))
     else:
-        matches = [path for default in DEFAULT_TAGS for path in _with_tag(firsts, default)] + firsts
-    return sorted(dict.fromkeys(matches), key=lambda path: not is_model(path))
+        matches = [
+            path for default in DEFAULT_TAGS for path in _filter_by_tag(first_parts, default)
+        ] + first_parts
+    return sorted(dict.fromkeys(matches), key=lambda path: not is_model_name(path))
 
 
-def _with_tag(paths: list[str], tag: str) -> Iterator[str]:
+def _filter_by_tag(paths: list[str], tag: str) -> Iterator[str]:
     """Yield the paths that match `tag`, exact matches first: Q4_K_M also matches UD-Q4_K_M."""
-    tag = first_part(tag).lower()
+    tag = first_part_name(tag).lower()
     yield from (path for path in paths if tag in (path.lower(), parse_quantization(path).lower()))
     token = re.compile(rf"(^|[-./]){re.escape(tag)}([-./]|$)")
     yield from (path for path in paths if token.search(path.lower()))

@@ -31,12 +31,17 @@ from pxd.models.gguf.directory import (
     part_file_names,
     read_metadata_value,
 )
-from pxd.models.gguf.modelfile import generation_config
-from pxd.models.gguf.special_tokens import special_tokens
-from pxd.models.store.chunks import SIDE_DIRECTORY
+from pxd.models.gguf.file_names import (
+    find_gguf_parts,
+    find_projectors,
+    read_ollama_layers,
+    resolve_gguf_path,
+)
+from pxd.models.gguf.modelfile import build_generation_config
+from pxd.models.gguf.special_tokens import read_special_tokens
+from pxd.models.store.chunks import BOOKKEEPING_DIR
 from pxd.models.store.disk_space import disk_error
-from pxd.models.store.local_models import gguf_of, layers_of, parts_of, projectors_of
-from pxd.models.template_files import DEFAULT, TOKENIZER_CONFIG
+from pxd.models.template_files import DEFAULT_TEMPLATE, TOKENIZER_CONFIG
 from pxd.weights.gguf import GgufHeader, read_header, read_parts
 
 _PositiveInt = Annotated[int, msgspec.Meta(ge=1)]
@@ -60,7 +65,7 @@ def write_directory(source_path: Path, target: Path) -> None:
     _write(_current_contents(source_path), target)
 
 
-def linked_directory(source_path: Path, root: Path) -> Path:
+def ensure_linked_directory(source_path: Path, root: Path) -> Path:
     """Return the model's directory below `root`, and create it if necessary. Raises
     `ModelError`."""
     contents = _current_contents(source_path)
@@ -83,10 +88,10 @@ def linked_directory(source_path: Path, root: Path) -> Path:
 
 
 @contextmanager
-def temporary_directory(source_path: Path) -> Iterator[Path]:
+def temporary_model_directory(source_path: Path) -> Iterator[Path]:
     """Yield a model directory for a GGUF file, and delete it afterward. Raises `ModelError`."""
     with tempfile.TemporaryDirectory(prefix="pxd-") as root:
-        yield linked_directory(source_path, Path(root))
+        yield ensure_linked_directory(source_path, Path(root))
 
 
 def why_unusable(source: str) -> str:
@@ -102,7 +107,7 @@ def why_unusable(source: str) -> str:
 
 def _write(contents: _Contents, target: Path) -> None:
     # This marks the directory as pxd's own. In any other, links that lead outside are refused.
-    (target / SIDE_DIRECTORY).mkdir(parents=True)
+    (target / BOOKKEEPING_DIR).mkdir(parents=True)
     for name, text in contents.texts.items():
         (target / name).parent.mkdir(exist_ok=True)
         (target / name).write_text(text)
@@ -115,9 +120,9 @@ def _current_contents(source_path: Path) -> _Contents:
     # The "layers" of an Ollama manifest are files, as in a container image.
     paths = (
         source_path,
-        *layers_of(source_path).values(),
-        *parts_of(gguf_of(source_path)),
-        *projectors_of(source_path),
+        *read_ollama_layers(source_path).values(),
+        *find_gguf_parts(resolve_gguf_path(source_path)),
+        *find_projectors(source_path),
     )
     stamps = []
     for path in paths:
@@ -131,18 +136,16 @@ def _current_contents(source_path: Path) -> _Contents:
 def _build_contents(source_path: Path, _stamps: object) -> _Contents:
     """Read the headers and generate the contents. `_stamps` serves only as part of the cache
     key."""
-    parts = parts_of(gguf_of(source_path))
+    parts = find_gguf_parts(resolve_gguf_path(source_path))
     header = read_parts(parts)
-    texts = metadata_texts(source_path, header)
+    texts = generate_metadata_files(source_path, header)
     links = dict(zip(part_file_names(len(parts)), parts, strict=True))
-    if projector := next(
-        _fitting_projectors(source_path, header.setting("embedding_length")), None
-    ):
+    if projector := _find_projector(source_path, header.setting("embedding_length")):
         links[MMPROJ] = projector
     return _Contents(texts, {name: os.path.realpath(path) for name, path in links.items()})
 
 
-def metadata_texts(source_path: Path, header: GgufHeader) -> dict[str, str]:
+def generate_metadata_files(source_path: Path, header: GgufHeader) -> dict[str, str]:
     """Return the small files of a model's directory, by name. Raises `ModelError`."""
     try:
         config = _build_config(header)
@@ -188,26 +191,28 @@ def _build_config(header: GgufHeader) -> Config:
             "factor": read_metadata_value(header, ".rope.scaling.factor", float, 1.0),
             "original_max_position_embeddings": length or None,
         }
-    is_causal_by_default = architecture not in _ENCODER_ARCHITECTURES
-    is_causal = read_metadata_value(header, ".attention.causal", bool, is_causal_by_default)
-    has_classifier = "cls.weight" in header.tensors or "cls.output.weight" in header.tensors
-    if is_causal:
-        if read_metadata_value(header, ".pooling_type", int, 0) == _RANK_POOLING:
-            raise ModelError(
-                "it is a reranker built on a chat model, which pxd does not support; "
-                "`pxd pull bge-reranker-v2-m3` gets one that works"
-            )
-        config["encoder_task"] = ""  # not an encoder
-    elif has_classifier:
-        config["encoder_task"] = "rerank"
+    config["encoder_task"] = _detect_encoder_task(header, architecture)
+    if config["encoder_task"] == "rerank":
         # As in llama.cpp, the score is the logit.
         config["sentence_transformers"] = {"activation_fn": "torch.nn.modules.linear.Identity"}
-    else:
-        config["encoder_task"] = "embedding"
     checked = ModelConfig(config)
     # These properties raise `ModelError` for invalid values.
     _ = checked.architecture, checked.hidden_size, checked.vocabulary, checked.context
     return config
+
+
+def _detect_encoder_task(header: GgufHeader, architecture: str) -> str:
+    """Return "embedding" or "rerank" for an encoder, and "" for a causal language model."""
+    is_causal_by_default = architecture not in _ENCODER_ARCHITECTURES
+    if not read_metadata_value(header, ".attention.causal", bool, is_causal_by_default):
+        has_classifier = "cls.weight" in header.tensors or "cls.output.weight" in header.tensors
+        return "rerank" if has_classifier else "embedding"
+    if read_metadata_value(header, ".pooling_type", int, 0) == _RANK_POOLING:
+        raise ModelError(
+            "it is a reranker built on a chat model, which pxd does not support; "
+            "`pxd pull bge-reranker-v2-m3` gets one that works"
+        )
+    return ""
 
 
 def _tokenizer_and_generation_files(source_path: Path, header: GgufHeader) -> dict[str, Config]:
@@ -216,15 +221,15 @@ def _tokenizer_and_generation_files(source_path: Path, header: GgufHeader) -> di
     template_key = "tokenizer.chat_template"
     templates = [
         {
-            "name": key[len(template_key) + 1 :] or DEFAULT,
+            "name": key[len(template_key) + 1 :] or DEFAULT_TEMPLATE,
             "template": read_metadata_value(header, key, str),
         }
         for key in header.metadata
         if key == template_key or key.startswith(f"{template_key}.")
     ]
-    generation = generation_config(source_path, header.metadata)
+    generation = build_generation_config(source_path, header.metadata)
     # The text is only searched for a token that the templates or stop strings may mention.
-    tokenizer, token_settings = special_tokens(header, f"{templates} {generation}")
+    tokenizer, token_settings = read_special_tokens(header, f"{templates} {generation}")
     return {
         TOKENIZER_CONFIG: tokenizer | {"chat_template": templates},
         "generation_config.json": generation | token_settings,
@@ -246,10 +251,10 @@ def _pooling_files(header: GgufHeader, config: Config) -> dict[str, object]:
     }
 
 
-def _fitting_projectors(source_path: Path, hidden_size: int) -> Iterator[Path]:
-    """Yield the vision encoders that come with the model and match its hidden size, the best
-    first."""
-    for path in projectors_of(source_path):
+def _find_projector(source_path: Path, hidden_size: int) -> Path | None:
+    """Return the best vision encoder that comes with the model and matches its hidden size."""
+    for path in find_projectors(source_path):
         with suppress(ModelError):  # The model runs without it.
             if is_projector_for(read_header(path), hidden_size):
-                yield path
+                return path
+    return None

@@ -13,7 +13,7 @@ import msgspec
 
 from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile, ModelfileMessage
 from pxd.models.errors import ModelError
-from pxd.models.store.local_models import layers_of
+from pxd.models.gguf.file_names import read_ollama_layers
 
 _LLAMA_CPP_DEFAULTS = {
     "temperature": 0.8,
@@ -32,52 +32,69 @@ _PXD_NAMES = {
     "repeat_penalty": "repetition_penalty",
     "stop": "stop_strings",
 }
-_NO_EFFECT = {"model", "license", "projector", "draft", "embed"}
+_PARSED_LAYERS = {"params", "messages", "template", "prompt", "system"}
+_SKIPPED_LAYERS = {"model", "license", "projector", "draft", "embed"}
 """Layers that do not change what the model says, or that are read elsewhere."""
 
 
-def generation_config(file: Path, values: Mapping[str, Any]) -> Config:
-    """Return the settings of `file`, which is a GGUF file with those `values` or Ollama's manifest
-    of one. Raises `ModelError`."""
+def build_generation_config(file: Path, metadata: Mapping[str, Any]) -> Config:
+    """Return the contents of generation_config.json. Raises `ModelError`.
+
+    Args:
+        file: A GGUF file, or an Ollama manifest that points to one.
+        metadata: The metadata in the GGUF header.
+    """
     prefix = "general.sampling."
-    sampling = {key.removeprefix(prefix): values[key] for key in values if key.startswith(prefix)}
-    layers = layers_of(file)
+    sampling = {
+        key.removeprefix(prefix): metadata[key] for key in metadata if key.startswith(prefix)
+    }
+    layers = read_ollama_layers(file)
     if not layers:  # a plain GGUF file
-        return _LLAMA_CPP_DEFAULTS | _with_pxd_names(sampling)
+        return _LLAMA_CPP_DEFAULTS | _translate_keys(sampling)
     if "adapter" in layers:
         raise ModelError(
             "its Modelfile has an ADAPTER, which pxd cannot apply: use the original model and "
             "adapter, with `pxd pull MODEL --adapter ADAPTER`"
         )
     try:
-        # Each layer that pxd understands is popped. The rest are reported as left out.
-        texts = {kind: _read(path) for kind, path in layers.items() if kind not in _NO_EFFECT}
-        parameters = msgspec.json.decode(texts.pop("params", "{}"), type=dict[str, Any])
-        messages = msgspec.json.decode(
-            texts.pop("messages", "[]"), type=tuple[ModelfileMessage, ...]
-        )
-        template = texts.pop("template", texts.pop("prompt", ""))
-        # `{{ .Prompt }}` is Ollama's placeholder for a model without a template.
-        has_template = "".join(template.split()) not in ("", "{{.Prompt}}")
-        left_out = ["the Modelfile's TEMPLATE"] if has_template else []
-        modelfile = {
-            "system": texts.pop("system", ""),
-            "messages": msgspec.to_builtins(messages),
-            "has_template": has_template,
-            "left_out": [*left_out, *(f"the Modelfile's layer {kind[:40]}" for kind in texts)],
-        } | {key: parameters.pop(key) for key in ("num_predict", "seed") if key in parameters}
-        msgspec.convert(modelfile, Modelfile)  # only to validate it
+        parameters, modelfile = _parse_layers(layers)
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         raise ModelError(f"its Modelfile cannot be read: {error}") from error
     return (
         _OLLAMA_DEFAULTS
-        | _with_pxd_names(sampling)
-        | _with_pxd_names(parameters)
+        | _translate_keys(sampling)
+        | _translate_keys(parameters)
         | {"modelfile": modelfile}
     )
 
 
-def _with_pxd_names(settings: Mapping[str, Any]) -> Config:
+def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
+    """Return the sampling parameters, and all other settings as the fields of a `Modelfile`."""
+    texts = {kind: _read(path) for kind, path in layers.items() if kind not in _SKIPPED_LAYERS}
+    parameters = msgspec.json.decode(texts.get("params", "{}"), type=dict[str, Any])
+    messages = msgspec.json.decode(texts.get("messages", "[]"), type=tuple[ModelfileMessage, ...])
+    template = texts.get("template", texts.get("prompt", ""))
+    # `{{ .Prompt }}` is Ollama's placeholder for a model without a template.
+    has_template = "".join(template.split()) not in ("", "{{.Prompt}}")
+
+    ignored = ["the Modelfile's TEMPLATE"] if has_template else []
+    ignored += [
+        f"the Modelfile's layer {kind[:40]}" for kind in texts if kind not in _PARSED_LAYERS
+    ]
+    modelfile = {
+        "system": texts.get("system", ""),
+        "messages": msgspec.to_builtins(messages),
+        "has_template": has_template,
+        "left_out": ignored,
+    }
+    for key in ("num_predict", "seed"):
+        if key in parameters:
+            modelfile[key] = parameters.pop(key)
+    msgspec.convert(modelfile, Modelfile)  # only to validate it
+    return parameters, modelfile
+
+
+def _translate_keys(settings: Mapping[str, Any]) -> Config:
     return {_PXD_NAMES.get(key, key): value for key, value in settings.items()}
 
 

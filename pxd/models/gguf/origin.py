@@ -8,7 +8,7 @@ import msgspec
 from pxd.models.store.manifest import MAX_MODEL_BYTES, WeightsName
 from pxd.wire import DECODE_ERRORS
 
-ORIGIN = "hub_origin.json"
+ORIGIN_FILE = "hub_origin.json"
 """Other nodes get it with the model's small files. It is not part of the revision, because the same
 bytes can be in many commits."""
 
@@ -31,7 +31,7 @@ class HubFile(msgspec.Struct, frozen=True):
 def read_origin(directory: Path) -> dict[str, HubFile]:
     """Return the hub's file for each weights file in `directory`; empty if that is not known."""
     try:
-        data = (directory / ORIGIN).read_bytes()
+        data = (directory / ORIGIN_FILE).read_bytes()
         return msgspec.json.decode(data, type=dict[WeightsName, HubFile])
     except (OSError, *DECODE_ERRORS):
         return {}

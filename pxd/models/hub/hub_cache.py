@@ -1,11 +1,13 @@
-"""Tells pxd's downloads in the hub's cache from those of other programs, and deletes only the
-former. Everything here blocks, and may raise `OSError`.
+"""Tracks which files in the Hugging Face cache pxd has downloaded, so that it deletes only those.
 
-pxd writes a receipt for each file that it downloads. Receipts lie in the repository's directory,
-so they go when a user deletes that. One counts only while its file's modification time is as noted.
+The cache is shared with other programs. pxd adds a receipt for each of its own downloads:
 
-In the cache, `root` is a repository's directory, models--OWNER--NAME. The bytes of a file are in
-blobs/DIGEST (`data` below), and snapshots/COMMIT/PATH links to them (`file` is that COMMIT/PATH).
+    models--OWNER--NAME/
+        blobs/DIGEST            a file's bytes
+        snapshots/COMMIT/PATH   a link to the blob
+        .pxd-receipts/HASH      the receipt, valid until the blob's modification time changes
+
+Everything here blocks, and may raise `OSError`.
 """
 
 import hashlib
@@ -20,7 +22,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from pxd.models.store.disk_usage import files_below
+from pxd.models.store.disk_usage import walk_files
 from pxd.patches import disable_shared_blobs
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
@@ -33,12 +35,16 @@ _RelativePath = Annotated[str, msgspec.Meta(pattern=r"\A[^/\0][^\0]*\Z")]
 
 
 class _Receipt(msgspec.Struct, frozen=True):
-    data: _RelativePath
+    blob: _RelativePath = msgspec.field(name="data")
     """The file with the bytes, relative to the repository's directory; usually a blob."""
-    file: _RelativePath
+    snapshot_file: _RelativePath = msgspec.field(name="file")
     """Its name below `snapshots`: COMMIT/PATH."""
-    changed: int = 0
-    """The modification time of `data` in nanoseconds; 0 while the download is unfinished."""
+    mtime_ns: int = msgspec.field(name="changed", default=0)
+    """The modification time of `blob`; 0 while the download is unfinished."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self.mtime_ns != 0
 
 
 class CachedFiles(NamedTuple):
@@ -58,53 +64,59 @@ def repository_directory(repository: str) -> Path:
     return cache_root() / f"models--{repository.replace('/', '--')}"
 
 
-def write_receipt(repository: str, data: Path, file: str) -> None:
-    """Note that pxd has downloaded `data`, or begins to if it does not exist. `file` is
+def write_receipt(repository: str, blob: Path, snapshot_file: str) -> None:
+    """Note that pxd has downloaded `blob`, or begins to if it does not exist. `snapshot_file` is
     COMMIT/PATH."""
-    root = repository_directory(repository)
-    changed = data.stat().st_mtime_ns if data.exists() else 0
-    receipt = _Receipt(data.relative_to(root).as_posix(), file, changed)
-    (root / RECEIPTS).mkdir(exist_ok=True)
-    _receipt_path(root, receipt).write_bytes(msgspec.json.encode(receipt))
+    repo_dir = repository_directory(repository)
+    mtime_ns = blob.stat().st_mtime_ns if blob.exists() else 0
+    receipt = _Receipt(blob.relative_to(repo_dir).as_posix(), snapshot_file, mtime_ns)
+    (repo_dir / RECEIPTS).mkdir(exist_ok=True)
+    _receipt_path(repo_dir, receipt).write_bytes(msgspec.json.encode(receipt))
 
 
 @contextmanager
-def with_receipts(repository: str, patterns: Collection[str]) -> Iterator[None]:
+def record_downloads(repository: str, patterns: Collection[str]) -> Iterator[None]:
     """Write receipts for the new files that match `patterns` after the block, even if it fails."""
     disable_shared_blobs()
-    root = repository_directory(repository)
-    before = {
-        *root.glob("blobs/*"),
-        *(data for _, data in _snapshot_entries(root) if data.exists()),
+    repo_dir = repository_directory(repository)
+    existing_blobs = {
+        *repo_dir.glob("blobs/*"),
+        *(blob for _, blob in _snapshot_entries(repo_dir) if blob.exists()),
     }
     try:
         yield
     finally:
-        for file, data in _snapshot_entries(root):
-            name = file.partition("/")[2]
-            asked = any(name == pattern or fnmatch(name, pattern) for pattern in patterns)
-            if asked and data not in before and data.is_file():
-                write_receipt(repository, data, file)
+        for snapshot_file, blob in _snapshot_entries(repo_dir):
+            name = snapshot_file.partition("/")[2]
+            was_requested = any(name == pattern or fnmatch(name, pattern) for pattern in patterns)
+            if was_requested and blob not in existing_blobs and blob.is_file():
+                write_receipt(repository, blob, snapshot_file)
 
 
-def downloaded_sources() -> list[str]:
+def list_downloaded_repositories() -> list[str]:
     """Return the hub ids of which pxd has downloaded anything."""
     roots = (receipts.parent for receipts in cache_root().glob(f"models--*/{RECEIPTS}"))
     return sorted(
-        root.name.removeprefix("models--").replace("--", "/")
-        for root in roots
-        if any(_files_of_receipt(root, receipt) for receipt in _receipts(root))
+        repo_dir.name.removeprefix("models--").replace("--", "/")
+        for repo_dir in roots
+        if any(_files_of_receipt(repo_dir, receipt) for receipt in _read_receipts(repo_dir))
     )
 
 
-def cached_files(source: str) -> CachedFiles:
+def list_cached_files(source: str) -> CachedFiles:
     """Return what the cache has of a hub id; nothing for any other source."""
-    if (root := _root_of(source)) is None:
+    if (repo_dir := _find_repo_dir(source)) is None:
         return CachedFiles()
-    downloaded = {path for receipt in _receipts(root) for path in _files_of_receipt(root, receipt)}
+    downloaded = {
+        path
+        for receipt in _read_receipts(repo_dir)
+        for path in _files_of_receipt(repo_dir, receipt)
+    }
     # Each GGUF file is a model of its own.
     all_files = {
-        data for file, data in _snapshot_entries(root) if not file.endswith(GGUF) and data.is_file()
+        blob
+        for snapshot_file, blob in _snapshot_entries(repo_dir)
+        if not snapshot_file.endswith(GGUF) and blob.is_file()
     }
     return CachedFiles(
         frozenset(downloaded), frozenset(path.resolve() for path in all_files - downloaded)
@@ -112,63 +124,66 @@ def cached_files(source: str) -> CachedFiles:
 
 
 def delete_downloads(source: str) -> None:
-    """Delete the files that `cached_files` calls downloaded, and the repository if it is empty."""
-    if (root := _root_of(source)) is None or not (root / RECEIPTS).is_dir():
+    """Delete the files that `list_cached_files` calls downloaded, and the repository if it is
+    empty."""
+    if (repo_dir := _find_repo_dir(source)) is None or not (repo_dir / RECEIPTS).is_dir():
         return
-    downloaded = cached_files(source).downloaded
-    for file, data in list(_snapshot_entries(root)):
-        if data in downloaded:
-            (root / "snapshots" / file).unlink(missing_ok=True)
+    downloaded = list_cached_files(source).downloaded
+    for snapshot_file, blob in list(_snapshot_entries(repo_dir)):
+        if blob in downloaded:
+            (repo_dir / "snapshots" / snapshot_file).unlink(missing_ok=True)
     for path in downloaded:
         path.unlink(missing_ok=True)
-    for receipt in _receipts(root):
-        _receipt_path(root, receipt).unlink(missing_ok=True)
-    kept = (path.relative_to(root).parts[0] for path in files_below(root))
+    for receipt in _read_receipts(repo_dir):
+        _receipt_path(repo_dir, receipt).unlink(missing_ok=True)
+    remaining_folders = (path.relative_to(repo_dir).parts[0] for path in walk_files(repo_dir))
     # These folders hold only the hub client's bookkeeping.
-    if not root.is_symlink() and {*kept} <= {"refs", "trees", ".no_exist"}:
-        shutil.rmtree(root)
+    if not repo_dir.is_symlink() and {*remaining_folders} <= {"refs", "trees", ".no_exist"}:
+        shutil.rmtree(repo_dir)
 
 
 def delete_commit(source: str, commit: str) -> None:
     """Delete what pxd has downloaded of one commit, except for blobs that other commits use."""
-    if (root := _root_of(source)) is None:
+    if (repo_dir := _find_repo_dir(source)) is None:
         return
-    downloaded = cached_files(source).downloaded
-    entries = dict(_snapshot_entries(root))
-    outdated = {file for file in entries if file.startswith(f"{commit}/")}
-    in_use = {data for file, data in entries.items() if file not in outdated}
-    for file in outdated:
-        if entries[file] in downloaded:
-            (root / "snapshots" / file).unlink()
-            if entries[file] not in in_use:
-                entries[file].unlink(missing_ok=True)
+    downloaded = list_cached_files(source).downloaded
+    entries = dict(_snapshot_entries(repo_dir))
+    outdated = {
+        snapshot_file for snapshot_file in entries if snapshot_file.startswith(f"{commit}/")
+    }
+    in_use = {blob for snapshot_file, blob in entries.items() if snapshot_file not in outdated}
+    for snapshot_file in outdated:
+        if entries[snapshot_file] in downloaded:
+            (repo_dir / "snapshots" / snapshot_file).unlink()
+            if entries[snapshot_file] not in in_use:
+                entries[snapshot_file].unlink(missing_ok=True)
 
 
-def _root_of(source: str) -> Path | None:
+def _find_repo_dir(source: str) -> Path | None:
     if _REPOSITORY.fullmatch(source) and ".." not in source:
         return repository_directory(source)
     return None
 
 
-def _snapshot_entries(root: Path) -> Iterator[tuple[str, Path]]:
+def _snapshot_entries(repo_dir: Path) -> Iterator[tuple[str, Path]]:
     """Each file of each snapshot as COMMIT/PATH, and the blob or the file that has its bytes."""
-    for path in files_below(root / "snapshots"):
-        file = path.relative_to(root / "snapshots").as_posix()
+    for path in walk_files(repo_dir / "snapshots"):
+        snapshot_file = path.relative_to(repo_dir / "snapshots").as_posix()
         if not path.is_symlink():
-            yield file, path
+            yield snapshot_file, path
         else:
             target = Path(os.path.normpath(path.parent / path.readlink()))
-            if target.parent == root / "blobs":
-                yield file, target
+            if target.parent == repo_dir / "blobs":
+                yield snapshot_file, target
 
 
-def _receipt_path(root: Path, receipt: _Receipt) -> Path:
-    return root / RECEIPTS / hashlib.sha256(receipt.data.encode()).hexdigest()[:32]
+def _receipt_path(repo_dir: Path, receipt: _Receipt) -> Path:
+    return repo_dir / RECEIPTS / hashlib.sha256(receipt.blob.encode()).hexdigest()[:32]
 
 
-def _receipts(root: Path) -> list[_Receipt]:
+def _read_receipts(repo_dir: Path) -> list[_Receipt]:
     receipts = []
-    for path in filter(os.path.isfile, (root / RECEIPTS).glob("*")):
+    for path in filter(os.path.isfile, (repo_dir / RECEIPTS).glob("*")):
         try:
             with path.open("rb") as file:
                 receipts.append(msgspec.json.decode(file.read(MAX_RECEIPT_BYTES), type=_Receipt))
@@ -177,12 +192,12 @@ def _receipts(root: Path) -> list[_Receipt]:
     return receipts
 
 
-def _files_of_receipt(root: Path, receipt: _Receipt) -> list[Path]:
+def _files_of_receipt(repo_dir: Path, receipt: _Receipt) -> list[Path]:
     """Return the file that a receipt is valid for, if any."""
-    # `changed` is 0 for an unfinished download, whose file is still growing under another name.
-    path = root / (receipt.data if receipt.changed else f"{receipt.data}.incomplete")
+    path = repo_dir / (receipt.blob if receipt.is_finished else f"{receipt.blob}.incomplete")
     # Other users may write to a shared cache.
-    inside = path.parent.resolve().is_relative_to(root.resolve())
-    if not inside or path.is_symlink() or not path.is_file():
+    is_inside = path.parent.resolve().is_relative_to(repo_dir.resolve())
+    if not is_inside or path.is_symlink() or not path.is_file():
         return []
-    return [path] if receipt.changed in (0, path.stat().st_mtime_ns) else []
+    was_modified = path.stat().st_mtime_ns != receipt.mtime_ns
+    return [] if receipt.is_finished and was_modified else [path]

@@ -4,7 +4,7 @@ The hub's client deletes a partial file when it gives up, and never reuses one. 
 blocks, and raises whatever that client raises.
 
 The cache keeps a file's bytes as a blob, named by its ETag. This module downloads the blob itself,
-then lets the client link it into the commit's snapshot. `name` is a repository's id.
+then lets the client link it into the commit's snapshot.
 """
 
 import hashlib
@@ -12,9 +12,9 @@ import logging
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from pxd.models.hub.hub_cache import repository_directory, with_receipts, write_receipt
+from pxd.models.hub.hub_cache import record_downloads, repository_directory, write_receipt
 from pxd.patches import set_download_chunk_size
 
 log = logging.getLogger("pxd.models")
@@ -28,7 +28,7 @@ _SHA256 = re.compile(r"[0-9a-f]{64}")
 _ETAG = re.compile(r"[\w-]{1,128}")
 
 
-def download(name: str, commit: str, file: str, progress: Progress) -> Path:
+def download(repo_id: str, commit: str, file: str, progress: Progress) -> Path:
     """Return the path of a repository's file in the cache. `progress` gets the fraction done,
     0 to 1; if it raises, the download stops and can be resumed."""
     from huggingface_hub import (
@@ -39,13 +39,13 @@ def download(name: str, commit: str, file: str, progress: Progress) -> Path:
     )
     from huggingface_hub.utils import WeakFileLock
 
-    if isinstance(cached := try_to_load_from_cache(name, file, revision=commit), str):
+    if isinstance(cached := try_to_load_from_cache(repo_id, file, revision=commit), str):
         return Path(cached)
-    url = hf_hub_url(name, file, revision=commit)
-    meter = _progress_bar_class(progress)
+    url = hf_hub_url(repo_id, file, revision=commit)
+    tqdm_class = _progress_bar_class(progress)
     metadata = get_hf_file_metadata(url)
     if metadata.size and _ETAG.fullmatch(metadata.etag or ""):
-        blobs = _blobs(name)
+        blobs = _blobs_directory(repo_id)
         # The hub's client locks the same file, so no two programs write one blob.
         lock = blobs.parents[1] / ".locks" / blobs.parent.name / f"{metadata.etag}.lock"
         for directory in (blobs, lock.parent):
@@ -54,33 +54,43 @@ def download(name: str, commit: str, file: str, progress: Progress) -> Path:
             blob = blobs / metadata.etag
             if not blob.exists():
                 # A receipt lets `pxd rm` delete a file. The first one covers the partial file.
-                write_receipt(name, blob, f"{commit}/{file}")
-                _finish_blob(url, blob, metadata.size, meter)
-                write_receipt(name, blob, f"{commit}/{file}")
+                write_receipt(repo_id, blob, f"{commit}/{file}")
+                _finish_blob(url, blob, metadata.size, tqdm_class)
+                write_receipt(repo_id, blob, f"{commit}/{file}")
     # If the blob is there, this only links it into the snapshot.
-    with with_receipts(name, [file]):
-        return Path(hf_hub_download(name, file, revision=commit, tqdm_class=meter))
+    with record_downloads(repo_id, [file]):
+        return Path(hf_hub_download(repo_id, file, revision=commit, tqdm_class=tqdm_class))
 
 
-def sizes_of(name: str, commit: str, file: str) -> tuple[int, int]:
-    """Return the bytes of a repository's file, and how many of them the cache has; zeros if it has
-    all."""
+class DownloadSize(NamedTuple):
+    total_bytes: int
+    cached_bytes: int
+
+    @property
+    def missing_bytes(self) -> int:
+        return self.total_bytes - self.cached_bytes
+
+
+def fetch_download_size(repo_id: str, commit: str, file: str) -> DownloadSize:
+    """Return the size of a file's download, which is zero if the snapshot already has the file."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
 
-    if isinstance(try_to_load_from_cache(name, file, revision=commit), str):
-        return 0, 0
-    metadata = get_hf_file_metadata(hf_hub_url(name, file, revision=commit))
+    if isinstance(try_to_load_from_cache(repo_id, file, revision=commit), str):
+        return DownloadSize(0, 0)
+    metadata = get_hf_file_metadata(hf_hub_url(repo_id, file, revision=commit))
     size = metadata.size or 0
     names = (metadata.etag, f"{metadata.etag}.incomplete")
-    cached_sizes = (path.stat().st_size for path in _blobs(name).glob("*") if path.name in names)
-    return size, min(size, max(cached_sizes, default=0))
+    cached_sizes = (
+        path.stat().st_size for path in _blobs_directory(repo_id).glob("*") if path.name in names
+    )
+    return DownloadSize(size, min(size, max(cached_sizes, default=0)))
 
 
-def _blobs(name: str) -> Path:
-    return repository_directory(name) / "blobs"
+def _blobs_directory(repo_id: str) -> Path:
+    return repository_directory(repo_id) / "blobs"
 
 
-def _finish_blob(url: str, blob: Path, size: int, meter: Any) -> None:
+def _finish_blob(url: str, blob: Path, size: int, tqdm_class: Any) -> None:
     """Fetch the rest of a blob. Its name is its digest, so the part that is here belongs to it."""
     from huggingface_hub.file_download import http_get
     from huggingface_hub.utils import build_hf_headers
@@ -102,7 +112,7 @@ def _finish_blob(url: str, blob: Path, size: int, meter: Any) -> None:
                 resume_size=resume_offset,
                 headers=headers,
                 expected_size=expected,
-                tqdm_class=meter,
+                tqdm_class=tqdm_class,
             )
         if file.tell() < size:
             raise OSError(f"only {file.tell():,} of {size:,} bytes arrived")
@@ -110,7 +120,7 @@ def _finish_blob(url: str, blob: Path, size: int, meter: Any) -> None:
     if resume_offset and not _is_intact(partial, blob.name, size):
         log.warning("%s is damaged, and is being downloaded from the start", partial)
         partial.unlink()
-        _finish_blob(url, blob, size, meter)
+        _finish_blob(url, blob, size, tqdm_class)
     else:
         partial.replace(blob)
 

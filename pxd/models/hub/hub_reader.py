@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 from pxd.models.errors import HubUnavailable, ModelError
 from pxd.models.gguf.origin import HubFile
-from pxd.models.hub.hugging_face import hub_errors
+from pxd.models.hub.hub_errors import translate_hub_errors
 
 
 class HubReader:
@@ -34,24 +34,29 @@ class HubReader:
             ModelError: The hub refuses the file.
         """
         data = bytearray()
-        with hub_errors(self._repository):
+        with translate_hub_errors(self._repository):
             while len(data) < size:
                 start = offset + len(data)
                 if not self._buffer_offset <= start < self._response_end:
                     self._request(start, max(offset + size, read_ahead_to))
-                if not self._buffer:
-                    self._buffer += next(self._body, b"")
-                if not self._buffer:
-                    raise HubUnavailable("the connection to Hugging Face broke off")
-                # Consume the buffer up to the end of this read, dropping any bytes before `start`.
-                wanted_end = min(offset + size, self._response_end)
-                consumed = min(len(self._buffer), wanted_end - self._buffer_offset)
-                data += self._buffer[start - self._buffer_offset : consumed]
-                del self._buffer[:consumed]
-                self._buffer_offset += consumed
-                if self._buffer_offset == self._response_end:
-                    next(self._body, None)  # A finished response keeps its connection open.
+                data += self._consume(start, min(offset + size, self._response_end))
         return bytes(data)
+
+    def _consume(self, start: int, end: int) -> bytearray:
+        """Advance through the response by at most one network read, and no further than the file
+        offset `end`. Return the bytes passed, except for those before the file offset `start`."""
+        if not self._buffer:
+            self._buffer += next(self._body, b"")
+        if not self._buffer:
+            raise HubUnavailable("the connection to Hugging Face broke off")
+        num_skipped = start - self._buffer_offset
+        num_consumed = min(len(self._buffer), end - self._buffer_offset)
+        data = self._buffer[num_skipped:num_consumed]
+        del self._buffer[:num_consumed]
+        self._buffer_offset += num_consumed
+        if self._buffer_offset == self._response_end:
+            next(self._body, None)  # Exhaust the response, so that its connection can be reused.
+        return data
 
     def close(self) -> None:
         self._response.close()

@@ -21,23 +21,24 @@ from pxd.models.config import MAX_CONFIG_BYTES, Config, ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.families.record import Family
 from pxd.models.families.table import family_of
-from pxd.models.gguf.hub_repository import matching_files
-from pxd.models.hub.hugging_face import is_hub_id, without_secrets
-from pxd.models.store.local_models import is_model, part_names
-from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_of
+from pxd.models.gguf.file_names import all_part_paths, is_model_name
+from pxd.models.gguf.hub_repository import find_files_by_tag
+from pxd.models.hub.hub_errors import redact_error
+from pxd.models.hub.hugging_face import is_hub_id
+from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_from_config
 from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_task
 from pxd.weights.quant_config import hub_config
 from pxd.wire import DECODE_ERRORS, Count
 
 TIMEOUT_S = 10.0
 """For each request."""
-MAX_ANSWER_BYTES = 16 << 20
-THREADS = 8
+MAX_RESPONSE_BYTES = 16 << 20
+NUM_THREADS = 8
 
 ResponseT = TypeVar("ResponseT")
 
 
-class _Listed(msgspec.Struct):
+class _SearchResult(msgspec.Struct):
     """One search result. This struct and the next three mirror the hub's JSON."""
 
     id: str
@@ -49,14 +50,14 @@ class _File(msgspec.Struct):
     size: Count = 0
 
 
-class _Gguf(msgspec.Struct):
+class _GgufInfo(msgspec.Struct):
     architecture: str = ""
 
 
-class _Info(msgspec.Struct):
+class _RepositoryInfo(msgspec.Struct):
     siblings: list[_File] = []  # the hub's name for a repository's files
     gated: bool | str = False
-    gguf: _Gguf | None = None
+    gguf: _GgufInfo | None = None
     config: dict[str, Any] | None = None
 
 
@@ -81,16 +82,16 @@ class HubModel(msgspec.Struct, frozen=True):
 def search_hub(words: str, limit: int) -> list[HubModel]:
     """Return the most downloaded repositories that match `words`. Raises `ModelError`."""
     query = {"search": words, "sort": "downloads", "limit": limit}
-    entries = _query_api("", query, list[_Listed])
+    entries = _query_api("", query, list[_SearchResult])
     listed = [entry for entry in entries if is_hub_id(entry.id)][:limit]
-    with ThreadPoolExecutor(THREADS) as pool:
+    with ThreadPoolExecutor(NUM_THREADS) as pool:
         return list(pool.map(_describe_repository, listed))
 
 
-def _describe_repository(listed: _Listed) -> HubModel:
+def _describe_repository(listed: _SearchResult) -> HubModel:
     model = HubModel(listed.id, listed.downloads)
     try:
-        info = _query_api(f"/{listed.id}", {"blobs": True}, _Info)
+        info = _query_api(f"/{listed.id}", {"blobs": True}, _RepositoryInfo)
     except ModelError:
         return model  # It is shown with an unknown size.
     model = msgspec.structs.replace(model, gated=bool(info.gated))
@@ -104,26 +105,28 @@ def _describe_repository(listed: _Listed) -> HubModel:
                 model, size=sum(sizes[name] for name in weights), config=_fetch_config(listed.id)
             )
             tested = _check_family(model.config or info.config or {})
-            vision = vision_of(ModelConfig(model.config))
+            vision = vision_from_config(ModelConfig(model.config))
             has_processor = bool(sizes.keys() & {IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG})
             has_vision = vision is not None and not vision.refusal and has_processor
             return msgspec.structs.replace(model, tested=tested or has_vision, vision=has_vision)
-        if files := [name for name in sizes if is_model(name)]:
+        if files := [name for name in sizes if is_model_name(name)]:
             # Describe the file that a pull without a tag would choose.
-            return _describe_gguf(model, matching_files(files, "")[0], sizes, info.gguf or _Gguf())
+            return _describe_gguf(
+                model, find_files_by_tag(files, "")[0], sizes, info.gguf or _GgufInfo()
+            )
         raise ModelError("it has neither model*.safetensors nor a GGUF file")
     except ModelError as error:
         return msgspec.structs.replace(model, refusal=str(error)[:200])
 
 
 def _gguf_size(file: str, sizes: dict[str, int]) -> int:
-    return sum(sizes.get(str(part), 0) for part in part_names(Path(file)))
+    return sum(sizes.get(str(part), 0) for part in all_part_paths(Path(file)))
 
 
-def _describe_gguf(model: HubModel, file: str, sizes: dict[str, int], gguf: _Gguf) -> HubModel:
+def _describe_gguf(model: HubModel, file: str, sizes: dict[str, int], gguf: _GgufInfo) -> HubModel:
     kind = parse_quantization(file)
     family = gguf.architecture.replace("-", "")
-    is_unique = sum(is_model(name) and parse_quantization(name) == kind for name in sizes) == 1
+    is_unique = sum(is_model_name(name) and parse_quantization(name) == kind for name in sizes) == 1
     return msgspec.structs.replace(
         model,
         name=f"{model.name}:{kind if is_unique else Path(file).name}",
@@ -185,7 +188,7 @@ def _fetch_config(repository: str) -> Config:
 def _query_api(path: str, parameters: dict[str, Any], kind: type[ResponseT]) -> ResponseT:
     from huggingface_hub.constants import ENDPOINT
 
-    answer = _get(f"{ENDPOINT}/api/models{path}", parameters, MAX_ANSWER_BYTES)
+    answer = _get(f"{ENDPOINT}/api/models{path}", parameters, MAX_RESPONSE_BYTES)
     try:
         return msgspec.json.decode(answer, type=kind)
     except DECODE_ERRORS as error:
@@ -210,5 +213,5 @@ def _get(url: str, parameters: dict[str, Any], limit: int) -> bytes:
     except ModelError:
         raise
     except Exception as error:  # The kinds depend on the hub client's version.
-        raise ModelError(without_secrets(error) or type(error).__name__) from error
+        raise ModelError(redact_error(error) or type(error).__name__) from error
     return bytes(data)

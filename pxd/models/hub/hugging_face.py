@@ -9,36 +9,35 @@ small files, including the index, which maps tensors to files. `fetch_layers` th
 weights files that a range of layers needs.
 """
 
-import errno
 import logging
 import os
 import re
 import shutil
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from pathlib import Path
 
 from pxd.cluster.model_names import full_name, gguf_commit, is_gguf_source
-from pxd.models.describe import describe_files, indexed_files, missing_numbered
-from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
-from pxd.models.hub.hub_cache import cache_root, delete_downloads, with_receipts
-from pxd.models.hub.hub_download import Progress, download, sizes_of
-from pxd.models.hub.mtp_repository import add_head, check_head, head_repositories
-from pxd.models.hub.running_downloads import tracked
-from pxd.models.store.chunks import SIDE_DIRECTORY
+from pxd.models.describe import describe_files
+from pxd.models.errors import ModelError, NoSuchModel
+from pxd.models.hub.hub_cache import cache_root, delete_downloads, record_downloads
+from pxd.models.hub.hub_download import Progress, download, fetch_download_size
+from pxd.models.hub.hub_errors import translate_hub_errors
+from pxd.models.hub.mtp_repository import add_mtp_head, candidate_mtp_repositories, check_mtp_head
+from pxd.models.hub.running_downloads import track_download
+from pxd.models.shards import find_missing_shards, read_indexed_files
+from pxd.models.store.chunks import BOOKKEEPING_DIR
 from pxd.models.store.containment import check_directory
-from pxd.models.store.disk_space import IN_HUB_CACHE, reserve_disk
-from pxd.models.store.integrity import damaged_metadata, discard_blob, is_damaged_blob
+from pxd.models.store.disk_space import HUB_CACHE_ADVICE, reserve_disk
+from pxd.models.store.integrity import discard_blob, find_damaged_metadata, is_damaged_blob
 from pxd.models.store.local_models import DEFAULT_QUANTIZATION
-from pxd.models.store.manifest import METADATA
+from pxd.models.store.manifest import METADATA_PATTERNS
 
 log = logging.getLogger("pxd.models")
 
-ASK_TIMEOUT_S = 10.0
+API_TIMEOUT_S = 10.0
 DEMO = "demo"
 DEMO_DIRECTORY = Path(__file__).parents[1] / "demo"
 
-_SECRET_IN_URL = re.compile(r"(?<=://)[^/\s@]+@|(?<=\w)\?[^\s'\"]+=[^\s'\"]+")
 _HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}")
 _WEIGHTS = "model*.safetensors"
 
@@ -52,44 +51,46 @@ def fetch_metadata(
     Also fetches the weights if there is no index or it belongs to another copy: only they show the
     layout then, and usually they are one file that every node needs anyway. Raises `ModelError`.
     """
-    directory = local_directory(name)
+    directory = find_local_directory(name)
     if directory is not None:
         return directory
-    with hub_errors(name):
+    with translate_hub_errors(name):
         if code and revision:
             _check_on_main_branch(name, revision)
-        directory = fetch_files(name, (*METADATA, "*.py") if code else METADATA, revision)
-        _repair(name, directory)
+        directory = fetch_files(
+            name, (*METADATA_PATTERNS, "*.py") if code else METADATA_PATTERNS, revision
+        )
+        _repair_snapshot(name, directory)
         if not (directory / "config.json").is_file():
             raise ModelError(
                 f"{name} on Hugging Face has no config.json; is this a language model? If it has "
                 f"GGUF files, name one: {name}:{DEFAULT_QUANTIZATION}"
             )
         if not _has_index(name, directory):
-            _download_resumably(name, directory.name, _weight_files(name, directory), progress)
+            _download_resumably(name, directory.name, _list_weight_files(name, directory), progress)
     return directory
 
 
-def latest_commit(name: str) -> str:
+def fetch_latest_commit(name: str) -> str:
     """Ask the hub where a repository's main branch is. Raises `ModelError`."""
-    with hub_errors(name):
+    with translate_hub_errors(name):
         from huggingface_hub import HfApi
 
-        return str(HfApi().model_info(name, timeout=ASK_TIMEOUT_S).sha)
+        return str(HfApi().model_info(name, timeout=API_TIMEOUT_S).sha)
 
 
-def _repair(name: str, directory: Path) -> None:
+def _repair_snapshot(name: str, directory: Path) -> None:
     """Fetch a snapshot's damaged small files again, and delete weights with a damaged header."""
     from huggingface_hub import hf_hub_download
 
-    for file in damaged_metadata(directory):
+    for file in find_damaged_metadata(directory):
         # Somebody may have edited it on purpose.
-        kept = shutil.copyfile(directory / file, directory / f"{file}.damaged")
+        backup = shutil.copyfile(directory / file, directory / f"{file}.damaged")
         log.warning(
-            "%s of %s differs from the file on Hugging Face; it is kept as %s", file, name, kept
+            "%s of %s differs from the file on Hugging Face; it is kept as %s", file, name, backup
         )
         hf_hub_download(name, file, revision=directory.name, force_download=True)
-    if files := damaged_metadata(directory):
+    if files := find_damaged_metadata(directory):
         raise ModelError(f"{files[0]} of {name} on Hugging Face does not match its digest")
     try:
         describe_files(directory)
@@ -101,7 +102,7 @@ def _repair(name: str, directory: Path) -> None:
 
 def fetch_files(name: str, patterns: Collection[str], revision: str = "") -> Path:
     """Return a directory with the hub's files that match any of `patterns`. Raises `ModelError`."""
-    with hub_errors(name), with_receipts(name, patterns):
+    with translate_hub_errors(name), record_downloads(name, patterns):
         from huggingface_hub import snapshot_download
         from huggingface_hub.utils import disable_progress_bars
 
@@ -110,16 +111,16 @@ def fetch_files(name: str, patterns: Collection[str], revision: str = "") -> Pat
             name,
             revision=revision or None,
             allow_patterns=list(patterns),
-            ignore_patterns=[f"{SIDE_DIRECTORY}/*"],
+            ignore_patterns=[f"{BOOKKEEPING_DIR}/*"],
         )
-        return checked_directory(Path(directory))
+        return check_untrusted_directory(Path(directory))
 
 
-def fetch_large(name: str, directory: Path, files: tuple[str, ...]) -> None:
+def fetch_large_files(name: str, directory: Path, files: tuple[str, ...]) -> None:
     """Add those of `files` that the hub has to the snapshot `directory`, unless one of them is
     there. Raises `ModelError`."""
     if not any((directory / file).is_file() for file in files):
-        with hub_errors(name):
+        with translate_hub_errors(name):
             wanted = sorted({*files} & {*_list_hub_files(name, directory)})
             _download_resumably(name, directory.name, wanted, lambda _: None)
 
@@ -144,7 +145,7 @@ def fetch_layers(
     needed = model_files.files_for(start, last, vision=vision)
     wanted = [file for file in needed if file in model_files.missing]
     if wanted:
-        with hub_errors(name):
+        with translate_hub_errors(name):
             _download_resumably(name, directory.name, wanted, progress)
         if last == model_files.layers:
             fetch_mtp_head(name, directory)
@@ -155,18 +156,9 @@ def fetch_layers(
 def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: None) -> None:
     """Add the MTP head to a snapshot, if the hub has it as a repository of its own. Models run
     without one, so a failure is only logged."""
-    for repository in head_repositories(name, directory):
+    for repository in candidate_mtp_repositories(name, directory):
         try:
-            try:
-                mtp_directory = fetch_files(repository, ["config.json"])
-                check_head(mtp_directory, directory)
-                with hub_errors(repository):
-                    [file] = _download_resumably(
-                        repository, mtp_directory.name, ["model.safetensors"], progress
-                    )
-                add_head(file, name, directory)
-            finally:
-                delete_downloads(repository)  # or it would be listed as a model
+            _download_mtp_head(repository, name, directory, progress)
         except NoSuchModel:
             continue
         except (ModelError, OSError) as error:
@@ -174,18 +166,32 @@ def fetch_mtp_head(name: str, directory: Path, progress: Progress = lambda _: No
         return
 
 
-def cached_directory(name: str, revision: str = "") -> Path | None:
+def _download_mtp_head(repository: str, name: str, directory: Path, progress: Progress) -> None:
+    """Download the head in `repository`, and move it into the snapshot of the model `name`."""
+    try:
+        mtp_directory = fetch_files(repository, ["config.json"])
+        check_mtp_head(mtp_directory, directory)
+        with translate_hub_errors(repository):
+            [file] = _download_resumably(
+                repository, mtp_directory.name, ["model.safetensors"], progress
+            )
+        add_mtp_head(file, name, directory)
+    finally:
+        delete_downloads(repository)  # or it would be listed as a model
+
+
+def find_cached_directory(name: str, revision: str = "") -> Path | None:
     """Return where a model's files are on this machine, whole or in part; None for a hub id with no
-    files here. Never contacts the hub. Raises `ModelError` like `local_directory`."""
-    directory = local_directory(name)
+    files here. Never contacts the hub. Raises `ModelError` like `find_local_directory`."""
+    directory = find_local_directory(name)
     if directory is not None:
         return directory
     from huggingface_hub import try_to_load_from_cache
 
     # The hub client refuses some names that look like hub ids.
-    with hub_errors(name):
+    with translate_hub_errors(name):
         config = try_to_load_from_cache(name, "config.json", revision=revision or None)
-    return checked_directory(Path(config).parent) if isinstance(config, str) else None
+    return check_untrusted_directory(Path(config).parent) if isinstance(config, str) else None
 
 
 def is_hub_id(name: str) -> bool:
@@ -197,13 +203,15 @@ def hub_gguf_source(source: str) -> str:
     """Return OWNER/REPO:TAG if a source is a GGUF file on the hub or in its cache; else empty."""
     if gguf_commit(source):
         # The source is .../snapshots/COMMIT/PATH in the cache. PATH becomes the tag.
-        path = source.rpartition("/snapshots/")[2].partition("/")[2]
-        source = f"{full_name(source).partition(':')[0]}:{path}"
+        _, _, commit_and_path = source.rpartition("/snapshots/")
+        _, _, path = commit_and_path.partition("/")
+        repository, _, _ = full_name(source).partition(":")
+        source = f"{repository}:{path}"
     repository, _, tag = source.partition(":")
     return source if tag and is_hub_id(repository) else ""
 
 
-def local_directory(name: str) -> Path | None:
+def find_local_directory(name: str) -> Path | None:
     """Return the directory of a model that needs no hub; None for a hub id. A relative path is no
     directory: a caller who may only give names could use it to pick a directory. Raises
     `ModelError`."""
@@ -221,7 +229,7 @@ def local_directory(name: str) -> Path | None:
             raise ModelError(
                 f"{path} has no config.json, so it is not a model in Hugging Face layout"
             )
-        return checked_directory(path.resolve())
+        return check_untrusted_directory(path.resolve())
     if is_hub_id(name):
         return None
     if path.is_absolute() and is_gguf_source(name):
@@ -234,14 +242,17 @@ def local_directory(name: str) -> Path | None:
     )
 
 
-def checked_directory(directory: Path) -> Path:
-    """Return a directory that pxd has not filled itself. Raises `ModelError` if its files are not
-    its own, or if it has a label: that would be believed instead of its content."""
+def check_untrusted_directory(directory: Path) -> Path:
+    """Check a directory that comes from a user or from the hub, and return it.
+
+    Raises `ModelError` if a link leads out of it, or if it contains pxd's own bookkeeping, with
+    which it could claim the fingerprint of another model.
+    """
     check_directory(directory)
-    if os.path.lexists(directory / SIDE_DIRECTORY):
+    if os.path.lexists(directory / BOOKKEEPING_DIR):
         raise ModelError(
-            f"{directory} has {SIDE_DIRECTORY}, so it is a node's own copy of a model: refer to "
-            f"that model by name, or copy a complete one without {SIDE_DIRECTORY}"
+            f"{directory} has {BOOKKEEPING_DIR}, so it is a node's own copy of a model: refer to "
+            f"that model by name, or copy a complete one without {BOOKKEEPING_DIR}"
         )
     return directory
 
@@ -251,8 +262,8 @@ def _check_on_main_branch(name: str, revision: str) -> None:
     pull requests, and another node may have named one of those."""
     from huggingface_hub import HfApi
 
-    here = cached_directory(name, revision)
-    if here is not None and any(here.glob("*.py")):
+    snapshot = find_cached_directory(name, revision)
+    if snapshot is not None and any(snapshot.glob("*.py")):
         return  # It was checked before; the hub may be out of reach now.
     if revision not in {commit.commit_id for commit in HfApi().list_repo_commits(name)}:
         raise ModelError(
@@ -262,7 +273,7 @@ def _check_on_main_branch(name: str, revision: str) -> None:
 
 def _has_index(name: str, directory: Path) -> bool:
     """Return whether there is an index, and the hub has the files that it names."""
-    indexed = indexed_files(directory)
+    indexed = read_indexed_files(directory)
     if not indexed or any(directory.glob(_WEIGHTS)):
         return bool(indexed)
     return indexed <= set(_list_hub_files(name, directory))
@@ -274,10 +285,10 @@ def _list_hub_files(name: str, directory: Path) -> list[str]:
     return list(HfApi().list_repo_files(name, revision=directory.name))
 
 
-def _weight_files(name: str, directory: Path) -> list[str]:
+def _list_weight_files(name: str, directory: Path) -> list[str]:
     present = [path.name for path in directory.glob(_WEIGHTS)]
     if present:
-        return [*present, *missing_numbered(present)]
+        return [*present, *find_missing_shards(present)]
     files = _list_hub_files(name, directory)
     weights = [file for file in files if Path(file).match(_WEIGHTS) and "/" not in file]
     if not weights:
@@ -295,87 +306,25 @@ def _download_resumably(name: str, commit: str, files: list[str], progress: Prog
             raise ModelError(
                 f"{name} on Hugging Face names {file!r}, which is outside the repository"
             )
-    sizes = [sizes_of(name, commit, file) for file in files]
-    total_bytes = sum(size for size, _ in sizes)
+    sizes = [fetch_download_size(name, commit, file) for file in files]
+    total_bytes = sum(size.total_bytes for size in sizes)
     paths = []
-    missing_bytes = total_bytes - sum(cached for _, cached in sizes)
+    missing_bytes = sum(size.missing_bytes for size in sizes)
     with (
-        reserve_disk(name, cache_root(), missing_bytes, IN_HUB_CACHE) as report_written,
-        tracked(name, total_bytes, total_bytes - missing_bytes) as running,
+        reserve_disk(name, cache_root(), missing_bytes, HUB_CACHE_ADVICE) as report_written,
+        track_download(name, total_bytes, total_bytes - missing_bytes) as running,
     ):
         for index, file in enumerate(files):
             log.info("fetching %s of %s (%d of %d)", file, name, index + 1, len(files))
 
             def report(fraction: float, index: int = index) -> None:
-                later_bytes = sum(size - cached for size, cached in sizes[index + 1 :])
-                file_bytes, _ = sizes[index]
+                later_bytes = sum(size.missing_bytes for size in sizes[index + 1 :])
+                file_bytes = sizes[index].total_bytes
                 remaining = round((1 - fraction) * file_bytes) + later_bytes
                 running.advance(total_bytes - remaining)
                 report_written(1 - remaining / max(1, missing_bytes))
                 progress(1 - remaining / max(1, total_bytes))
 
-            running.advance(running.done)  # Raises if the download has been cancelled.
+            running.raise_if_cancelled()
             paths.append(download(name, commit, file, report))
     return paths
-
-
-@contextmanager
-def hub_errors(name: str) -> Iterator[None]:
-    """Turn whatever the hub client raises into a `ModelError` that says what to do."""
-    from huggingface_hub import errors
-    from huggingface_hub.utils import httpx
-
-    try:
-        yield
-    except ModelError:
-        raise
-    except errors.GatedRepoError as error:
-        raise ModelError(
-            f"{name} is gated: accept its terms on Hugging Face, then set HF_TOKEN to a token "
-            "for that account"
-        ) from error
-    except errors.RepositoryNotFoundError as error:
-        raise NoSuchModel(
-            f"Hugging Face has no model {name}, or it is private: check the spelling, or set "
-            "HF_TOKEN to a token with access to it"
-        ) from error
-    except (errors.LocalEntryNotFoundError, errors.OfflineModeIsEnabled) as error:
-        if isinstance(cause := error.__cause__, errors.HfHubHTTPError):
-            raise ModelError(
-                f"Hugging Face responded with HTTP status {cause.response.status_code} for "
-                f"{name}: check HF_TOKEN and any proxy or mirror, or try again later"
-            ) from error
-        if isinstance(cause, Exception) and not isinstance(cause, errors.OfflineModeIsEnabled):
-            raise _unreachable(cause) from error
-        raise ModelError(f"HF_HUB_OFFLINE is set; unset it to download {name}") from error
-    except (httpx.ConnectError, httpx.ProxyError, httpx.TimeoutException) as error:
-        raise _unreachable(error) from error
-    except httpx.RequestError as error:
-        raise HubUnavailable("the connection to Hugging Face broke off") from error
-    except errors.HfHubHTTPError as error:
-        status = error.response.status_code
-        kind = HubUnavailable if status >= 500 or status in (408, 429) else ModelError
-        raise kind(
-            f"{name} could not be downloaded: Hugging Face responded with HTTP status {status}"
-        ) from error
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise ModelError(f"no space left for {name}: {IN_HUB_CACHE}") from error
-        raise ModelError(f"{name} could not be downloaded: {without_secrets(error)}") from error
-    except errors.HFValidationError as error:
-        raise ModelError(f"{name} is not a Hugging Face ID: {error}") from error
-    except Exception as error:
-        # The client may raise anything, and a broken download must not end the daemon.
-        reason = f"{type(error).__name__}: {without_secrets(error)}"
-        raise ModelError(f"{name} could not be downloaded: {reason}") from error
-
-
-def _unreachable(error: Exception) -> ModelError:
-    why = re.sub(r"\[Errno -?\d+\] ", "", without_secrets(error)) or type(error).__name__
-    return HubUnavailable(f"Hugging Face cannot be reached ({why}); check the internet connection")
-
-
-def without_secrets(error: Exception) -> str:
-    """Return an error's text without credentials and queries in URLs. Every node and client can
-    read why a model is missing, and a URL may contain a mirror's password or a signature."""
-    return _SECRET_IN_URL.sub("", str(error))

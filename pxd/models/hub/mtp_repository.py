@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from pxd.models.config import ModelConfig
-from pxd.models.describe import describe_files, revision_of
+from pxd.models.describe import describe_files, snapshot_commit
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
 from pxd.models.gguf.directory import MTP_HEAD
@@ -23,13 +23,13 @@ from pxd.models.hub.hub_cache import repository_directory, write_receipt
 from pxd.models.store.integrity import is_damaged_blob
 from pxd.weights.safetensors import data_offset, read_header
 
-_MLX_COPY = re.compile(r"([^/]+/[^/]+?)(?:-MLX)?-(\dbit|bf16|mxfp\d|nvfp4)(?:-[\w-]+)?", re.I)
+_MLX_REPO_NAME = re.compile(r"([^/]+/[^/]+?)(?:-MLX)?-(\dbit|bf16|mxfp\d|nvfp4)(?:-[\w-]+)?", re.I)
 
 
-def head_repositories(name: str, directory: Path) -> list[str]:
+def candidate_mtp_repositories(name: str, directory: Path) -> list[str]:
     """List the repositories that may have the MTP head that a snapshot lacks, best first. A head of
     any precision fits the model."""
-    match = _MLX_COPY.fullmatch(name) if revision_of(directory) else None
+    match = _MLX_REPO_NAME.fullmatch(name) if snapshot_commit(directory) else None
     if match is None or not family_of(ModelConfig.read(directory).architecture).has_mlx_drafter:
         return []
     if describe_files(directory).mtp_tensors:
@@ -39,7 +39,7 @@ def head_repositories(name: str, directory: Path) -> list[str]:
     return [f"{base_name}-MTP-{kind}" for kind in dict.fromkeys(kinds)]
 
 
-def check_head(mtp_directory: Path, directory: Path) -> None:
+def check_mtp_head(mtp_directory: Path, directory: Path) -> None:
     """Raise `ModelError` unless the head's configuration fits the model's. The executor compares
     the tensors."""
     config = ModelConfig.read(mtp_directory)
@@ -48,7 +48,7 @@ def check_head(mtp_directory: Path, directory: Path) -> None:
         raise ModelError("it is no MTP head of this model")
 
 
-def add_head(source: Path, name: str, directory: Path) -> None:
+def add_mtp_head(source: Path, name: str, directory: Path) -> None:
     """Copy a head's weights into a snapshot of the model `name`, like any file that pxd downloads.
     Their names get the prefix that they have in the makers' files."""
     if is_damaged_blob(source):

@@ -22,9 +22,12 @@ class RunningDownload:
 
     def advance(self, done: int) -> None:
         """Record that `done` bytes are here. Raises `DownloadCancelled` after a cancellation."""
+        self.raise_if_cancelled()
+        self.done = done
+
+    def raise_if_cancelled(self) -> None:
         if self.cancelled:
             raise DownloadCancelled("it was removed during the download")
-        self.done = done
 
 
 _running: list[RunningDownload] = []
@@ -32,7 +35,9 @@ _running: list[RunningDownload] = []
 
 
 @contextmanager
-def tracked(source: str, total: int, done: int, model: str = "") -> Iterator[RunningDownload]:
+def track_download(
+    source: str, total: int, done: int, model: str = ""
+) -> Iterator[RunningDownload]:
     """List a download during the block."""
     download = RunningDownload(source, total, done, model)
     _running.append(download)

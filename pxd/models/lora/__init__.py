@@ -1,1 +1,1 @@
-"""Makes a copy of a model with a LoRA adapter merged in. A child process does the work."""
+"""Merges a LoRA adapter into its base model, and saves the result as a new model."""

@@ -24,14 +24,14 @@ import os
 import threading
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import groupby, pairwise
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from pxd.models.store.containment import SIDE_DIRECTORY as SIDE_DIRECTORY
-from pxd.models.store.containment import is_linked
+from pxd.models.store.containment import BOOKKEEPING_DIR as BOOKKEEPING_DIR
+from pxd.models.store.containment import is_gguf_link
 from pxd.models.store.disk_usage import punch_hole
 from pxd.models.store.stamps import FileStamp, VerifiedMark, file_stamp
 from pxd.models.store.weight_digests import file_digests
@@ -65,11 +65,22 @@ class Chunk(NamedTuple):
     number: int
 
 
-def digest_of(data: bytes | bytearray | memoryview) -> bytes:
+def group_consecutive(numbers: Iterable[int], max_length: int | None = None) -> list[range]:
+    """Group ascending numbers into ranges: [1, 2, 3, 7] becomes [range(1, 4), range(7, 8)]."""
+    runs: list[range] = []
+    for number in numbers:
+        if runs and runs[-1].stop == number and len(runs[-1]) != max_length:
+            runs[-1] = range(runs[-1].start, number + 1)
+        else:
+            runs.append(range(number, number + 1))
+    return runs
+
+
+def hash_bytes(data: bytes | bytearray | memoryview) -> bytes:
     return hashlib.blake2b(data, digest_size=DIGEST_BYTES).digest()
 
 
-def tensor_spans(path: Path) -> dict[str, tuple[int, int]]:
+def read_tensor_spans(path: Path) -> dict[str, tuple[int, int]]:
     """Return the byte range [begin, end) of each tensor of a safetensors or GGUF file, with its
     padding and in file order. Raises `ModelError` and `OSError`."""
     if path.suffix == GGUF:
@@ -85,22 +96,22 @@ def tensor_spans(path: Path) -> dict[str, tuple[int, int]]:
 
 def is_sparse_copy(path: Path) -> bool:
     """Return whether a weights file is a sparse copy, complete or not, rather than external."""
-    # Only pxd's own directories have a SIDE_DIRECTORY. They may also hold links to external files.
-    return (path.parent / SIDE_DIRECTORY).is_dir() and not is_linked(path)
+    # Only pxd's own directories have a BOOKKEEPING_DIR. They may also hold links to external files.
+    return (path.parent / BOOKKEEPING_DIR).is_dir() and not is_gguf_link(path)
 
 
 class ChunkedFile:
-    """A weights file with `count` chunks after the `header_size` bytes of its header.
+    """A weights file with `num_chunks` chunks after the `header_size` bytes of its header.
 
     The journal is read once, on opening: open the file again to see chunks that were written
     through another instance. Methods block. They raise `ModelError` for a damaged header, and
     `OSError`.
     """
 
-    def __init__(self, path: Path, digests: Path | None = None) -> None:
-        """Read the file's header and journal. `digests` is the directory for the journals of
+    def __init__(self, path: Path, journal_dir: Path | None = None) -> None:
+        """Read the file's header and journal. `journal_dir` holds the journals of
         external files; without it, the journal goes into the model's directory."""
-        self._spans = tensor_spans(path)
+        self._spans = read_tensor_spans(path)
         self.path = path
         self._stat_at_open = path.stat()
         self.size = self._stat_at_open.st_size
@@ -109,11 +120,11 @@ class ChunkedFile:
         self._offsets = array("Q")
         for begin, end in self._spans.values():
             self._offsets.extend(range(begin, end, CHUNK_BYTES))
-        self.count = len(self._offsets)
+        self.num_chunks = len(self._offsets)
         self._offsets.append(self.size)
         self._is_sparse_copy = is_sparse_copy(path)
-        if digests and not self._is_sparse_copy:
-            self._journal_path = digests / _external_journal_name(path)
+        if journal_dir and not self._is_sparse_copy:
+            self._journal_path = journal_dir / _external_journal_name(path)
         else:
             self._journal_path = journal_path(path)
         self._mark = VerifiedMark(
@@ -121,18 +132,20 @@ class ChunkedFile:
         )
         journal = self._journal_path.read_bytes() if self._journal_path.is_file() else b""
         # A journal of a different length belongs to another file.
-        self._has_journal = bool(journal) and len(journal) == self.count * DIGEST_BYTES
+        self._has_journal = bool(journal) and len(journal) == self.num_chunks * DIGEST_BYTES
         # The journal's contents, in memory. `_store_digests` updates both.
-        self._digests = bytearray(journal if self._has_journal else self.count * DIGEST_BYTES)
+        self._digests = bytearray(journal if self._has_journal else self.num_chunks * DIGEST_BYTES)
 
-    def has(self, number: int) -> bool:
+    def has_chunk(self, number: int) -> bool:
         """Return whether a chunk's data is present."""
-        return not self._is_sparse_copy or self.knows(number)
+        return not self._is_sparse_copy or self.has_digest(number)
 
-    def knows(self, number: int) -> bool:
+    def has_digest(self, number: int) -> bool:
         """Return whether the journal has a chunk's digest."""
-        offset = number * DIGEST_BYTES
-        return self._digests[offset : offset + DIGEST_BYTES] != _NO_DIGEST
+        return self._journal_entries(number, 1) != _NO_DIGEST
+
+    def _journal_entries(self, first: int, count: int) -> bytearray:
+        return self._digests[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]
 
     def is_verified(self, since: float = 0.0) -> bool:
         """Return whether the file matched all known digests at or after the Unix time `since`, and
@@ -143,7 +156,7 @@ class ChunkedFile:
     def _is_verified_locked(self, since: float = 0.0) -> bool:
         """Do the work of `is_verified`. The caller holds `_write_lock`."""
         # Without a journal, there is no digest that the file could differ from.
-        return not self._has_journal or self._mark.holds(*self._stamps(), since=since)
+        return not self._has_journal or self._mark.is_valid_for(*self._stamps(), since=since)
 
     def mark_verified(self) -> None:
         """Note that all known chunks have been verified, unless the file has changed meanwhile."""
@@ -167,12 +180,10 @@ class ChunkedFile:
             if was_verified and self._has_journal:
                 self._mark.set(*self._stamps())
 
-    def held(self) -> Iterator[tuple[int, int]]:
+    def present_runs(self) -> Iterator[tuple[int, int]]:
         """Yield the chunks that are here, in runs of (first, count)."""
-        for here, run in groupby(range(self.count), key=self.has):
-            if here:
-                numbers = list(run)
-                yield numbers[0], len(numbers)
+        for run in group_consecutive(filter(self.has_chunk, range(self.num_chunks))):
+            yield run.start, len(run)
 
     def chunks_of(self, tensors: Container[str]) -> Iterator[Chunk]:
         """Yield the chunks of those of `tensors` that are in this file, in the file's order."""
@@ -186,7 +197,7 @@ class ChunkedFile:
         begin, end = self._spans[tensor]
         return range(bisect_left(self._offsets, begin), bisect_left(self._offsets, end))
 
-    def absent(self) -> Iterator[str]:
+    def incomplete_tensors(self) -> Iterator[str]:
         """Yield the names of the tensors that are missing or incomplete."""
         return filter(self.missing_bytes, self._spans)
 
@@ -195,15 +206,15 @@ class ChunkedFile:
         if not self._is_sparse_copy or tensor not in self._spans:
             return 0
         numbers = self._chunk_numbers(tensor)
-        digests = self._digests[numbers.start * DIGEST_BYTES : numbers.stop * DIGEST_BYTES]
+        digests = self._journal_entries(numbers.start, len(numbers))
         # 100 GB have 400,000 chunks, but nearly all tensors are either complete or empty.
         if _NO_DIGEST not in digests:
             return 0
         if digests == _NO_DIGEST * len(numbers):
-            return self._num_bytes(numbers.start, len(numbers))
-        return sum(self._num_bytes(number, 1) for number in numbers if not self.knows(number))
+            return self.num_bytes(numbers.start, len(numbers))
+        return sum(self.num_bytes(number, 1) for number in numbers if not self.has_digest(number))
 
-    def _num_bytes(self, first: int, count: int) -> int:
+    def num_bytes(self, first: int, count: int) -> int:
         return self._offsets[first + count] - self._offsets[first]
 
     def tensor_of(self, number: int) -> str:
@@ -223,7 +234,7 @@ class ChunkedFile:
         # Find the chunks that overlap the bytes. The header is in no chunk, and always present.
         first = max(0, bisect_right(self._offsets, offset) - 1)
         chunks = range(first, bisect_left(self._offsets, offset + size))
-        if offset + size > self.size or not all(map(self.has, chunks)):
+        if offset + size > self.size or not all(map(self.has_chunk, chunks)):
             raise MissingData(f"bytes [{offset}, {offset + size}) of {self.path.name} are not here")
         with self.path.open("rb") as file:
             file.seek(offset)
@@ -237,10 +248,10 @@ class ChunkedFile:
     def digests(self, first: int, count: int) -> bytes:
         """Join the digests of `count` chunks starting with `first`; unknown ones are computed and
         stored. Raises `MissingData`."""
-        if first + count > self.count:
-            raise MissingData(f"{self.path.name} has {self.count} chunks")
+        if first + count > self.num_chunks:
+            raise MissingData(f"{self.path.name} has {self.num_chunks} chunks")
         joined = b"".join(map(self._digest, range(first, first + count)))
-        if joined != self._digests[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]:
+        if joined != self._journal_entries(first, count):
             try:
                 self._store_digests(first, joined)
             except OSError as error:
@@ -249,9 +260,9 @@ class ChunkedFile:
 
     def _digest(self, number: int) -> bytes:
         """Return a chunk's digest from the journal, or else compute it from the data."""
-        if self.knows(number):
-            return bytes(self._digests[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES])
-        return digest_of(self.read(*self.span(number, 1)))
+        if self.has_digest(number):
+            return bytes(self._journal_entries(number, 1))
+        return hash_bytes(self.read(*self.span(number, 1)))
 
     def verify(self, first: int, count: int) -> list[int]:
         """Read chunks, and return the numbers of those that differ from their digests.
@@ -260,7 +271,7 @@ class ChunkedFile:
         are computed and stored. Raises `MissingData`.
         """
         damaged = []
-        for number in filter(self.knows, range(first, first + count)):
+        for number in filter(self.has_digest, range(first, first + count)):
             try:
                 data = self.read(*self.span(number, 1))
             except OSError as error:
@@ -278,7 +289,7 @@ class ChunkedFile:
         data = self.read(offset, size)
         # Only chunks that lie wholly within the bytes can be compared with a digest.
         end_chunk = bisect_right(self._offsets, offset + size) - 1
-        for number in filter(self.knows, range(bisect_left(self._offsets, offset), end_chunk)):
+        for number in filter(self.has_digest, range(bisect_left(self._offsets, offset), end_chunk)):
             begin, length = self.span(number, 1)
             if self._invalidate_if_damaged(number, data[begin - offset : begin - offset + length]):
                 raise DamagedChunk(f"{self.tensor_of(number)} in {self.path.name}")
@@ -287,7 +298,7 @@ class ChunkedFile:
     def _invalidate_if_damaged(self, number: int, data: bytes) -> bool:
         """Return whether `data` differs from the chunk's digest. If so, delete the mark and, in a
         sparse copy, erase the digest, so that the chunk is fetched again."""
-        damaged = digest_of(data) != self._digest(number)
+        damaged = hash_bytes(data) != self._digest(number)
         if damaged:
             self._mark.clear()
             if self._is_sparse_copy:
@@ -306,15 +317,15 @@ class ChunkedFile:
             os.fsync(file.fileno())
         self._store_digests(first, digests)
 
-    def forget(self) -> None:
+    def mark_all_missing(self) -> None:
         """Treat all chunks as missing."""
-        self._store_digests(0, _NO_DIGEST * self.count)
+        self._store_digests(0, _NO_DIGEST * self.num_chunks)
 
     def evict(self, tensors: Container[str]) -> None:
         """Delete the data of those of `tensors` that are in this file."""
         for name in self._spans:
             numbers = self._chunk_numbers(name)
-            if name in tensors and any(map(self.knows, numbers)):
+            if name in tensors and any(map(self.has_digest, numbers)):
                 self._store_digests(numbers.start, _NO_DIGEST * len(numbers))
                 with self._guard_write():
                     punch_hole(self.path, *self.span(numbers.start, len(numbers)))
@@ -335,7 +346,7 @@ class ChunkedFile:
 
 def journal_path(path: Path) -> Path:
     """Return the journal of a weights file that pxd fills."""
-    return path.parent / SIDE_DIRECTORY / f"{path.name}.chunks"
+    return path.parent / BOOKKEEPING_DIR / f"{path.name}.chunks"
 
 
 def _external_journal_name(path: Path) -> str:
@@ -345,7 +356,7 @@ def _external_journal_name(path: Path) -> str:
         stat = path.stat()
         version = f"{stat.st_size}\0{stat.st_mtime_ns}"
     else:
-        version = file_digests.of(path)
+        version = file_digests.sha256(path)
     content = f"{path.resolve()}\0{version}"
     return hashlib.sha256(content.encode(errors="surrogateescape")).hexdigest()
 

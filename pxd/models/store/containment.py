@@ -15,7 +15,7 @@ from pathlib import Path
 from pxd.models.errors import ModelError
 from pxd.settings import GGUF
 
-SIDE_DIRECTORY = ".pxd"
+BOOKKEEPING_DIR = ".pxd"
 """Marks a directory that pxd has made, and holds its label and journals."""
 
 _READ_PATTERNS = ("*", "*/config.json", "*/model.safetensors", "additional_chat_templates/*")
@@ -26,7 +26,7 @@ _SHARED_BLOB = re.compile(r"[0-9a-f]{2}/[0-9a-f]{64}")
 
 def check_directory(directory: Path) -> None:
     """Call `check_file` for all files of a model or an adapter. Raises `ModelError`."""
-    for path in _entries(directory):
+    for path in _list_readable_paths(directory):
         check_file(path, directory)
 
 
@@ -36,9 +36,9 @@ def check_file(path: Path, directory: Path) -> None:
     Links to the repository's blobs in the hub's cache, and pxd's links to the user's GGUF file,
     are allowed. So is a missing file.
     """
-    root = _real(directory)
-    target = _real(path)
-    if not (target.is_relative_to(root) or _is_blob(path, target, root) or is_linked(path)):
+    root = _realpath(directory)
+    target = _realpath(path)
+    if not (target.is_relative_to(root) or _is_blob(path, target, root) or is_gguf_link(path)):
         raise ModelError(
             f"{path} is a link that points outside {directory}, and a model may not read other "
             "files: if you trust it, put a copy or a hard link of its target in its place"
@@ -49,22 +49,22 @@ def check_file(path: Path, directory: Path) -> None:
 
 def model_paths(directory: Path) -> list[Path]:
     """Return the directories and files that hold the data of the model in `directory`."""
-    root = _real(directory)
-    if (blobs := _blobs(root)) is None:
-        return [root, *map(_real, filter(is_linked, _entries(directory)))]
-    targets = ((path, _real(path)) for path in _entries(directory))
+    root = _realpath(directory)
+    if (blobs := _find_blobs_directory(root)) is None:
+        return [root, *map(_realpath, filter(is_gguf_link, _list_readable_paths(directory)))]
+    targets = ((path, _realpath(path)) for path in _list_readable_paths(directory))
     linked_blobs = {target for path, target in targets if _is_blob(path, target, root)}
     return [root, blobs, *sorted(target for target in linked_blobs if target.parent != blobs)]
 
 
-def is_linked(path: Path) -> bool:
+def is_gguf_link(path: Path) -> bool:
     """Return whether a file is a link that pxd has made to a GGUF file. Users' directories are
-    refused if they have `SIDE_DIRECTORY`, and no other node can send a link."""
+    refused if they have `BOOKKEEPING_DIR`, and no other node can send a link."""
     is_link = path.suffix == GGUF and os.path.islink(path) and not os.path.isdir(path)
-    return is_link and os.path.isdir(path.parent / SIDE_DIRECTORY)
+    return is_link and os.path.isdir(path.parent / BOOKKEEPING_DIR)
 
 
-def _entries(directory: Path) -> Iterator[Path]:
+def _list_readable_paths(directory: Path) -> Iterator[Path]:
     try:
         for pattern in _READ_PATTERNS:
             yield from sorted(directory.glob(pattern))
@@ -72,12 +72,12 @@ def _entries(directory: Path) -> Iterator[Path]:
         raise ModelError(f"{directory} cannot be read: {error}") from error
 
 
-def _real(path: Path) -> Path:
+def _realpath(path: Path) -> Path:
     """Resolve links. Unlike `Path.resolve`, this does not raise for a loop of links."""
     return Path(os.path.realpath(path))
 
 
-def _blobs(root: Path) -> Path | None:
+def _find_blobs_directory(root: Path) -> Path | None:
     """Return the repository's blobs directory if `root` is in a snapshot of the hub's cache."""
     match = _SNAPSHOT.fullmatch(str(root))
     return Path(match[1], "blobs") if match and not os.path.islink(f"{match[1]}/blobs") else None
@@ -86,11 +86,13 @@ def _blobs(root: Path) -> Path | None:
 def _is_blob(path: Path, target: Path, root: Path) -> bool:
     """Return whether `path` links to a blob of its repository. A blob is a file, or a link into the
     store that the whole cache shares."""
-    blobs = _blobs(root)
+    blobs = _find_blobs_directory(root)
     if blobs is None or not os.path.islink(path):
         return False
-    # `blobs.parents[1]` is the root of the cache.
-    shared = os.path.relpath(target, blobs.parents[1] / "blobs")
-    return target.parent == blobs or (
-        _SHARED_BLOB.fullmatch(shared) is not None and _real(blobs / path.readlink().name) == target
-    )
+    if target.parent == blobs:
+        return True
+    cache_root = blobs.parents[1]
+    if not _SHARED_BLOB.fullmatch(os.path.relpath(target, cache_root / "blobs")):
+        return False
+    # The repository's own blob must lead to the same shared file.
+    return _realpath(blobs / path.readlink().name) == target

@@ -9,33 +9,43 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from pxd.models.errors import DiskFull, ModelError
 from pxd.models.store.disk_usage import existing_parent
 
-IN_DATA_DIRECTORY = "free some (see `pxd rm`), or put `--data-dir` on a larger disk"
-IN_HUB_CACHE = "free some, or set HF_HOME to a larger disk"
+DATA_DIR_ADVICE = "free some (see `pxd rm`), or put `--data-dir` on a larger disk"
+HUB_CACHE_ADVICE = "free some, or set HF_HOME to a larger disk"
 
-_unwritten: dict[object, tuple[int, int]] = {}
-"""For each job of this process, its device and the bytes that it has yet to write."""
+
+@dataclass(eq=False)
+class _Reservation:
+    device: int
+    total_bytes: int
+    unwritten_bytes: int
+
+    def report_written(self, fraction: float) -> None:
+        with _lock:
+            self.unwritten_bytes = round(self.total_bytes * (1 - fraction))
+
+
+_reservations: set[_Reservation] = set()
 _lock = threading.Lock()
-"""Guards `_unwritten`, and makes checking and reserving one step."""
+"""Guards `_reservations`, and makes checking and reserving one step."""
 
 
 @contextmanager
 def reserve_disk(
-    name: str, directory: Path, size: int, advice: str = IN_DATA_DIRECTORY
+    name: str, directory: Path, size: int, advice: str = DATA_DIR_ADVICE
 ) -> Iterator[Callable[[float], None]]:
     """Reserve `size` more bytes in `directory`, which need not exist yet, for the model `name`.
     Provides a function to call with the fraction written. Raises `DiskFull` and `OSError`."""
     existing = existing_parent(directory)
     device = existing.stat().st_dev
-    job = object()
+    reservation = _Reservation(device, total_bytes=size, unwritten_bytes=size)
     with _lock:
-        reserved = sum(
-            unwritten for job_device, unwritten in _unwritten.values() if job_device == device
-        )
+        reserved = sum(other.unwritten_bytes for other in _reservations if other.device == device)
         free = shutil.disk_usage(existing).free
         if size and size > free - reserved:
             taken = f", of which other downloads and copies will use {_format_size(reserved)}"
@@ -43,28 +53,22 @@ def reserve_disk(
                 f"no space left for {name}: it needs {_format_size(size)} more, and {existing} has "
                 f"{_format_size(free)} free{taken if reserved else ''}; {advice}"
             )
-        _unwritten[job] = device, size
-
-    def written(fraction: float) -> None:
-        with _lock:
-            if job in _unwritten:
-                _unwritten[job] = device, round(size * (1 - fraction))
-
+        _reservations.add(reservation)
     try:
-        yield written
+        yield reservation.report_written
     finally:
         with _lock:
-            del _unwritten[job]
+            _reservations.remove(reservation)
 
 
-def check_disk(name: str, directory: Path, size: int, advice: str = IN_DATA_DIRECTORY) -> None:
+def check_disk(name: str, directory: Path, size: int, advice: str = DATA_DIR_ADVICE) -> None:
     """Raise what `reserve_disk` would raise now."""
     with reserve_disk(name, directory, size, advice):
         pass
 
 
 @contextmanager
-def disk_errors(name: str) -> Iterator[None]:
+def translate_disk_errors(name: str) -> Iterator[None]:
     """Turn disk errors into `ModelError`."""
     try:
         yield
@@ -75,7 +79,7 @@ def disk_errors(name: str) -> Iterator[None]:
 def disk_error(name: str, error: OSError) -> ModelError:
     """Explain why the disk could not store a model."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return DiskFull(f"no space left for {name}: {IN_DATA_DIRECTORY}")
+        return DiskFull(f"no space left for {name}: {DATA_DIR_ADVICE}")
     return ModelError(f"{name} cannot be stored here: {error}")
 
 

@@ -12,12 +12,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from pxd.units import cdiv
+
 _F_PUNCHHOLE = 99  # macOS
 _BLOCK_BYTES = 512
 """The unit of `st_blocks`, whatever the file system."""
 
 
-def files_below(directory: Path) -> Iterator[Path]:
+def walk_files(directory: Path) -> Iterator[Path]:
     """Yield all files and links below a directory. Links to directories are not followed."""
     for parent, _, names in os.walk(directory):
         yield from (Path(parent, name) for name in names)
@@ -49,7 +51,7 @@ def free_bytes(*directories: Path) -> tuple[int, ...]:
 
 def punch_hole(path: Path, offset: int, size: int) -> None:
     """Free the whole pages in a range of a file. They read as zeros. Raises `OSError`."""
-    start = offset + -offset % mmap.PAGESIZE  # rounded up to a page
+    start = cdiv(offset, mmap.PAGESIZE) * mmap.PAGESIZE
     length = (offset + size - start) // mmap.PAGESIZE * mmap.PAGESIZE
     if length <= 0:
         return

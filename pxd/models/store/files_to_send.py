@@ -9,22 +9,22 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.models.describe import describe_files, revision_of
+from pxd.models.describe import describe_files, snapshot_commit
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import weight_files
 from pxd.models.store.chunks import (
-    SIDE_DIRECTORY,
+    BOOKKEEPING_DIR,
     ChunkedFile,
     DamagedChunk,
     MissingData,
-    digest_of,
+    hash_bytes,
 )
-from pxd.models.store.containment import check_file, is_linked
+from pxd.models.store.containment import check_file, is_gguf_link
 from pxd.models.store.files_digest import digest_files
 from pxd.models.store.integrity import discard_blob, is_damaged_blob
 from pxd.models.store.manifest import (
-    MAX_CHANGED,
     MAX_METADATA_BYTES,
+    MAX_MTIME_NS,
     Manifest,
     MetadataFile,
     MetadataName,
@@ -33,25 +33,26 @@ from pxd.models.store.manifest import (
     read_label,
 )
 
-Stamp = tuple[tuple[str, int, int], ...]
+DirectoryStamp = tuple[tuple[str, int, int], ...]
 """The name, size and ctime of each file."""
 
 
 class SharedFiles:
     """A model's files as they were when this object was made. Blocks."""
 
-    def __init__(self, directory: Path, digests: Path, revision: str = "") -> None:
-        """`digests` is the directory for digests of files that pxd did not create. Raises
+    def __init__(self, directory: Path, journal_dir: Path, revision: str = "") -> None:
+        """`journal_dir` is the directory for digests of files that pxd did not create. Raises
         `ModelError`."""
         self.directory = directory
-        self.stamp = stamp_of(directory)
+        self.stamp = read_directory_stamp(directory)
         self._intact: set[str] = set()
         """The weights files that have passed `is_damaged_blob`, which reads a whole file."""
         model_files = describe_files(directory)
         label = read_label(directory)
         try:
             self._weights = {
-                file: ChunkedFile(directory / file, digests) for file in model_files.present
+                file: ChunkedFile(directory / file, journal_dir)
+                for file in model_files.present_files
             }
             self.manifest = Manifest(
                 fingerprint=model_files.fingerprint,
@@ -70,11 +71,11 @@ class SharedFiles:
         if file not in self._weights:
             raise MissingData(f"{file} is not here")
         path = self.directory / file
-        if file not in self._intact and (revision_of(self.directory) or is_linked(path)):
+        if file not in self._intact and (snapshot_commit(self.directory) or is_gguf_link(path)):
             # The digests of chunks are computed from the file, so the receiver could not notice
             # damage. Compare the file with its published digest first.
             if is_damaged_blob(path):
-                if not is_linked(path):
+                if not is_gguf_link(path):
                     discard_blob(path)
                 raise DamagedChunk(f"{file} in the Hugging Face cache")
             self._intact.add(file)
@@ -84,7 +85,7 @@ class SharedFiles:
         """Read bytes of any file in the manifest. Raises `MissingData` and OSError."""
         if file in self._weights:
             return self._weights[file].read_verified(offset, size)
-        if all(file != small.name for small in self.manifest.files):
+        if all(file != entry.name for entry in self.manifest.files):
             raise MissingData(f"{file} is not here")
         try:
             check_file(self.directory / file, self.directory)
@@ -109,22 +110,22 @@ def _list_metadata(directory: Path) -> Iterator[MetadataFile]:
         except msgspec.ValidationError:
             continue  # models have no files with such names
         data = path.read_bytes()
-        yield MetadataFile(name, len(data), digest_of(data))
+        yield MetadataFile(name, len(data), hash_bytes(data))
 
 
 def _list_weights(file: ChunkedFile) -> WeightsFile:
-    digest = digest_of(file.read(0, file.header_size))
-    changed = min(max(0, file.path.stat().st_mtime_ns), MAX_CHANGED)
+    digest = hash_bytes(file.read(0, file.header_size))
+    mtime_ns = min(max(0, file.path.stat().st_mtime_ns), MAX_MTIME_NS)
     return WeightsFile(
-        file.path.name, file.size, file.header_size, digest, tuple(file.held()), changed
+        file.path.name, file.size, file.header_size, digest, tuple(file.present_runs()), mtime_ns
     )
 
 
-def stamp_of(directory: Path) -> Stamp:
+def read_directory_stamp(directory: Path) -> DirectoryStamp:
     """Return a value that changes whenever a model's files do. Raises `ModelError`."""
     try:
         paths = [*metadata_files(directory), *weight_files(directory)]
-        paths += sorted((directory / SIDE_DIRECTORY).glob("*.chunks"))
+        paths += sorted((directory / BOOKKEEPING_DIR).glob("*.chunks"))
         stats = ((path.name, path.stat()) for path in paths)
         # Use the inode's change time: `cp -p` and others set back the modification time.
         return tuple((name, stat.st_size, stat.st_ctime_ns) for name, stat in stats)

@@ -19,53 +19,53 @@ import logging
 import math
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
-from pxd.models.describe import describe_files, revision_of
+from pxd.models.describe import describe_files, snapshot_commit
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.gguf.directory import MTP_HEAD, is_gguf, weight_files
 from pxd.models.gguf.origin import read_origin
 from pxd.models.store.chunks import (
-    SIDE_DIRECTORY,
+    BOOKKEEPING_DIR,
     ChunkedFile,
     MissingData,
-    digest_of,
+    group_consecutive,
+    hash_bytes,
     is_sparse_copy,
     journal_path,
 )
-from pxd.models.store.containment import is_linked
+from pxd.models.store.containment import is_gguf_link
 from pxd.models.store.manifest import metadata_files
-from pxd.models.store.stamps import FileStamp, VerifiedMark, cached_by_files, file_stamp
+from pxd.models.store.stamps import FileStamp, VerifiedMark, cache_until_files_change, file_stamp
 from pxd.models.store.weight_digests import blob_digest, file_digests, hash_file
 from pxd.settings import GGUF
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.models")
 
-HEADER_DIGESTS = f"{SIDE_DIRECTORY}/heads"
+HEADER_DIGESTS = f"{BOOKKEEPING_DIR}/heads"
 """In a copy: how many bytes at the start of each file are not in chunks, and their digest."""
 HeaderDigests = dict[str, tuple[int, bytes]]
 
-CHUNKS_AT_A_TIME = 64
+CHUNKS_PER_JOB = 64
 READ_BYTES = 16 << 20
 MAX_THREADS = 8
 
-Read = Callable[[int], None]
+OnRead = Callable[[int], None]
 """Called with the number of bytes just read."""
 
 
-@cached_by_files
-def damaged_metadata(directory: Path) -> list[str]:
+@cache_until_files_change
+def find_damaged_metadata(directory: Path) -> list[str]:
     """Return the names of the small files, and of a copy's headers, that are not as they were
     fetched."""
     # Only a snapshot in the hub's cache has a revision in its path.
-    if revision_of(directory):
+    if snapshot_commit(directory):
         files = (path for path in metadata_files(directory) if is_damaged_blob(path))
         return [path.relative_to(directory).as_posix() for path in files]
     try:
@@ -79,11 +79,11 @@ def damaged_metadata(directory: Path) -> list[str]:
     return [
         name
         for name, (size, digest) in headers.items()
-        if not _begins_with(directory / name, size, digest)
+        if not _header_matches(directory / name, size, digest)
     ]
 
 
-def _begins_with(path: Path, size: int, digest: bytes) -> bool:
+def _header_matches(path: Path, size: int, digest: bytes) -> bool:
     """Return whether a file's first `size` bytes have `digest`. Only weights files may be
     longer."""
     try:
@@ -91,12 +91,12 @@ def _begins_with(path: Path, size: int, digest: bytes) -> bool:
             length = os.fstat(file.fileno()).st_size
             has_tensors = path.suffix in (".safetensors", GGUF) or path.name == MTP_HEAD
             fits = size <= length if has_tensors else size == length
-            return fits and digest_of(file.read(max(size, 0))) == digest
+            return fits and hash_bytes(file.read(max(size, 0))) == digest
     except (OSError, ValueError):
         return False
 
 
-def is_damaged_blob(path: Path, read: Read = lambda _: None) -> bool:
+def is_damaged_blob(path: Path, on_read: OnRead = lambda _: None) -> bool:
     """Return whether a file of the hub's cache differs from the digest in its blob's name: SHA-256,
     or git's SHA-1 for a small file. False for any other file."""
     if not (published := blob_digest(path)):
@@ -107,7 +107,7 @@ def is_damaged_blob(path: Path, read: Read = lambda _: None) -> bool:
             digest = hashlib.sha256() if len(published) == 64 else hashlib.sha1(prefix)
             while data := file.read(READ_BYTES):
                 digest.update(data)
-                read(len(data))
+                on_read(len(data))
     except OSError as error:
         return error.errno == errno.EIO
     return digest.hexdigest() != published
@@ -126,10 +126,10 @@ def verify_weights(
     directory: Path,
     start: int,
     end: int | None,
-    digests: Path,
+    journal_dir: Path,
     progress: Callable[[float], None],
     vision: bool = False,
-    again: bool = False,
+    force: bool = False,
 ) -> str:
     """Verify the files that layers [start, end) need, and name what is damaged; empty if nothing
     is.
@@ -137,9 +137,9 @@ def verify_weights(
     Damaged data in a copy or in the hub's cache counts as missing from then on.
 
     Args:
-        digests: The directory for the journals of files that pxd did not create.
+        journal_dir: The directory for the journals of files that pxd did not create.
         progress: Gets the fraction done, from any thread. If it raises, the check stops.
-        again: Also read the files that have matched before and are unchanged.
+        force: Also read the files that have matched before and are unchanged.
 
     Raises:
         ModelError: The files cannot be read, or have damage that no fetch repairs.
@@ -148,21 +148,21 @@ def verify_weights(
     tensors = model_files.tensors_for(start, end, vision=vision)
     names = {model_files.shards[tensor] for tensor in tensors}
     # Also check files that hold none of the model's listed tensors.
-    names |= {*model_files.present} - {*model_files.shards.values()}
+    names |= {*model_files.present_files} - {*model_files.shards.values()}
     paths = [directory / name for name in sorted(names)]
     with ThreadPoolExecutor(min(os.cpu_count() or 1, MAX_THREADS)) as pool:
-        since = math.inf if again else 0.0  # No mark is as recent as infinity.
-        return _Verifier(digests, progress, pool.map, since).run(paths, tensors)
+        since = math.inf if force else 0.0  # No mark is as recent as infinity.
+        return _Verifier(journal_dir, progress, pool.map, since).run(paths, tensors)
 
 
 def scrub_weights(
-    directory: Path, digests: Path, since: float, progress: Callable[[float], None]
+    directory: Path, journal_dir: Path, since: float, progress: Callable[[float], None]
 ) -> str:
     """Like `verify_weights`, in this thread, for all weights here that have a digest and have not
     been read after `since`, in seconds of the epoch."""
     model_files = describe_files(directory)
-    paths = [directory / name for name in model_files.present]
-    return _Verifier(digests, progress, map, since).run(paths, frozenset()) if paths else ""
+    paths = [directory / name for name in model_files.present_files]
+    return _Verifier(journal_dir, progress, map, since).run(paths, frozenset()) if paths else ""
 
 
 class WeightStamps:
@@ -172,7 +172,9 @@ class WeightStamps:
     def __init__(self, directory: Path) -> None:
         self.are_mapped = is_gguf(directory)
         self.stamps = {path: _stamp_of(path) for path in weight_files(directory)}
-        self._digests = {path: file_digests.of(path) for path in self.stamps if is_linked(path)}
+        self._digests = {
+            path: file_digests.sha256(path) for path in self.stamps if is_gguf_link(path)
+        }
 
     def were_overwritten(self) -> bool:
         """Return whether anybody but pxd has written to a file since the last call. A file that was
@@ -181,14 +183,14 @@ class WeightStamps:
         self.stamps = {path: _stamp_of(path) for path in before}
         for path, now in self.stamps.items():
             old = before[path]
-            # A stamp begins with the inode, and ends with the ctime.
-            if old is None or now is None or now == old or now[0] != old[0]:
+            if old is None or now is None or now == old or now.inode != old.inode:
                 continue
             try:
                 if is_sparse_copy(path) and ChunkedFile(path).is_verified():
                     continue
                 # Backup programs change only the ctime. So does `cp -p`, so the bytes must tell.
-                if now[:-1] != old[:-1] or not self._has_same_bytes(path):
+                was_modified = now.size != old.size or now.mtime_ns != old.mtime_ns
+                if was_modified or not self._has_same_bytes(path):
                     return True
             except (ModelError, OSError, MissingData):
                 return True
@@ -196,9 +198,9 @@ class WeightStamps:
 
     def _has_same_bytes(self, path: Path) -> bool:
         if not is_sparse_copy(path):
-            return file_digests.of(path) == self._digests.get(path)
+            return file_digests.sha256(path) == self._digests.get(path)
         file = ChunkedFile(path)
-        if file.verify(0, file.count):
+        if file.verify(0, file.num_chunks):
             return False
         _try_to_mark(path, file.mark_verified)
         return True
@@ -211,6 +213,17 @@ def _stamp_of(path: Path) -> FileStamp | None:
         return None
 
 
+class _ChunkRun(NamedTuple):
+    """Consecutive chunks of a file, which one job verifies."""
+
+    file: ChunkedFile
+    numbers: range
+
+    @property
+    def num_bytes(self) -> int:
+        return self.file.num_bytes(self.numbers.start, len(self.numbers))
+
+
 class _Verifier:
     """Verifies those files of a directory that have changed, or have not matched after `since`.
 
@@ -220,12 +233,12 @@ class _Verifier:
 
     def __init__(
         self,
-        digests: Path,
+        journal_dir: Path,
         progress: Callable[[float], None],
         map_jobs: Callable[[Callable[[Any], str], Iterable[Any]], Iterable[str]],
         since: float = 0.0,
     ) -> None:
-        self._digests = digests
+        self._journal_dir = journal_dir
         self._progress = progress
         self._map_jobs = map_jobs
         self._since = since
@@ -237,11 +250,17 @@ class _Verifier:
         """Verify `paths`, and name what is damaged. Store the digests that `tensors` lack."""
         directory = paths[0].parent
         try:
-            if (revision_of(directory) or is_linked(paths[0])) and all(map(blob_digest, paths)):
+            if (snapshot_commit(directory) or is_gguf_link(paths[0])) and all(
+                map(blob_digest, paths)
+            ):
                 return self._verify_blobs(paths)
             return self._verify_chunks(paths, tensors)
         except (OSError, MissingData) as error:
             raise ModelError(f"{directory} cannot be checked: {error}") from error
+
+    def _collect_damage(self, verify: Callable[[Any], str], items: Iterable[Any]) -> list[str]:
+        """Verify all `items`, and return the names of what is damaged."""
+        return [damage for damage in self._map_jobs(verify, items) if damage]
 
     def _on_read(self, size: int) -> None:
         with self._lock:
@@ -250,16 +269,16 @@ class _Verifier:
 
     def _mark_of(self, path: Path) -> VerifiedMark:
         key = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()
-        return VerifiedMark(self._digests / f"{key}.verified")
+        return VerifiedMark(self._journal_dir / f"{key}.verified")
 
     def _verify_blobs(self, paths: list[Path]) -> str:
-        due = [
+        unverified = [
             path
             for path in paths
-            if not self._mark_of(path).holds(file_stamp(path.stat()), since=self._since)
+            if not self._mark_of(path).is_valid_for(file_stamp(path.stat()), since=self._since)
         ]
-        self._bytes_to_read += sum(path.stat().st_size for path in due)
-        return ", ".join(filter(None, self._map_jobs(self._verify_blob, due)))
+        self._bytes_to_read += sum(path.stat().st_size for path in unverified)
+        return ", ".join(self._collect_damage(self._verify_blob, unverified))
 
     def _verify_blob(self, path: Path) -> str:
         mark = self._mark_of(path)
@@ -268,7 +287,7 @@ class _Verifier:
             _try_to_mark(path, lambda: mark.set(stamp))
             return ""
         mark.clear()
-        if is_linked(path):
+        if is_gguf_link(path):
             raise ChecksumError(
                 f"{path.resolve()} does not match its digest: delete it, and pull the model again"
             )
@@ -276,26 +295,27 @@ class _Verifier:
         return f"{path.name} in the Hugging Face cache"
 
     def _verify_chunks(self, paths: list[Path], tensors: frozenset[str]) -> str:
-        files = [ChunkedFile(path, self._digests) for path in paths]
-        due = [file for file in files if not file.is_verified(self._since)]
-        runs = [
-            run for file in files for run in _runs_to_verify(file, tensors, with_known=file in due)
-        ]
-        self._bytes_to_read += sum(file.span(first, count)[1] for file, first, count in runs)
+        files = [ChunkedFile(path, self._journal_dir) for path in paths]
+        unverified = [file for file in files if not file.is_verified(self._since)]
+        runs: list[_ChunkRun] = []
+        for file in files:
+            runs += _select_chunks(file, tensors, include_hashed=file in unverified)
+        self._bytes_to_read += sum(run.num_bytes for run in runs)
         downloads = list(filter(_is_unchecked_download, files))
         self._bytes_to_read += sum(file.size for file in downloads)
-        damaged = list(filter(None, self._map_jobs(self._verify_run, runs)))
+        damaged = self._collect_damage(self._verify_run, runs)
         # pxd can repair only its own copies.
         if damaged and not is_sparse_copy(paths[0]):
-            where = paths[0].resolve() if is_linked(paths[0]) else paths[0].parent
+            where = paths[0].resolve() if is_gguf_link(paths[0]) else paths[0].parent
             raise ChecksumError(
                 f"{damaged[0]} has changed, but the file's modification time has not: restore it "
                 f"in {where}"
             )
         # Damaged chunks now count as missing, so all that remains is intact.
-        for file in due:
+        for file in unverified:
             _try_to_mark(file.path, file.mark_verified)
-        damaged = damaged or list(filter(None, self._map_jobs(self._verify_download, downloads)))
+        if not damaged:
+            damaged = self._collect_damage(self._verify_download, downloads)
         return damaged[0] if damaged else ""
 
     def _verify_download(self, file: ChunkedFile) -> str:
@@ -303,15 +323,15 @@ class _Verifier:
         chunks."""
         published = read_origin(file.path.parent)[file.path.name]
         if hash_file(file.path, self._on_read) != published.digest:
-            file.forget()  # Nothing tells which chunk is wrong.
+            file.mark_all_missing()  # Nothing tells which chunk is wrong.
             return published.path
         _try_to_mark(file.path, lambda: _download_mark(file).set(*_journal_stamps(file)))
         return ""
 
-    def _verify_run(self, run: tuple[ChunkedFile, int, int]) -> str:
-        file, first, count = run
-        damaged = file.verify(first, count)
-        self._on_read(file.span(first, count)[1])
+    def _verify_run(self, run: _ChunkRun) -> str:
+        file = run.file
+        damaged = file.verify(run.numbers.start, len(run.numbers))
+        self._on_read(run.num_bytes)
         return f"{file.tensor_of(damaged[0])} in {file.path.name}" if damaged else ""
 
 
@@ -320,7 +340,9 @@ def _is_unchecked_download(file: ChunkedFile) -> bool:
     published = read_origin(file.path.parent).get(file.path.name)
     if not (is_sparse_copy(file.path) and published and published.has_sha256):
         return False
-    return not _download_mark(file).holds(*_journal_stamps(file)) and not any(file.absent())
+    return not _download_mark(file).is_valid_for(*_journal_stamps(file)) and not any(
+        file.incomplete_tensors()
+    )
 
 
 def _download_mark(file: ChunkedFile) -> VerifiedMark:
@@ -329,7 +351,7 @@ def _download_mark(file: ChunkedFile) -> VerifiedMark:
 
 
 def _journal_stamps(file: ChunkedFile) -> list[FileStamp]:
-    return [file_stamp(journal_path(file.path).stat())] if file.count else []
+    return [file_stamp(journal_path(file.path).stat())] if file.num_chunks else []
 
 
 def _try_to_mark(path: Path, mark: Callable[[], None]) -> None:
@@ -339,19 +361,15 @@ def _try_to_mark(path: Path, mark: Callable[[], None]) -> None:
         log.info("%s is read again at the next load: %s", path.name, error)
 
 
-def _runs_to_verify(
-    file: ChunkedFile, tensors: frozenset[str], *, with_known: bool
-) -> Iterator[tuple[ChunkedFile, int, int]]:
-    """Yield runs of chunks as (file, first, count). They cover the chunks of `tensors` that lack a
-    digest and, if `with_known`, all chunks that have one."""
-    wanted = {chunk.number for chunk in file.chunks_of(tensors)}
-    numbers = (n for n in range(file.count) if (with_known if file.knows(n) else n in wanted))
-
-    def run_key(pair: tuple[int, int]) -> tuple[int, int]:
-        index, number = pair
-        # The difference stays the same while the numbers are consecutive.
-        return number - index, index // CHUNKS_AT_A_TIME
-
-    for _, pairs in groupby(enumerate(numbers), run_key):
-        run = [number for _, number in pairs]
-        yield file, run[0], len(run)
+def _select_chunks(
+    file: ChunkedFile, tensors: frozenset[str], *, include_hashed: bool
+) -> list[_ChunkRun]:
+    """Return the chunks of `tensors` that have no digest yet. With `include_hashed`, add all chunks
+    that have one."""
+    numbers = [
+        chunk.number for chunk in file.chunks_of(tensors) if not file.has_digest(chunk.number)
+    ]
+    if include_hashed:
+        numbers += filter(file.has_digest, range(file.num_chunks))
+    runs = group_consecutive(sorted(numbers), max_length=CHUNKS_PER_JOB)
+    return [_ChunkRun(file, run) for run in runs]

@@ -5,7 +5,7 @@ versions apart. As an argument, an empty one matches any version.
 
 - `fingerprint` identifies the configuration and the weights.
 - `files_digest` also covers the tokenizer and the other small files.
-- `revision`, where it is a string, is a commit on the hub.
+- `commit` is a commit on the hub.
 """
 
 import os
@@ -17,17 +17,17 @@ from typing import NamedTuple
 
 from pxd.cluster.model_names import gguf_commit, is_gguf_source, split_adapter
 from pxd.cluster.model_spec import Revision
-from pxd.models.describe import ModelFiles, describe_files, revision_of
+from pxd.models.describe import ModelFiles, describe_files, snapshot_commit
 from pxd.models.errors import ModelError
-from pxd.models.gguf.linked_directory import linked_directory
+from pxd.models.gguf.file_names import find_gguf_parts, find_projectors, resolve_gguf_path
+from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.models.hub import hugging_face
-from pxd.models.hub.hub_cache import cached_files, delete_downloads, repository_directory
+from pxd.models.hub.hub_cache import delete_downloads, list_cached_files, repository_directory
 from pxd.models.hub.running_downloads import cancel_downloads
-from pxd.models.store.disk_usage import files_below, freeable_bytes
+from pxd.models.store.disk_usage import freeable_bytes, walk_files
 from pxd.models.store.files_digest import digest_files
-from pxd.models.store.integrity import damaged_metadata
-from pxd.models.store.local_models import gguf_of, parts_of, projectors_of
-from pxd.models.store.manifest import TOKENIZERS, metadata_files, read_label
+from pxd.models.store.integrity import find_damaged_metadata
+from pxd.models.store.manifest import TOKENIZER_PATTERNS, metadata_files, read_label
 from pxd.models.store.model_store import ModelStore
 
 CANCEL_TIMEOUT_S = 5.0
@@ -36,11 +36,11 @@ CANCEL_TIMEOUT_S = 5.0
 class FilesOnDisk(NamedTuple):
     """The files of a model that pxd put on this machine, and those that came from elsewhere."""
 
-    own: set[Path]
+    managed: set[Path]
     external: set[Path]
 
 
-class Deleted(NamedTuple):
+class RemovalResult(NamedTuple):
     """The bytes that removing a model has freed, and where external files remain."""
 
     freed: int
@@ -55,16 +55,16 @@ class ModelLibrary:
         self,
         root: Path,
         sources: Callable[[str], tuple[str, ...]] = lambda name: (name,),
-        report: Callable[[str, str], None] = lambda _name, _reason: None,
+        on_damage: Callable[[str, str], None] = lambda _name, _reason: None,
     ) -> None:
         """`sources` lists the directories and hub ids that the user gave for a model's name.
-        `report` gets a model's name and what is damaged about its files, from any thread."""
-        self._report = report
+        `on_damage` gets a model's name and what is damaged about its files, from any thread."""
+        self._on_damage = on_damage
         self._damage: dict[str, str] = {}
         self._sources = sources
         self.store = ModelStore(root / "models")
-        self.digests = root / "digests"
-        self.checks = root / "checks"
+        self.digests_dir = root / "digests"
+        self.checks_dir = root / "checks"
         self._linked_root = root / "gguf"
 
     def clean_up(self) -> None:
@@ -73,11 +73,11 @@ class ModelLibrary:
         shutil.rmtree(self._linked_root, ignore_errors=True)
 
     def find(
-        self, name: str, fingerprint: str = "", revision: str = "", files_digest: str = ""
+        self, name: str, fingerprint: str = "", commit: str = "", files_digest: str = ""
     ) -> Path | None:
         """Return a directory with at least the model's configuration, tokenizer and layout. A
-        fingerprint or files digest must match. Among the hub's commits, `revision` is preferred."""
-        for directory in self._candidates(name, fingerprint, revision, files_digest):
+        fingerprint or files digest must match. Among the hub's commits, `commit` is preferred."""
+        for directory in self._candidates(name, fingerprint, commit, files_digest):
             if (
                 self._check_metadata(name, directory)
                 and _describe_if_matching(directory, fingerprint) is not None
@@ -87,7 +87,7 @@ class ModelLibrary:
                 return directory
         return None
 
-    def current(self, name: str, revision: Revision) -> Path | None:
+    def find_preferring(self, name: str, revision: Revision) -> Path | None:
         """Return a directory with that revision or, if there is none, with any."""
         directory = None
         if revision.files_digest:
@@ -99,21 +99,21 @@ class ModelLibrary:
     def identify(self, name: str, directory: Path) -> Revision:
         """Return the revision of a model in `directory`. Raises `ModelError`."""
         fingerprint = describe_files(directory).fingerprint
-        return Revision(fingerprint, self.revision(name, directory), digest_files(directory))
+        return Revision(fingerprint, self.hub_commit(name, directory), digest_files(directory))
 
-    def user_directory(self, name: str) -> Path | None:
+    def find_user_directory(self, name: str) -> Path | None:
         """Return the directory where the user keeps the model here; None for the demo and for hub
         models."""
-        directory = self.elsewhere(name) if name != hugging_face.DEMO else None
-        if directory is None or revision_of(directory) or self.revision(name, directory):
+        directory = self.find_outside_store(name) if name != hugging_face.DEMO else None
+        if directory is None or snapshot_commit(directory) or self.hub_commit(name, directory):
             return None
         return directory
 
-    def linked(self, source: str) -> Path | None:
+    def link_gguf(self, source: str) -> Path | None:
         """Return the directory for a GGUF file here, or for Ollama's manifest of one; None for any
         other source. Raises `ModelError`."""
         is_file = os.path.isabs(source) and os.path.isfile(source)
-        return linked_directory(Path(source), self._linked_root) if is_file else None
+        return ensure_linked_directory(Path(source), self._linked_root) if is_file else None
 
     def find_layers(
         self,
@@ -121,11 +121,11 @@ class ModelLibrary:
         fingerprint: str,
         start: int,
         end: int | None,
-        revision: str = "",
+        commit: str = "",
         vision: bool = False,
     ) -> Path | None:
         """Return a directory with all that a stage needs; see `ModelFiles.tensors_for`."""
-        for directory in self._candidates(name, fingerprint, revision):
+        for directory in self._candidates(name, fingerprint, commit):
             model_files = _describe_if_matching(directory, fingerprint)
             if (
                 self._check_metadata(name, directory)
@@ -137,26 +137,26 @@ class ModelLibrary:
 
     def _check_metadata(self, name: str, directory: Path) -> bool:
         """Return whether the small files and headers are intact, and report any damage."""
-        if files := damaged_metadata(directory):
-            self.damaged(name, ", ".join(files))
+        if files := find_damaged_metadata(directory):
+            self.report_damage(name, ", ".join(files))
         return not files
 
-    def damaged(self, name: str, what: str) -> None:
+    def report_damage(self, name: str, what: str) -> None:
         """Note that `what`, a part of a model's files, differs from its digest."""
         self._damage[name] = f"{what} did not match its digest on this node's disk"
-        self._report(name, self._damage[name])
+        self._on_damage(name, self._damage[name])
 
-    def repaired(self, name: str) -> None:
-        """Forget the damage that `damaged` has noted."""
+    def clear_damage(self, name: str) -> None:
+        """Forget the damage that `report_damage` has recorded."""
         self._damage.pop(name, None)
 
-    def advice(self, name: str) -> str:
-        """Return what to say first if a model's files cannot be fetched; often nothing."""
+    def repair_advice(self, name: str) -> str:
+        """Return a prefix for the error of a failed fetch, about known damage and its repair."""
         copy = self.store.find(name)
         label = read_label(copy) if copy else None
         clauses = [self._damage.get(name, "")]
-        # Only a copy with a merged adapter has a source. The hub cannot supply it.
-        if label is not None and label.source:
+        # The hub cannot supply a model that was merged locally.
+        if label is not None and label.has_merged_adapter:
             clauses.append(
                 f"to recreate this copy: `pxd stop {name}`, `pxd rm {name}`, and `pxd pull` as "
                 "before"
@@ -164,33 +164,35 @@ class ModelLibrary:
         return "".join(f"{clause}; " for clause in clauses if clause)
 
     def _candidates(
-        self, name: str, fingerprint: str, revision: str, files_digest: str = ""
+        self, name: str, fingerprint: str, commit: str, files_digest: str = ""
     ) -> Iterator[Path]:
         """Yield directories that may hold the model: those of its sources first, then pxd's own
         copy."""
         sources = self._sources(name)
         for source in sources:
             # Try the wanted commit, then the cache's default.
-            for wanted in dict.fromkeys((revision, "")):
+            for wanted in dict.fromkeys((commit, "")):
                 if (path := self._local_directory(source, wanted)) is not None:
                     yield path
-        if (kept := self.store.find(name, fingerprint, files_digest)) is not None:
-            yield kept
+        if (stored_copy := self.store.find(name, fingerprint, files_digest)) is not None:
+            yield stored_copy
 
-    def elsewhere(self, name: str) -> Path | None:
+    def find_outside_store(self, name: str) -> Path | None:
         """Return where a model's files are, except for copies from other nodes."""
-        paths = (self._local_directory(source) for source in self._sources(name))
-        return next((path for path in paths if path is not None), None)
+        for source in self._sources(name):
+            if directory := self._local_directory(source):
+                return directory
+        return None
 
-    def files_of(self, name: str) -> FilesOnDisk:
+    def list_files(self, name: str) -> FilesOnDisk:
         """Return all that a model takes on this machine: copies of any revision, finished or not,
         downloads, and the user's files. Raises `OSError`."""
         copies = [*self.store.directories(name), self.store.staging_directory(name)]
-        files = FilesOnDisk({path for copy in copies for path in files_below(copy)}, set())
+        files = FilesOnDisk({path for copy in copies for path in walk_files(copy)}, set())
         for source in self._sources_without_base(name):
-            downloaded, others = cached_files(source)
-            files.own.update(downloaded)
-            files.external.update(others if downloaded or others else _users_files(source))
+            downloaded, others = list_cached_files(source)
+            files.managed.update(downloaded)
+            files.external.update(others if downloaded or others else _list_user_files(source))
         return files
 
     def _sources_without_base(self, name: str) -> list[str]:
@@ -198,56 +200,52 @@ class ModelLibrary:
         a separate model."""
         return [split_adapter(source)[1] or source for source in self._sources(name)]
 
-    def remove(self, name: str) -> Deleted:
+    def remove(self, name: str) -> RemovalResult:
         """Delete all that pxd has fetched, downloaded or made of a model. Raises `OSError`."""
         sources = self._sources_without_base(name)
         for source in sources:
             cancel_downloads(hugging_face.hub_gguf_source(source) or source, CANCEL_TIMEOUT_S)
-        freed = freeable_bytes(self.files_of(name).own)
+        freed = freeable_bytes(self.list_files(name).managed)
         self.store.remove(name)
         for source in sources:
             delete_downloads(source)
         left = [
             str(repository_directory(source)) if hugging_face.is_hub_id(source) else source
             for source in sources
-            if cached_files(source).others or _users_files(source)
+            if list_cached_files(source).others or _list_user_files(source)
         ]
-        return Deleted(freed, left)
+        return RemovalResult(freed, left)
 
-    def source(self, name: str) -> str:
+    def choose_source(self, name: str) -> str:
         """Return where to fetch a model that is on no other node."""
         sources = self._sources(name)
-        usable = (
-            source
-            for source in sources
-            if hugging_face.is_hub_id(source) or self._local_directory(source)
-        )
-        return next(usable, sources[0] if is_gguf_source(sources[0]) else sources[-1])
+        for source in sources:
+            if hugging_face.is_hub_id(source) or self._local_directory(source):
+                return source
+        return sources[0] if is_gguf_source(sources[0]) else sources[-1]
 
-    def revision(self, name: str, directory: Path) -> str:
+    def hub_commit(self, name: str, directory: Path) -> str:
         """Return the hub's commit for what is in `directory`, if known."""
         if label := read_label(directory):
             return label.revision
         if directory.parent == self._linked_root:
-            files = (
-                source
-                for source in self._sources(name)
-                if self._local_directory(source) == directory
-            )
-            return gguf_commit(next(files, ""))
+            for source in self._sources(name):
+                if self._local_directory(source) == directory:
+                    return gguf_commit(source)
+            return ""
         from_hub = any(map(hugging_face.is_hub_id, self._sources(name)))
-        return revision_of(directory) if from_hub else ""
+        return snapshot_commit(directory) if from_hub else ""
 
-    def _local_directory(self, source: str, revision: str = "") -> Path | None:
+    def _local_directory(self, source: str, commit: str = "") -> Path | None:
         """Return a source's directory on this machine, if it has a usable one. Downloads
         nothing."""
         try:
-            return self.linked(source) or hugging_face.cached_directory(source, revision)
+            return self.link_gguf(source) or hugging_face.find_cached_directory(source, commit)
         except ModelError:
             return None
 
 
-def _users_files(source: str) -> list[Path]:
+def _list_user_files(source: str) -> list[Path]:
     """Return the files of a model's directory, or the parts of a GGUF file, with links followed."""
     path = Path(source)
     files = []
@@ -255,14 +253,16 @@ def _users_files(source: str) -> list[Path]:
         files = [*metadata_files(path), *path.glob("*.safetensors")]
     elif path.is_absolute() and os.path.isfile(path):
         with suppress(ModelError):  # It is no model, so it takes no model's space.
-            files = [*parts_of(gguf_of(path)), *projectors_of(path)[:1]]
+            files = [*find_gguf_parts(resolve_gguf_path(path)), *find_projectors(path)[:1]]
     return [file.resolve() for file in files]
 
 
 def _has_tokenizer(directory: Path) -> bool:
     """Return whether the tokenizer is there: other programs may put single files into the hub's
     cache."""
-    return not revision_of(directory) or any(any(directory.glob(pattern)) for pattern in TOKENIZERS)
+    return not snapshot_commit(directory) or any(
+        any(directory.glob(pattern)) for pattern in TOKENIZER_PATTERNS
+    )
 
 
 def _describe_if_matching(directory: Path, fingerprint: str) -> ModelFiles | None:

@@ -6,28 +6,36 @@ source may have only some. The receiver's copy gets a `ModelLabel`, which says w
 """
 
 from bisect import bisect_right
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from math import inf
 from pathlib import Path
+from statistics import mode
 from typing import Annotated
 
 import msgspec
 
 from pxd.models.errors import ModelError
-from pxd.models.store.chunks import DIGEST_BYTES, SIDE_DIRECTORY
-from pxd.models.template_files import NAMED
+from pxd.models.store.chunks import BOOKKEEPING_DIR, DIGEST_BYTES
+from pxd.models.template_files import NAMED_TEMPLATES_GLOB
 from pxd.weights.safetensors import MAX_HEADER_BYTES
 from pxd.wire import DECODE_ERRORS, Count, Name
 
-METADATA = (
-    *("*.json", "*.jinja", "*.txt", "*.model", "*.tiktoken", NAMED),
-    *("*_Pooling/config.json", "*_Dense/config.json", "*_Dense/model.safetensors"),
+METADATA_PATTERNS = (
+    "*.json",
+    "*.jinja",
+    "*.txt",
+    "*.model",
+    "*.tiktoken",
+    NAMED_TEMPLATES_GLOB,
+    "*_Pooling/config.json",
+    "*_Dense/config.json",
+    "*_Dense/model.safetensors",
 )
 """Configuration and tokenizers, in all their forms, and the small modules of sentence-transformers.
 No *.py: other nodes' code never comes here."""
 
-TOKENIZERS = ("tokenizer.*", "vocab.*", "tekken.json", "*.model", "*.tiktoken", "*.bpe")
+TOKENIZER_PATTERNS = ("tokenizer.*", "vocab.*", "tekken.json", "*.model", "*.tiktoken", "*.bpe")
 """Every model directory with a tokenizer has at least one of these."""
 
 MAX_METADATA_BYTES = 256 << 20
@@ -36,9 +44,9 @@ MAX_METADATA_BYTES = 256 << 20
 MAX_MODEL_BYTES = 8 << 40
 MAX_FILES = 4096
 MAX_RUNS = 65536
-MAX_CHANGED = (1 << 62) - 1
+MAX_MTIME_NS = (1 << 62) - 1
 """The limit for a modification time, in nanoseconds."""
-LABEL = f"{SIDE_DIRECTORY}/model.json"
+LABEL_FILE = f"{BOOKKEEPING_DIR}/model.json"
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 _FOLDER = r"([0-9]{1,2}_(Pooling|Dense)|additional_chat_templates)/"
@@ -76,17 +84,17 @@ class WeightsFile(msgspec.Struct, frozen=True, array_like=True):
     header_size: Annotated[int, msgspec.Meta(ge=8, le=MAX_HEADER_BYTES + 8)]
     """Bytes before the first tensor; `digest` covers them."""
     digest: Digest
-    held: Annotated[tuple[Run, ...], msgspec.Meta(max_length=MAX_RUNS)] = ()
+    chunk_runs: Annotated[tuple[Run, ...], msgspec.Meta(max_length=MAX_RUNS)] = ()
     """The chunks that the source has, in ascending runs of (first, count)."""
-    changed: Annotated[int, msgspec.Meta(ge=0, le=MAX_CHANGED)] = 0
+    mtime_ns: Annotated[int, msgspec.Meta(ge=0, le=MAX_MTIME_NS)] = 0
     """When the file last changed, in nanoseconds on the source's clock."""
 
-    def has(self, chunk: int) -> bool:
+    def has_chunk(self, chunk: int) -> bool:
         # Find the last run that begins at or before the chunk.
-        index = bisect_right(self.held, (chunk, inf)) - 1
+        index = bisect_right(self.chunk_runs, (chunk, inf)) - 1
         if index < 0:
             return False
-        first, count = self.held[index]
+        first, count = self.chunk_runs[index]
         return chunk < first + count
 
 
@@ -100,27 +108,30 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     revision: Fingerprint = ""
     """The hub's commit, if the model comes from there."""
     source: Fingerprint = ""
-    """The fingerprint of what a copy with a merged adapter was made from."""
+    """For a model with a merged LoRA adapter, a digest of the base model and the adapter."""
     files: Annotated[tuple[MetadataFile, ...], msgspec.Meta(max_length=MAX_FILES)]
     weights: Annotated[tuple[WeightsFile, ...], msgspec.Meta(max_length=MAX_FILES)]
 
     @property
-    def everything(self) -> tuple[MetadataFile | WeightsFile, ...]:
+    def all_files(self) -> tuple[MetadataFile | WeightsFile, ...]:
         return *self.files, *self.weights
 
     @property
     def identity(self) -> tuple[str, str]:
         return self.fingerprint, self.files_digest
 
-    def flaw(self) -> str:
+    def find_problem(self) -> str:
         """Return what is wrong with the manifest beyond its types; empty if nothing is."""
-        names = [file.name for file in self.everything]
+        names = [file.name for file in self.all_files]
         if len({name.lower() for name in names}) < len(names):
             return "it names a file twice"
         if "config.json" not in names:
             return "it has no config.json"
-        small = sum(file.header_size for file in self.everything)
-        if small > MAX_METADATA_BYTES or sum(f.size for f in self.weights) > MAX_MODEL_BYTES:
+        metadata_bytes = sum(file.header_size for file in self.all_files)
+        if (
+            metadata_bytes > MAX_METADATA_BYTES
+            or sum(f.size for f in self.weights) > MAX_MODEL_BYTES
+        ):
             return "it is too large"
         if any(file.header_size > file.size for file in self.weights):
             return "a header is longer than its file"
@@ -128,7 +139,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelLabel(msgspec.Struct, frozen=True):
-    """Says which model a directory holds that pxd fills. Fields mean the same as in `Manifest`."""
+    """Identifies the model in a directory of the model store. For the fields, see `Manifest`."""
 
     name: Name
     fingerprint: Fingerprint
@@ -136,18 +147,22 @@ class ModelLabel(msgspec.Struct, frozen=True):
     revision: Fingerprint = ""
     source: Fingerprint = ""
 
+    @property
+    def has_merged_adapter(self) -> bool:
+        return bool(self.source)
+
 
 def read_label(directory: Path) -> ModelLabel | None:
     """Read a directory's label; None if it has none. Raises `ModelError` if it is unreadable."""
     try:
-        return msgspec.json.decode((directory / LABEL).read_bytes(), type=ModelLabel)
+        return msgspec.json.decode((directory / LABEL_FILE).read_bytes(), type=ModelLabel)
     except FileNotFoundError:
         return None
     except (*DECODE_ERRORS, OSError) as error:
         raise ModelError(f"{directory} is damaged: {error}") from error
 
 
-def one_revision(
+def select_revision(
     manifests: Mapping[str, Manifest], fingerprint: str = "", files_digest: str = ""
 ) -> dict[str, Manifest]:
     """Choose sources that have the same files: those of `fingerprint` and `files_digest` if given,
@@ -160,16 +175,18 @@ def one_revision(
     return max(groups.values(), key=len, default={})
 
 
-def layout(manifests: Iterable[Manifest]) -> list[WeightsFile]:
+def majority_weights_files(manifests: Iterable[Manifest]) -> list[WeightsFile]:
     """Return the weights files of one revision, in the version that most sources have."""
-    seen: defaultdict[str, Counter[WeightsFile]] = defaultdict(Counter)
+    versions: defaultdict[str, list[WeightsFile]] = defaultdict(list)
     for manifest in manifests:
         for file in manifest.weights:
-            # Leave out `held` and `changed`, which differ between sources of the same file.
-            seen[file.name][WeightsFile(file.name, file.size, file.header_size, file.digest)] += 1
-    return [counts.most_common(1)[0][0] for _, counts in sorted(seen.items())]
+            # Leave out `chunk_runs` and `mtime_ns`, which differ between sources of the same file.
+            versions[file.name].append(
+                WeightsFile(file.name, file.size, file.header_size, file.digest)
+            )
+    return [mode(versions[name]) for name in sorted(versions)]
 
 
 def metadata_files(directory: Path) -> Iterator[Path]:
-    paths = {path for pattern in METADATA for path in directory.glob(pattern)}
+    paths = {path for pattern in METADATA_PATTERNS for path in directory.glob(pattern)}
     return (path for path in sorted(paths) if path.is_file())

@@ -15,26 +15,26 @@ import shutil
 from collections.abc import Collection, Container, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import weight_files
-from pxd.models.gguf.origin import ORIGIN
+from pxd.models.gguf.origin import ORIGIN_FILE
 from pxd.models.store.chunks import (
-    SIDE_DIRECTORY,
+    BOOKKEEPING_DIR,
     Chunk,
     ChunkedFile,
-    digest_of,
+    hash_bytes,
     journal_path,
-    tensor_spans,
+    read_tensor_spans,
 )
 from pxd.models.store.files_digest import digest_files
-from pxd.models.store.integrity import CHUNKS_AT_A_TIME, HEADER_DIGESTS, MAX_THREADS, HeaderDigests
+from pxd.models.store.integrity import CHUNKS_PER_JOB, HEADER_DIGESTS, MAX_THREADS, HeaderDigests
 from pxd.models.store.manifest import (
-    LABEL,
+    LABEL_FILE,
     Manifest,
     MetadataFile,
     ModelLabel,
@@ -42,6 +42,12 @@ from pxd.models.store.manifest import (
     metadata_files,
     read_label,
 )
+
+
+class _StoredCopy(NamedTuple):
+    directory: Path
+    label: ModelLabel
+    label_mtime_ns: int
 
 
 class ModelStore:
@@ -57,22 +63,26 @@ class ModelStore:
         return self.root / f"{slug[:60] or 'model'}-{hashlib.sha256(content).hexdigest()[:16]}"
 
     def staging_directory(self, name: str) -> Path:
-        """Return where a copy is made before `adopt` stores it."""
+        """Return where a merged model is written before `commit_staged` stores it."""
         return self.root / f".{hashlib.sha256(name.encode()).hexdigest()[:16]}.part"
 
-    def adopt(self, name: str, source: str) -> None:
-        """Store the copy in the staging directory of `name`; `source` is the original's
-        fingerprint."""
+    def commit_staged(self, name: str, inputs_digest: str) -> None:
+        """Move a merged model from its staging directory into the store.
+
+        `inputs_digest` identifies the base model and the adapter that it was merged from.
+        """
         directory = self.staging_directory(name)
         model_files = describe_files(directory)
-        label = ModelLabel(name, model_files.fingerprint, digest_files(directory), source=source)
+        label = ModelLabel(
+            name, model_files.fingerprint, digest_files(directory), source=inputs_digest
+        )
         # Open all files first: once there is a journal, chunks without a digest count as missing.
         files = open_weights(directory)
         with ThreadPoolExecutor(MAX_THREADS) as pool:
             jobs: list[Future[Any]] = [pool.submit(_sync, file.path) for file in files]
             for file in files:
-                for first in range(0, file.count, CHUNKS_AT_A_TIME):
-                    count = min(CHUNKS_AT_A_TIME, file.count - first)
+                for first in range(0, file.num_chunks, CHUNKS_PER_JOB):
+                    count = min(CHUNKS_PER_JOB, file.num_chunks - first)
                     jobs.append(pool.submit(file.digests, first, count))
         for job in jobs:
             job.result()
@@ -85,20 +95,22 @@ class ModelStore:
         """Return the latest copy of a model, which may lack weights. An empty fingerprint or files
         digest matches any."""
         copies = [
-            (changed, directory)
-            for changed, directory, label in self._labels()
-            if label.name == name
-            and fingerprint in ("", label.fingerprint)
-            and files_digest in ("", label.files_digest)
+            copy
+            for copy in self._list_copies()
+            if copy.label.name == name
+            and fingerprint in ("", copy.label.fingerprint)
+            and files_digest in ("", copy.label.files_digest)
         ]
-        return max(copies)[1] if copies else None
+        if not copies:
+            return None
+        return max(copies, key=lambda copy: (copy.label_mtime_ns, copy.directory)).directory
 
     def names(self) -> list[str]:
-        return sorted({label.name for _, _, label in self._labels()})
+        return sorted({copy.label.name for copy in self._list_copies()})
 
     def directories(self, name: str) -> list[Path]:
         """Return the directories of all stored copies of a model."""
-        return [directory for _, directory, label in self._labels() if label.name == name]
+        return [copy.directory for copy in self._list_copies() if copy.label.name == name]
 
     def remove(self, name: str) -> int:
         """Delete all stored copies of a model; returns how many there were."""
@@ -111,10 +123,11 @@ class ModelStore:
         """Delete the fetched copies of a model whose files digests are not `wanted`, and return
         whether there were any."""
         outdated = [
-            directory
-            for _, directory, label in self._labels()
-            if label.name == name and label.files_digest not in wanted
-            if not label.source  # Keep copies with a merged adapter.
+            copy.directory
+            for copy in self._list_copies()
+            if copy.label.name == name
+            and copy.label.files_digest not in wanted
+            and not copy.label.has_merged_adapter
         ]
         for directory in outdated:
             _delete(directory)
@@ -125,25 +138,23 @@ class ModelStore:
         for directory in self.root.glob(".*.part"):
             shutil.rmtree(directory, ignore_errors=True)
 
-    def _labels(self) -> Iterator[tuple[int, Path, ModelLabel]]:
-        """Yield (the label's mtime in nanoseconds, directory, label) for each copy."""
-        for path in sorted(self.root.glob(f"*/{LABEL}")):
+    def _list_copies(self) -> Iterator[_StoredCopy]:
+        for path in sorted(self.root.glob(f"*/{LABEL_FILE}")):
             directory = path.parents[1]
             try:
                 if label := read_label(directory):
-                    yield path.stat().st_mtime_ns, directory, label
+                    yield _StoredCopy(directory, label, path.stat().st_mtime_ns)
             except (ModelError, FileNotFoundError):
                 continue  # from another release, or being deleted now
 
 
 def make_directory(directory: Path) -> None:
     """Make a directory that pxd fills."""
-    (directory / SIDE_DIRECTORY).mkdir(parents=True, exist_ok=True)
+    (directory / BOOKKEEPING_DIR).mkdir(parents=True, exist_ok=True)
 
 
-def make_empty(directory: Path) -> None:
-    """Make the directory for a copy, unless the sandbox has. Raises `FileExistsError` if it has
-    files."""
+def make_empty_directory(directory: Path) -> None:
+    """Create a directory if it does not exist. Raises `FileExistsError` if it has files."""
     directory.mkdir(parents=True, exist_ok=True)
     if any(directory.iterdir()):
         raise FileExistsError(f"{directory} is not empty")
@@ -156,10 +167,10 @@ def open_weights(directory: Path) -> list[ChunkedFile]:
 def missing_chunks(files: Iterable[ChunkedFile], tensors: Container[str]) -> dict[Chunk, int]:
     """Return the chunks of `tensors` that are not here, in order and with their sizes."""
     return {
-        chunk: file.span(chunk.number, 1)[1]
+        chunk: file.num_bytes(chunk.number, 1)
         for file in files
         for chunk in file.chunks_of(tensors)
-        if not file.has(chunk.number)
+        if not file.has_chunk(chunk.number)
     }
 
 
@@ -168,7 +179,7 @@ def missing_bytes(directory: Path, tensors: Collection[str]) -> int:
 
 
 def tensor_bytes(directory: Path, tensors: Container[str]) -> int:
-    spans = (span for path in weight_files(directory) for span in tensor_spans(path).items())
+    spans = (span for path in weight_files(directory) for span in read_tensor_spans(path).items())
     return sum(end - begin for name, (begin, end) in spans if name in tensors)
 
 
@@ -176,15 +187,15 @@ def write_label(directory: Path, label: ModelLabel) -> None:
     """Write a copy's label, and the digests of its small files and headers as they are now. Call
     this last: a directory without a label counts as incomplete."""
     content = msgspec.json.encode(label)
-    headers: HeaderDigests = {LABEL: (len(content), digest_of(content))}
+    headers: HeaderDigests = {LABEL_FILE: (len(content), hash_bytes(content))}
     for path in metadata_files(directory):
         data = path.read_bytes()
-        headers[path.relative_to(directory).as_posix()] = len(data), digest_of(data)
-    headers.pop(ORIGIN, None)  # This file may be rewritten for a later commit on the hub.
+        headers[path.relative_to(directory).as_posix()] = len(data), hash_bytes(data)
+    headers.pop(ORIGIN_FILE, None)  # This file may be rewritten for a later commit on the hub.
     for file in open_weights(directory):
-        headers[file.path.name] = file.header_size, digest_of(file.read(0, file.header_size))
+        headers[file.path.name] = file.header_size, hash_bytes(file.read(0, file.header_size))
     _write_atomically(directory / HEADER_DIGESTS, msgspec.msgpack.encode(headers))
-    _write_atomically(directory / LABEL, content)
+    _write_atomically(directory / LABEL_FILE, content)
 
 
 def has_header(directory: Path, file: MetadataFile | WeightsFile) -> bool:
@@ -193,7 +204,7 @@ def has_header(directory: Path, file: MetadataFile | WeightsFile) -> bool:
     if not path.is_file() or path.stat().st_size != file.size:
         return False
     with path.open("rb") as opened:
-        return digest_of(opened.read(file.header_size)) == file.digest
+        return hash_bytes(opened.read(file.header_size)) == file.digest
 
 
 def write_header(directory: Path, file: MetadataFile | WeightsFile, header: bytes) -> None:
@@ -206,7 +217,7 @@ def write_header(directory: Path, file: MetadataFile | WeightsFile, header: byte
 
 def _delete(directory: Path) -> None:
     # Without its label, a half-deleted directory is never found.
-    (directory / LABEL).unlink()
+    (directory / LABEL_FILE).unlink()
     shutil.rmtree(directory)
 
 

@@ -5,36 +5,51 @@ import time
 from collections.abc import Callable, Iterator
 from functools import lru_cache, wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
-from pxd.models.store.containment import SIDE_DIRECTORY
+from pxd.models.store.containment import BOOKKEEPING_DIR
 
 CallT = TypeVar("CallT", bound=Callable[..., Any])
 
 DAY_S = 24 * 3600
-TICK_NS = 20_000_000
+TIMESTAMP_RESOLUTION_NS = 20_000_000
 """Two changes within this time may leave a file with the same times."""
-_READ_FOLDERS = (SIDE_DIRECTORY, "_Pooling", "_Dense", "additional_chat_templates")
+_READ_FOLDERS = (BOOKKEEPING_DIR, "_Pooling", "_Dense", "additional_chat_templates")
 
-FileStamp = tuple[int, int, int, int]
+
+class FileStamp(NamedTuple):
+    """The attributes that change when a file is written to or replaced."""
+
+    inode: int
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+    """Programs can set the mtime back, but not the ctime."""
 
 
 def file_stamp(stat: os.stat_result) -> FileStamp:
-    """Return (inode, size, mtime, ctime). Programs can set the mtime back, but not the ctime."""
-    return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
+    return FileStamp(stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+
+
+def _serialize(stamps: tuple[FileStamp, ...]) -> bytes:
+    plain_tuples = tuple(tuple(stamp) for stamp in stamps)
+    return repr(plain_tuples).encode()
 
 
 class VerifiedMark:
-    """A small file which says that others matched their digests when they had certain stamps. Its
-    modification time says when."""
+    """A marker file which records that some files have passed their checksum verification.
+
+    It stores their stamps, so it becomes invalid when one of them changes. Its own modification
+    time is the time of the verification.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def holds(self, *stamps: FileStamp, since: float = 0.0) -> bool:
+    def is_valid_for(self, *stamps: FileStamp, since: float = 0.0) -> bool:
         """Return whether the mark was set for these stamps, and after the Unix time `since`."""
         try:
-            is_same = self._path.read_bytes() == repr(stamps).encode()
+            is_same = self._path.read_bytes() == _serialize(stamps)
             return is_same and self._path.stat().st_mtime >= since
         except OSError:
             return False
@@ -42,14 +57,14 @@ class VerifiedMark:
     def set(self, *stamps: FileStamp) -> None:
         """Record that the files matched with these stamps. Raises `OSError`."""
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        self._path.write_bytes(repr(stamps).encode())
+        self._path.write_bytes(_serialize(stamps))
 
     def clear(self) -> None:
         """Delete the mark. Raises `OSError`."""
         self._path.unlink(missing_ok=True)
 
 
-def cached_by_files(call: CallT) -> CallT:
+def cache_until_files_change(call: CallT) -> CallT:
     """Cache a function of a model's directory while no file there changes, and for a day at most:
     a disk changes data without a trace. Results are shared, so do not change them."""
 
@@ -62,18 +77,18 @@ def cached_by_files(call: CallT) -> CallT:
     def wrapper(directory: Path, **options: object) -> object:
         now = time.time_ns()
         try:
-            stamps = frozenset(_stamps_in(directory))
+            stamps = frozenset(_scan_stamps(directory))
         except OSError:
-            return call(directory, **options)  # which says what is wrong, if it matters
+            return call(directory, **options)  # Let the function report the error.
         # A file that has just changed could change again and keep its stamp.
-        if any(abs(now - ctime_ns) < TICK_NS for _, (*_, ctime_ns) in stamps):
+        if any(abs(now - stamp.ctime_ns) < TIMESTAMP_RESOLUTION_NS for _, stamp in stamps):
             return call(directory, **options)
         return cached(directory, stamps, time.time() // DAY_S, **options)
 
     return cast(CallT, wrapper)
 
 
-def _stamps_in(directory: Path, *, is_top: bool = True) -> Iterator[tuple[str, FileStamp]]:
+def _scan_stamps(directory: Path, *, is_top: bool = True) -> Iterator[tuple[str, FileStamp]]:
     """Yield the paths and stamps in a model's directory. A link has two: its target's and its
     own."""
     with os.scandir(directory) as entries:
@@ -82,4 +97,4 @@ def _stamps_in(directory: Path, *, is_top: bool = True) -> Iterator[tuple[str, F
             if entry.is_symlink():
                 yield entry.path, file_stamp(entry.stat(follow_symlinks=False))
             if is_top and entry.name.endswith(_READ_FOLDERS) and entry.is_dir():
-                yield from _stamps_in(Path(entry), is_top=False)
+                yield from _scan_stamps(Path(entry), is_top=False)

@@ -60,7 +60,7 @@ class FileDigests:
         # One lock for each file: a second thread waits for the digest instead of hashing again.
         self._locks: defaultdict[Path, threading.Lock] = defaultdict(threading.Lock)
 
-    def of(self, path: Path) -> str:
+    def sha256(self, path: Path) -> str:
         """Return the SHA-256 of a file as it is now. Raises `ModelError`."""
         path = Path(os.path.realpath(path))
         try:

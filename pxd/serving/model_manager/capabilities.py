@@ -8,10 +8,10 @@ import msgspec
 from pxd.chat.reasoning import detect_reasoning_markers
 from pxd.models.config import ModelConfig
 from pxd.models.gguf.directory import is_gguf
-from pxd.models.infill_templates import infill_template
-from pxd.models.pooling import read_embedding
+from pxd.models.infill_templates import choose_infill_template
+from pxd.models.pooling import read_embedding_config
 from pxd.models.store.files_digest import MAX_FILE_BYTES
-from pxd.models.template_files import DEFAULT, TOKENIZER_CONFIG, read_templates
+from pxd.models.template_files import DEFAULT_TEMPLATE, TOKENIZER_CONFIG, read_templates
 from pxd.models.vision import read_vision
 from pxd.wire import DECODE_ERRORS
 
@@ -27,15 +27,15 @@ class _Tokenizer(msgspec.Struct):
 
 def read_capabilities(directory: Path) -> tuple[str, ...]:
     """Return a model's capabilities under Ollama's names. Raises `ModelError` and `OSError`."""
-    if task := read_embedding(directory).task:
+    if task := read_embedding_config(directory).task:
         return (task,)
-    template = read_templates(directory).get(DEFAULT)
-    added_tokens = _added_tokens(directory)
+    template = read_templates(directory).get(DEFAULT_TEMPLATE)
+    added_tokens = _read_added_tokens(directory)
     # `detect_reasoning_markers` expects a tokenizer. This stand-in avoids loading one.
     reasoning_markers = detect_reasoning_markers(
         SimpleNamespace(get_vocab=lambda: added_tokens, chat_template=template)
     )
-    fim_template = infill_template(added_tokens, ModelConfig.read(directory).infill_template)
+    fim_template = choose_infill_template(added_tokens, ModelConfig.read(directory).infill_template)
     vision = read_vision(directory)
     optional = {
         "thinking": reasoning_markers is not None or "reasoning_content" in (template or ""),
@@ -46,7 +46,7 @@ def read_capabilities(directory: Path) -> tuple[str, ...]:
     return "completion", "tools", *(name for name, is_supported in optional.items() if is_supported)
 
 
-def _added_tokens(directory: Path) -> set[str]:
+def _read_added_tokens(directory: Path) -> set[str]:
     path = directory / (TOKENIZER_CONFIG if is_gguf(directory) else "tokenizer.json")
     if not path.is_file() or path.stat().st_size > MAX_FILE_BYTES:
         return set()

@@ -17,7 +17,7 @@ ResultT = TypeVar("ResultT", bound=msgspec.Struct)
 MAX_RESULTS = 512
 
 
-def key_of(*conditions: object) -> str:
+def make_cache_key(*conditions: object) -> str:
     """Return a cache key for the `conditions` on which a result depends."""
     return sha256(msgspec.msgpack.encode(conditions)).hexdigest()[:32]
 

@@ -8,13 +8,13 @@ from pathlib import Path
 from pxd.cluster.records import MAX_DATE, ModelDetails
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
-from pxd.models.gguf.directory import read_metadata_value, read_model, weight_files
+from pxd.models.gguf.directory import read_metadata_value, read_model_header, weight_files
 from pxd.planning.cost.config import cost_from_config
 from pxd.weights.gguf import TYPES
 from pxd.weights.safetensors import read_header
 from pxd.wire import MAX_COUNT
 
-_MIXES = {
+_MIXED_FILE_TYPES = {
     10: "Q2_K", 11: "Q3_K_S", 12: "Q3_K_M", 13: "Q3_K_L", 14: "Q4_K_S", 15: "Q4_K_M", 16: "Q5_K_S",
     17: "Q5_K_M", 18: "Q6_K", 21: "Q2_K_S", 22: "IQ3_XS", 27: "IQ3_M", 28: "IQ2_S", 29: "IQ2_M",
     30: "IQ4_XS",
@@ -26,11 +26,11 @@ def read_details(directory: Path, model_files: ModelFiles) -> ModelDetails:
     """Read a model's family, size, precision and date. Raises `ModelError` and `OSError`."""
     config = ModelConfig.read(directory)
     if model_files.format == "gguf":
-        parameters, precision = _from_gguf(directory)
-    elif config.quantization is None and model_files.exact:
-        parameters, precision = _from_headers(directory, model_files)
+        parameters, precision = _count_gguf_weights(directory)
+    elif config.quantization is None and model_files.has_exact_sizes:
+        parameters, precision = _count_safetensors_weights(directory, model_files)
     else:
-        parameters, precision = _from_config(config)
+        parameters, precision = _estimate_weights(config)
     dated_file = (
         weight_files(directory)[0] if model_files.format == "gguf" else directory / "config.json"
     )
@@ -44,7 +44,7 @@ def read_details(directory: Path, model_files: ModelFiles) -> ModelDetails:
     )
 
 
-def _from_headers(directory: Path, model_files: ModelFiles) -> tuple[int, str]:
+def _count_safetensors_weights(directory: Path, model_files: ModelFiles) -> tuple[int, str]:
     """Return the number of weights, and the type that most of them have."""
     by_type: Counter[str] = Counter()
     for file in set(model_files.shards.values()):
@@ -53,17 +53,17 @@ def _from_headers(directory: Path, model_files: ModelFiles) -> tuple[int, str]:
     return by_type.total(), max(by_type, key=by_type.__getitem__, default="")
 
 
-def _from_gguf(directory: Path) -> tuple[int, str]:
-    header = read_model(directory)
+def _count_gguf_weights(directory: Path) -> tuple[int, str]:
+    header = read_model_header(directory)
     by_type: Counter[str] = Counter()
     for tensor in header.tensors.values():
         type_name, _, _ = TYPES[tensor.type]
         by_type[type_name] += math.prod(tensor.shape)
-    mix = _MIXES.get(read_metadata_value(header, "general.file_type", int, 0))
+    mix = _MIXED_FILE_TYPES.get(read_metadata_value(header, "general.file_type", int, 0))
     return by_type.total(), mix or max(by_type, key=by_type.__getitem__, default="")
 
 
-def _from_config(config: ModelConfig) -> tuple[int, str]:
+def _estimate_weights(config: ModelConfig) -> tuple[int, str]:
     """Estimate the number of weights and their precision, for packed or missing tensors."""
     settings = config.quantization or {}
     bits = settings.get("bits")

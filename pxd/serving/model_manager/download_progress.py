@@ -9,12 +9,12 @@ from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, NodeRecord
 from pxd.models.hub.running_downloads import RunningDownload, running_downloads
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.name_resolution import known_name
+from pxd.serving.model_manager.name_resolution import lookup_name
 from pxd.views.status_types import DownloadView
 from pxd.wire import MAX_COUNT
 
-EVERY_S = 1.0
-SAMPLES = 15
+PUBLISH_INTERVAL_S = 1.0
+NUM_SPEED_SAMPLES = 15
 """The speed is the average since the oldest of so many samples."""
 
 
@@ -24,21 +24,23 @@ async def publish_downloads(cluster: Cluster) -> None:
     history: dict[RunningDownload, deque[tuple[float, int]]] = {}
     while True:
         running = running_downloads()[:MAX_DOWNLOADS]
-        history = {download: history.get(download, deque(maxlen=SAMPLES)) for download in running}
+        history = {
+            download: history.get(download, deque(maxlen=NUM_SPEED_SAMPLES)) for download in running
+        }
         downloads = []
         for download, samples in history.items():
             done = download.done  # Read once: another thread updates it.
             samples.append((trio.current_time(), done))
             speed = _bytes_per_second(samples)
             source = download.source
-            name = download.model or known_name(cluster, source) or shortest_unique_name(source)
+            name = download.model or lookup_name(cluster, source) or shortest_unique_name(source)
             repository = source.partition(":")[0]
             # Keep the sizes and the name within the limits of a node's record.
             sizes = min(done, MAX_COUNT), min(download.total, MAX_COUNT)
             downloads.append(HubDownload(name[:256], repository, *sizes, speed))
         if tuple(downloads) != cluster.record.downloads:
             cluster.update(downloads=tuple(downloads))
-        await trio.sleep(EVERY_S)
+        await trio.sleep(PUBLISH_INTERVAL_S)
 
 
 def _bytes_per_second(samples: deque[tuple[float, int]]) -> int | None:

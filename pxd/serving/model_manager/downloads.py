@@ -8,6 +8,7 @@ model's view (`AddedView`) is its state as clients see it: "fetching", "failed" 
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
 
 import msgspec
 import trio
@@ -19,10 +20,10 @@ from pxd.cluster.records import MAX_MODELS, NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.describe import describe_files
-from pxd.models.errors import ChecksumError, ConversionError, ModelError, NoSuchModel
+from pxd.models.errors import ChecksumError, MergeError, ModelError, NoSuchModel
 from pxd.models.hub.hub_cache import delete_commit
 from pxd.models.store.disk_space import check_disk
-from pxd.models.store.library import Deleted, ModelLibrary
+from pxd.models.store.library import ModelLibrary, RemovalResult
 from pxd.models.store.model_store import missing_bytes
 from pxd.planning.context import MIN_CONTEXT, can_hold_model
 from pxd.serving.cluster import ChangeSignal, Cluster
@@ -37,7 +38,7 @@ from pxd.views.status_types import AddedView
 log = logging.getLogger("pxd.serving.downloads")
 
 RETRY_S = 60.0
-CONVERSION_RETRY_S = 600.0
+MERGE_RETRY_S = 600.0
 """Time until the next try after merging an adapter failed, which uses the whole machine."""
 
 MAX_ADDED = MAX_MODELS - 8
@@ -45,6 +46,12 @@ MAX_ADDED = MAX_MODELS - 8
 
 SetRevision = Callable[[str, Revision], Awaitable[None]]
 """Sets the revision that a model's name refers to, for the whole cluster."""
+
+
+@dataclass
+class _DownloadTask:
+    cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    finished: trio.Event = field(default_factory=trio.Event)
 
 
 class Downloads:
@@ -70,9 +77,7 @@ class Downloads:
         self._library = library
         self._inventory = inventory
         self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
-        self._fetching: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
-        """For each download task: the scope that cancels it, and the event that it sets at its
-        end."""
+        self._tasks: dict[str, _DownloadTask] = {}
         self._download_requested = ChangeSignal()
         self._retry_now = ChangeSignal()
         self._views_changed = ChangeSignal()
@@ -93,54 +98,65 @@ class Downloads:
             while True:
                 event = self._download_requested.event
                 for name, view in self._views.items():
-                    if view.state == "fetching" and name not in self._fetching:
-                        self._fetching[name] = trio.CancelScope(), trio.Event()
+                    if view.state == "fetching" and name not in self._tasks:
+                        self._tasks[name] = _DownloadTask()
                         nursery.start_soon(self._download_with_retries, name)
                 await event.wait()
 
-    async def add(self, asked: str, wanted: str = "", *, hub_only: bool = False) -> AddedView:
-        """Start to fetch a whole model. `wanted` goes to `assign_name`, `hub_only` to `locate`."""
+    async def add(
+        self, requested: str, merged_name: str = "", *, hub_only: bool = False
+    ) -> AddedView:
+        """Check a model, and start to download all of it. Raises `ChoiceError`.
+
+        Args:
+            requested: What the user typed: a name, a path or a hub id.
+            merged_name: What to call the result, if `requested` includes a LoRA adapter.
+            hub_only: Ignore the models that Ollama and other programs keep on this machine.
+        """
         notes: list[str] = []
         try:
-            source = await self._models.locate(asked, hub_only=hub_only, notes=notes)
+            source = await self._models.locate(requested, hub_only=hub_only, notes=notes)
             async with (
-                assign_name(self._cluster, source, wanted, typed=asked) as name,
-                self._inventory.choosing(name),
+                assign_name(self._cluster, source, merged_name, typed=requested) as name,
+                self._inventory.protect_revisions(name),
             ):
                 revision = await self._models.choose(name, update=True)
                 model = await self._specs.check(name, revision)
-                if name not in self._fetching:  # A running download has reserved its space.
+                if name not in self._tasks:  # A running download has reserved its space.
                     await in_thread(self._check_disk, name, revision)
                 if model:
                     notes += await in_thread(
                         _memory_notes, name, model, self._cluster.live_records()
                     )
-                current = self._cluster.model_settings.revision_of(name)
-                if current.commit and revision.commit and not current.matches(revision):
-                    notes.append(
-                        f"Hugging Face has a newer revision of {name}, which replaces this one."
-                    )
-                    self._pending_revisions[name] = revision
-                    await self._save_state({*self.names})
-                else:
-                    self._pending_revisions.pop(name, None)
-                    await self._set_revision(name, revision)
+                await self._set_or_defer_revision(name, revision, notes)
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             error_names_model = isinstance(error, NoSuchModel)
             message = (
                 str(error)
                 if error_names_model
-                else f"{shortest_unique_name(asked)} is not available: {error}"
+                else f"{shortest_unique_name(requested)} is not available: {error}"
             )
             raise ChoiceError("bad_model", " ".join((*notes, message))) from error
         async with self._lock:
             view = await self._start_download(name)
         return msgspec.structs.replace(view, notes=tuple(notes))
 
+    async def _set_or_defer_revision(self, name: str, revision: Revision, notes: list[str]) -> None:
+        """Point `name` to `revision`. An update from the hub takes effect only after its download,
+        which `notes` gets a sentence about."""
+        current = self._cluster.model_settings.revision_of(name)
+        if current.commit and revision.commit and not current.matches(revision):
+            notes.append(f"Hugging Face has a newer revision of {name}, which replaces this one.")
+            self._pending_revisions[name] = revision
+            await self._save_state({*self.names})
+        else:
+            self._pending_revisions.pop(name, None)
+            await self._set_revision(name, revision)
+
     def _check_disk(self, name: str, revision: Revision) -> None:
         """Raise `DiskFull` unless the rest of a model fits into its copy here. Blocks."""
-        directory = self._library.current(name, revision)
-        if directory is not None and (absent := describe_files(directory).absent):
+        directory = self._library.find_preferring(name, revision)
+        if directory is not None and (absent := describe_files(directory).incomplete_tensors):
             advice = "free some, or use `pxd pin`, with which each machine stores only its layers"
             check_disk(name, directory, missing_bytes(directory, absent), advice)
 
@@ -159,7 +175,7 @@ class Downloads:
         self._download_requested.notify()
         return self._views[name]
 
-    async def completed(self, name: str) -> None:
+    async def wait_until_complete(self, name: str) -> None:
         """Wait until an added model is here. Raises `ChoiceError` if that fails."""
         while (view := self._views.get(name)) and view.state == "fetching":
             await self._views_changed.event.wait()
@@ -167,23 +183,22 @@ class Downloads:
             reason = view.reason if view else "it has since been removed"
             raise ChoiceError("bad_model", f"{name} is not available: {reason}")
 
-    def refuse_in_use(self, name: str) -> None:
+    def check_not_in_use(self, name: str) -> None:
         """Raise `ChoiceError` if this node needs the model's files now."""
         if any(stage.model == name for stage in self._cluster.record.stages):
             message = f"it is loaded; `pxd stop {name}` first"
             raise ChoiceError("in_use", message)
 
-    async def remove(self, name: str) -> Deleted:
+    async def remove(self, name: str) -> RemovalResult:
         """Remove the model with exactly that name from this node. Raises `ChoiceError`."""
         async with self._lock:
-            self.refuse_in_use(name)
+            self.check_not_in_use(name)
             self._views.pop(name, None)
             self._pending_revisions.pop(name, None)
             self._views_changed.notify()
-            if name in self._fetching:
-                scope, ended = self._fetching[name]
-                scope.cancel()
-                await ended.wait()
+            if task := self._tasks.get(name):
+                task.cancel_scope.cancel()
+                await task.finished.wait()
             # Files are deleted by model name. A download that has just begun gets one in a scan.
             await self._inventory.refresh(name)
             try:
@@ -211,17 +226,17 @@ class Downloads:
             raise ChoiceError("storage", f"this node cannot save the change: {error}") from error
 
     async def _download_with_retries(self, name: str) -> None:
-        scope, ended = self._fetching[name]
-        with scope:
-            while pause := await self._fetch(name):
+        task = self._tasks[name]
+        with task.cancel_scope:
+            while (retry_delay := await self._fetch(name)) is not None:
                 event = self._retry_now.event
-                with trio.move_on_after(pause):
+                with trio.move_on_after(retry_delay):
                     await event.wait()
-        del self._fetching[name]
-        ended.set()
+        del self._tasks[name]
+        task.finished.set()
 
-    async def _fetch(self, name: str) -> float:
-        """Fetch a model. Returns the seconds until the next try; 0 if it is complete."""
+    async def _fetch(self, name: str) -> float | None:
+        """Fetch a model. Returns the seconds until the next try; None if it is complete."""
 
         def progress(done: float, text: str = "") -> None:
             self._update_view(name, state="fetching", progress=done, reason=text)
@@ -233,9 +248,9 @@ class Downloads:
             self._update_view(name, state="failed", reason=str(error))
             if isinstance(error, ChecksumError):
                 return math.inf  # Each try would read all of it, and only its user can repair it.
-            return CONVERSION_RETRY_S if isinstance(error, ConversionError) else RETRY_S
+            return MERGE_RETRY_S if isinstance(error, MergeError) else RETRY_S
         self._update_view(name, state="here", progress=1.0, reason="")
-        return 0.0
+        return None
 
     async def _fetch_revision(self, name: str, progress: Progress) -> None:
         """Fetch the wanted revision, and switch the name to it. Repeat if another pull asks for a

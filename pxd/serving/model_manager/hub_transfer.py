@@ -17,8 +17,8 @@ from pxd.models.errors import DiskFull, HubUnavailable, ModelError
 from pxd.models.gguf.hub_copy import download_chunks
 from pxd.models.gguf.origin import read_origin
 from pxd.models.hub.hub_reader import HubReader
-from pxd.models.hub.running_downloads import RunningDownload, tracked
-from pxd.models.store.disk_space import check_disk, disk_errors, reserve_disk
+from pxd.models.hub.running_downloads import RunningDownload, track_download
+from pxd.models.store.disk_space import check_disk, reserve_disk, translate_disk_errors
 from pxd.models.store.model_store import missing_bytes, missing_chunks, open_weights, tensor_bytes
 from pxd.serving.model_manager.peers.fetch_chunks import Progress
 from pxd.serving.model_manager.peers.fetch_model import PeerFetcher
@@ -41,16 +41,16 @@ class HubTransfer:
         source: str,
         directory: Path,
         progress: Progress,
-        awaited_node: Callable[[], str],
+        find_restarting_peer: Callable[[], str | None],
     ) -> None:
-        """While `awaited_node` returns the name of a node, nothing is downloaded from the hub."""
-        self._awaited_node = awaited_node
+        """While `find_restarting_peer` names a node, nothing is downloaded from the hub."""
+        self._find_restarting_peer = find_restarting_peer
         self._peers = peers
         self._name = name
         self._source = source
         self._directory = directory
         self._progress = progress
-        self._failures = 0
+        self._num_failures = 0
 
     async def fetch(self, start: int, end: int | None, *, vision: bool, use_peers: bool) -> None:
         """Fetch what layers [start, end) lack. This outlasts any outage of the hub, so the caller
@@ -59,12 +59,11 @@ class HubTransfer:
         model_files = await in_thread(describe_files, directory)
         tensors = model_files.tensors_for(start, end, vision=vision)
         # Tied embeddings come last, because the first stage has probably downloaded them by then.
-        # The empty range (0, 0) selects the first stage's tensors outside the layers.
-        shared = model_files.tensors_for(0, 0) if start else frozenset()
-        with disk_errors(self._name):
+        shared = model_files.input_tensors if start > 0 else frozenset()
+        with translate_disk_errors(self._name):
             total = await in_thread(tensor_bytes, directory, tensors)
             present = total - await in_thread(missing_bytes, directory, tensors)
-            with tracked(self._source, total, present, self._name) as download:
+            with track_download(self._source, total, present, self._name) as download:
                 for batch in (tensors - shared, tensors):
                     while await in_thread(missing_bytes, directory, batch):
                         try:
@@ -88,30 +87,35 @@ class HubTransfer:
             download.advance(download.total - bytes_left)
             check_disk(self._name, self._directory, bytes_left)
             if use_peers and self._peers.holders(self._name):
-                await self._from_peers(download, batch)
+                await self._fetch_from_peers(download, batch)
                 bytes_left = await in_thread(missing_bytes, self._directory, tensors)
                 download.advance(download.total - bytes_left)
-            if bytes_left and (node := self._awaited_node()):
+            if bytes_left and (node := self._find_restarting_peer()):
                 # The hub is fine, but this error makes `fetch` back off and try again.
                 raise HubUnavailable(f"{node} has some of these layers, and may be restarting")
-            with reserve_disk(self._name, self._directory, bytes_left) as report_written:
+            await self._fetch_from_hub(download, batch, bytes_left)
 
-                def received(size: int) -> None:
-                    self._failures = 0
-                    self._advance(download, download.done + size, "downloading from Hugging Face")
-                    report_written(1 - (download.total - download.done) / bytes_left)
+    async def _fetch_from_hub(
+        self, download: RunningDownload, batch: frozenset[str], bytes_left: int
+    ) -> None:
+        with reserve_disk(self._name, self._directory, bytes_left) as report_written:
 
-                token = trio.lowlevel.current_trio_token()
+            def record_progress(size: int) -> None:
+                self._num_failures = 0
+                self._advance(download, download.done + size, "downloading from Hugging Face")
+                report_written(1 - (download.total - download.done) / bytes_left)
 
-                def on_received(size: int) -> None:
-                    """Pass progress from the download thread to trio, and end the thread if
-                    cancelled."""
-                    trio.from_thread.check_cancelled()
-                    trio.from_thread.run_sync(received, size, trio_token=token)
+            token = trio.lowlevel.current_trio_token()
 
-                await in_thread(self._from_hub, batch, on_received)
+            def on_received(size: int) -> None:
+                """Pass progress from the download thread to trio, and end the thread if
+                cancelled."""
+                trio.from_thread.check_cancelled()
+                trio.from_thread.run_sync(record_progress, size, trio_token=token)
 
-    async def _from_peers(self, download: RunningDownload, batch: frozenset[str]) -> None:
+            await in_thread(self._download_next_file, batch, on_received)
+
+    async def _fetch_from_peers(self, download: RunningDownload, batch: frozenset[str]) -> None:
         before = download.done
 
         def report(received: int, step: str) -> None:
@@ -125,7 +129,9 @@ class HubTransfer:
         except ModelError as error:
             log.warning("using Hugging Face instead of other nodes: %s", error)
 
-    def _from_hub(self, batch: frozenset[str], on_received: Callable[[int], None]) -> None:
+    def _download_next_file(
+        self, batch: frozenset[str], on_received: Callable[[int], None]
+    ) -> None:
         """Download into the first file that lacks chunks. Blocks."""
         origin = read_origin(self._directory)
         for file in open_weights(self._directory):
@@ -141,8 +147,8 @@ class HubTransfer:
         self._progress(done / download.total, step)
 
     async def _back_off(self, download: RunningDownload, error: HubUnavailable) -> None:
-        if not self._failures:
+        if not self._num_failures:
             log.warning("the download of %s will resume by itself: %s", self._name, error)
         self._advance(download, download.done, f"retrying: {error}")
-        await trio.sleep(BACKOFF_S[min(self._failures, len(BACKOFF_S) - 1)])
-        self._failures += 1
+        await trio.sleep(BACKOFF_S[min(self._num_failures, len(BACKOFF_S) - 1)])
+        self._num_failures += 1

@@ -10,6 +10,7 @@ A files digest identifies one revision of a model. `ModelOnDisk.fingerprint` hol
 
 import logging
 import math
+from bisect import bisect_right
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import accumulate
@@ -25,17 +26,17 @@ from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import MAX_LAYER_RUNS, MAX_MODELS, ModelOnDisk
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.hub.hub_cache import cache_root, downloaded_sources
+from pxd.models.hub.hub_cache import cache_root, list_downloaded_repositories
 from pxd.models.hub.hugging_face import DEMO
 from pxd.models.store.disk_usage import free_bytes, freeable_bytes, used_bytes
 from pxd.models.store.files_digest import digest_files
-from pxd.models.store.files_to_send import Stamp, stamp_of
+from pxd.models.store.files_to_send import DirectoryStamp, read_directory_stamp
 from pxd.models.store.library import ModelLibrary
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.capabilities import read_capabilities
 from pxd.serving.model_manager.details import read_details
 from pxd.serving.model_manager.name_resolution import known_sources
-from pxd.serving.model_manager.stored import rival_sources
+from pxd.serving.model_manager.stored import find_conflicting_sources
 from pxd.wire import MAX_COUNT, MAX_NAME
 
 log = logging.getLogger("pxd.serving")
@@ -51,9 +52,9 @@ FREE_DISK_TOLERANCE = 0.01
 class _ScanResult(NamedTuple):
     """The contents of a directory at the time of `stamp`."""
 
-    held: ModelOnDisk
+    entry: ModelOnDisk
     directory: Path | None = None
-    stamp: Stamp = ()
+    stamp: DirectoryStamp = ()
     is_original: bool = False
     """Whether the directory is the user's own, rather than a copy or a download."""
 
@@ -73,8 +74,8 @@ class Inventory:
         self._stale_names: set[str] = set()
         self._scan_lock = trio.Lock()
         """Held for a whole scan, so that an older result never overwrites a newer one."""
-        self._choosing: list[str] = []
-        """The model of each open `choosing` block. A name may appear more than once."""
+        self._protected_names: list[str] = []
+        """The model of each open `protect_revisions` block. A name may appear more than once."""
         self._free_disk: tuple[int, ...] = ()
         self._digests_without_tools: set[str] = set()
 
@@ -101,27 +102,35 @@ class Inventory:
         await self.refresh(name)
 
     @asynccontextmanager
-    async def choosing(self, name: str) -> AsyncIterator[None]:
+    async def protect_revisions(self, name: str) -> AsyncIterator[None]:
         """Keep all copies of a model while a command checks a revision of it. If a new model is
         refused, delete the headers that were fetched for the check."""
         store = self._library.store
         is_new = await trio.to_thread.run_sync(store.find, name) is None
-        self._choosing.append(name)
+        self._protected_names.append(name)
         try:
             yield
         except Exception:
-            if is_new and self._choosing.count(name) == 1 and name not in self._needed_names():
+            if (
+                is_new
+                and self._protected_names.count(name) == 1
+                and name not in self._needed_names()
+            ):
                 await self._discard_outdated(name, wanted=set())
             raise
         finally:
-            self._choosing.remove(name)
+            self._protected_names.remove(name)
 
-    def _wanted_digests(self, name: str) -> set[str]:
-        """Return the files digests of a model's revisions that are in use; empty if any may be."""
+    def _digests_in_use(self, name: str) -> set[str] | None:
+        """Return the files digests of a model's revisions that are in use; None if unknown."""
         cluster = self._cluster
         current = cluster.model_settings.revision_of(name).files_digest
-        if not current or name in self._choosing or rival_sources(name, cluster.live_records()):
-            return set()
+        if (
+            not current
+            or name in self._protected_names
+            or find_conflicting_sources(name, cluster.live_records())
+        ):
+            return None
         wanted = {current}
         if update := cluster.state.updates.get(name):
             wanted.add(Revision(*update).files_digest)
@@ -164,20 +173,12 @@ class Inventory:
     async def _scan(self) -> None:
         """Read the models that have changed or are due for a rescan, and publish the result."""
         async with self._scan_lock:
-            revisions = {*self._cluster.model_settings.revisions}
-            stale = self._stale_names | {entry.model for entry in revisions - self._revisions}
-            self._stale_names = set()
-            self._revisions = revisions
-            for name in stale:
-                self._scanned_at.pop(name, None)
-                if name in self._results:
-                    # Keep publishing the old result, but stop `_describe` from reusing it.
-                    self._results[name] = self._results[name]._replace(directory=None)
+            stale = self._expire_stale_results()
             if stale or self._listed_at <= trio.current_time() - RESCAN_S:
                 self._listed_at = trio.current_time()
                 await self._list_stores(exact=bool(stale))
                 for name in self._stored_names:
-                    if wanted := self._wanted_digests(name):
+                    if wanted := self._digests_in_use(name):
                         await self._discard_outdated(name, wanted)
             await self._read_all(self._needed_names())
             # Models that are served must not wait for the others, of which there may be many.
@@ -185,13 +186,31 @@ class Inventory:
             await self._read_all(self._other_names())
             self._publish()
 
+    def _expire_stale_results(self) -> set[str]:
+        """Force a rescan of the models that were invalidated or have a new revision, and return
+        their names."""
+        revisions = {*self._cluster.model_settings.revisions}
+        stale = self._stale_names | {entry.model for entry in revisions - self._revisions}
+        self._stale_names = set()
+        self._revisions = revisions
+        for name in stale:
+            self._scanned_at.pop(name, None)
+            if name in self._results:
+                # Keep publishing the old result, but stop `_describe` from reusing it.
+                self._results[name] = self._results[name]._replace(directory=None)
+        return stale
+
     async def _list_stores(self, *, exact: bool) -> None:
         """List the models that pxd has stored or downloaded, and measure the free disk. Unless
         `exact`, ignore a small change of the free disk."""
         store = self._library.store
         try:
             self._stored_names, sources, free = await trio.to_thread.run_sync(
-                lambda: (store.names(), downloaded_sources(), free_bytes(store.root, cache_root())),
+                lambda: (
+                    store.names(),
+                    list_downloaded_repositories(),
+                    free_bytes(store.root, cache_root()),
+                ),
                 abandon_on_cancel=True,
             )
         except OSError as error:
@@ -242,18 +261,22 @@ class Inventory:
         self._scanned_at = {
             name: self._scanned_at[name] for name in names if name in self._scanned_at
         }
-        models = [self._record_of(name, result) for name, result in self._results.items()]
+        models = [self._build_entry(name, result) for name, result in self._results.items()]
         # Other nodes would reject the whole record. A hub's repository chooses its files' names.
         models = [model for model in models if max(len(model.name), len(model.source)) <= MAX_NAME]
-        totals = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
-        num_fitting = min(sum(total <= MAX_BYTES for total in totals), MAX_MODELS)
+        cumulative_bytes = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
+        num_fitting = min(bisect_right(list(cumulative_bytes), MAX_BYTES), MAX_MODELS)
         published = tuple(sorted(models[:num_fitting]))
         record = self._cluster.record
         # The planner adds a model's size to the free space, so both change at once.
         if (published, self._free_disk) != (record.models, record.free_disk):
             self._cluster.update(models=published, free_disk=self._free_disk)
+        self._report_omitted(models[num_fitting:])
+
+    def _report_omitted(self, models: list[ModelOnDisk]) -> None:
+        """Set or clear the node's warning about models that do not fit into its record."""
         problem = ""
-        if omitted := [model.name for model in models[num_fitting:] if model.name != DEMO]:
+        if omitted := [model.name for model in models if model.name != DEMO]:
             problem = (
                 f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
                 f"as {omitted[0]}; `pxd rm` the ones you do not need"
@@ -261,14 +284,14 @@ class Inventory:
         if problem != self._cluster.problem_of("inventory"):
             self._cluster.report_problem("inventory", problem)
 
-    def _record_of(self, name: str, result: _ScanResult) -> ModelOnDisk:
+    def _build_entry(self, name: str, result: _ScanResult) -> ModelOnDisk:
         [source, *_] = self._cluster.sources_of(name)
         source = source if source != name else ""
-        capabilities = result.held.capabilities
-        if result.held.fingerprint in self._digests_without_tools:
+        capabilities = result.entry.capabilities
+        if result.entry.fingerprint in self._digests_without_tools:
             capabilities = tuple(ability for ability in capabilities if ability != "tools")
         return msgspec.structs.replace(
-            result.held, capabilities=capabilities, source=source, is_original=result.is_original
+            result.entry, capabilities=capabilities, source=source, is_original=result.is_original
         )
 
     def _read(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
@@ -283,41 +306,49 @@ class Inventory:
             log.exception("cannot read %s; this is a bug in pxd", name)
             result = _ScanResult(ModelOnDisk(name, readable=False))
         try:
-            files = self._library.files_of(name)
+            files = self._library.list_files(name)
         except OSError as error:
             log.info("cannot measure the files of %s: %s", name, error)
             return result
-        own_bytes = freeable_bytes(files.own)
-        external_bytes = used_bytes(files.own | files.external) - own_bytes
-        if result is None and not files.own:
+        managed_bytes = freeable_bytes(files.managed)
+        external_bytes = used_bytes(files.managed | files.external) - managed_bytes
+        if result is None and not files.managed:
             return None
         result = result or _ScanResult(ModelOnDisk(name, readable=False))
         return result._replace(
-            held=msgspec.structs.replace(
-                result.held, managed_bytes=own_bytes, external_bytes=external_bytes
+            entry=msgspec.structs.replace(
+                result.entry, managed_bytes=managed_bytes, external_bytes=external_bytes
             )
         )
 
     def _describe(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
-        if previous and previous.directory and stamp_of(previous.directory) == previous.stamp:
+        if (
+            previous
+            and previous.directory
+            and read_directory_stamp(previous.directory) == previous.stamp
+        ):
             return previous
-        directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
+        directory = self._library.find_preferring(
+            name, self._cluster.model_settings.revision_of(name)
+        )
         if directory is None:
             return None
-        stamp = stamp_of(directory)
+        stamp = read_directory_stamp(directory)
         model_files = describe_files(directory)
-        held = ModelOnDisk(
+        entry = ModelOnDisk(
             name,
             digest_files(directory),
             layers=model_files.layers,
-            layer_ranges=model_files.layers_here()[:MAX_LAYER_RUNS],
+            layer_ranges=model_files.present_layer_ranges()[:MAX_LAYER_RUNS],
             size=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
             context=model_files.context or 0,
             capabilities=_capabilities(directory),
             details=read_details(directory, model_files),
             lacks_vision=not model_files.has_data(model_files.vision_tensors),
         )
-        return _ScanResult(held, directory, stamp, directory == self._library.user_directory(name))
+        return _ScanResult(
+            entry, directory, stamp, directory == self._library.find_user_directory(name)
+        )
 
 
 def _capabilities(directory: Path) -> tuple[str, ...]:

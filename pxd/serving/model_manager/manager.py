@@ -18,21 +18,21 @@ import trio
 from pxd.cluster.model_spec import Revision
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
-from pxd.models.rope_scaling import yarn_for
+from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.models.store.library import ModelLibrary
 from pxd.models.store.weight_digests import file_digests
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.converter import Converter
 from pxd.serving.model_manager.download_progress import publish_downloads
 from pxd.serving.model_manager.downloads import Downloads, SetRevision
 from pxd.serving.model_manager.inventory import Inventory
+from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.peers.fetch_model import PeerFetcher
 from pxd.serving.model_manager.peers.serve_files import FileServer
 from pxd.serving.model_manager.scrubber import Scrubber
 from pxd.serving.model_manager.source import ModelSource
 from pxd.serving.model_manager.specs import ModelSpecs
-from pxd.serving.model_manager.standby import stand_by
+from pxd.serving.model_manager.standby import prefetch_standby_layers
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL
@@ -56,7 +56,7 @@ class ModelManager:
         cluster: Cluster,
         cache: Path,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
-        converter: Converter,
+        merge_runner: MergeRunner,
         set_revision: SetRevision,
         store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
         nursery: trio.Nursery,
@@ -69,12 +69,12 @@ class ModelManager:
         )
         self._library = library
         library.clean_up()
-        file_digests.directory = library.digests
+        file_digests.directory = library.digests_dir
         self._inventory = Inventory(cluster, library)
         self._fetcher = PeerFetcher(network, cluster, library.store, self._inventory)
         self._server = FileServer(network, cluster, library)
         self.receiver = self._fetcher.receiver
-        self.models = ModelSource(cluster, library, self._fetcher, converter, self._check)
+        self.models = ModelSource(cluster, library, self._fetcher, merge_runner, self._check)
         self.specs = ModelSpecs(cluster, self.models, describe, self._inventory.withdraw_tools)
         self.tokenizers = Tokenizers(cluster, self.models, library, nursery)
         self.downloads = Downloads(
@@ -83,14 +83,14 @@ class ModelManager:
             self.specs,
             library,
             self._inventory,
-            self._adopt,
+            self._switch_revision,
         )
 
-    async def _adopt(self, name: str, revision: Revision) -> None:
+    async def _switch_revision(self, name: str, revision: Revision) -> None:
         """Point `name` to `revision`. Switch to an 8-bit KV cache if the files were chosen for
         one."""
-        if name in self.models.wants_8_bit_kv:
-            self.models.wants_8_bit_kv.remove(name)
+        if name in self.models.resolver.wants_8_bit_kv:
+            self.models.resolver.wants_8_bit_kv.remove(name)
             try:
                 await self.check_options(name, ModelOptions(kv_bits=8), revision)
             except ExecutorError as error:
@@ -104,9 +104,9 @@ class ModelManager:
         await self.specs.check(name, revision)
 
     @property
-    def sharing(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether this node is receiving or sending model files now."""
-        return self._server.sending or self.receiver.expecting
+        return self._server.is_sending or self.receiver.is_receiving
 
     async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
         """Run the services until cancelled. Report the start once the node's record lists the
@@ -118,7 +118,7 @@ class ModelManager:
             nursery.start_soon(self._inventory.run)
             nursery.start_soon(self.downloads.run)
             nursery.start_soon(self.tokenizers.run)
-            nursery.start_soon(stand_by, self._cluster, self.models)
+            nursery.start_soon(prefetch_standby_layers, self._cluster, self.models)
             nursery.start_soon(publish_downloads, self._cluster)
 
     async def scrub(self, on_damage: Callable[[str], Awaitable[None]]) -> None:
@@ -139,28 +139,29 @@ class ModelManager:
                     f"--context {options.context} is too long: it reads {native_context:,} tokens"
                 )
             # Raises unless RoPE scaling can reach that context.
-            yarn_for(await self.models.config(name, revision), options.context)
+            choose_yarn_scaling(await self.models.config(name, revision), options.context)
+        if model is None:
+            return
         try:
-            spec = await self.specs.spec(name, options, revision) if model else None
-            if spec and spec.why_no_images and options.vision == "on":
+            spec = await self.specs.spec(name, options, revision)
+            if spec.why_no_images and options.vision == "on":
                 error_type = ExecutorError if spec.has_vision_encoder else ModelError
                 raise error_type(
                     f"--vision is not possible: {explain(spec.why_no_images, name, {})}"
                 )
-            if spec:
-                check_fits_unsplit(name, spec, options.context, self._cluster.members)
+            check_fits_unsplit(name, spec, options.context, self._cluster.members)
         except ExecutorError:
             if not self.specs.has_other_executors:
                 raise
 
     async def choose(self, name: str, options: ModelOptions) -> None:
-        """Check that a model can be served with `options` and the files that the user has now, and
-        have the name mean these. Raises `ModelError`, and what `ModelSpecs.check` raises."""
-        async with self._inventory.choosing(name):
+        """Check that a model can be served with `options` and the user's current files, and pin
+        its name to that revision. Raises `ModelError`, and what `ModelSpecs.check` raises."""
+        async with self._inventory.protect_revisions(name):
             revision = await self.models.choose(name)
             await self.check_options(name, options, revision)
             await self.tokenizers.check_code(name, revision)
-            await self._adopt_and_wait(name, revision)
+            await self._switch_revision_and_wait(name, revision)
 
     async def choose_at_start(self, name: str) -> None:
         """Choose the files for `--model` like `choose`, but leave the checks to the leader. A
@@ -169,13 +170,13 @@ class ModelManager:
         current = self._cluster.model_settings.revision_of(name).files_digest
         originals = self._fetcher.user_directories(name).values()
         if all(original.fingerprint != current for original in originals):
-            async with self._inventory.choosing(name):
-                await self._adopt_and_wait(name, await self.models.choose(name))
+            async with self._inventory.protect_revisions(name):
+                await self._switch_revision_and_wait(name, await self.models.choose(name))
 
-    async def _adopt_and_wait(self, name: str, revision: Revision) -> None:
+    async def _switch_revision_and_wait(self, name: str, revision: Revision) -> None:
         """Adopt a revision, and wait a while for the plan to stop serving any other."""
         await self._inventory.refresh(name)
-        await self._adopt(name, revision)
+        await self._switch_revision(name, revision)
         with trio.move_on_after(REPLACED_WITHIN_S):
             while (served := self._cluster.get_model_plan(name)) and served.all_pipelines:
                 if revision.matches(served.spec.revision):

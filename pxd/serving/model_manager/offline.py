@@ -36,7 +36,7 @@ def offline_models(cluster: Cluster) -> dict[str, str]:
     return {name: source for name, source in sources.items() if name not in available}
 
 
-def missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
+def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
     """Return the offline machines whose files or memory a model lacks, if that is its problem."""
     status = cluster.status(name)
     may_be_downloading = status.is_starting and name in cluster.choice.names
@@ -65,7 +65,7 @@ def missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
     return MissingMachines(reason, lost_at)
 
 
-def alternatives(cluster: Cluster, name: str) -> list[str]:
+def list_alternative_models(cluster: Cluster, name: str) -> list[str]:
     """List the other chat models that are loaded, or on disk and within the online machines'
     memory. The largest comes first."""
     records = cluster.live_records()

@@ -4,6 +4,7 @@ loading trusts files that look unchanged."""
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import trio
 
@@ -13,6 +14,7 @@ from pxd.models.store.integrity import scrub_weights
 from pxd.models.store.library import ModelLibrary
 from pxd.models.store.stamps import DAY_S
 from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.peers.fetch_chunks import ignore_progress
 from pxd.serving.model_manager.source import ModelSource
 from pxd.serving.model_manager.threads import in_thread
 
@@ -60,31 +62,32 @@ class Scrubber:
         name = model.name
         library = self._library
         revision = self._models.revision(name)
-        if (directory := await in_thread(library.current, name, revision)) is None:
+        if (directory := await in_thread(library.find_preferring, name, revision)) is None:
             return
 
-        def scrub() -> str:
-            used = time.thread_time()
-
-            def pace(_done: float) -> None:
-                """Sleep long enough to keep this thread's CPU time at `CPU_SHARE`."""
-                nonlocal used
-                before = used
-                used = time.thread_time()
-                trio.from_thread.run(self._pause, model, (used - before) / CPU_SHARE)
-
-            since = self._cluster.now() - SCRUB_AFTER_S
-            return scrub_weights(directory, library.digests, since, pace)
-
         # Cancellation ends the thread at its next pause.
-        if damaged := await trio.to_thread.run_sync(scrub):
-            library.damaged(name, damaged)
+        if damaged := await trio.to_thread.run_sync(self._verify_slowly, model, directory):
+            library.report_damage(name, damaged)
             await self._on_damage(name)
             for start, end in model.layer_ranges:
                 # None asks for the whole model, with its vision encoder. The empty fingerprint
                 # means the cluster's revision.
                 last = None if (start, end) == (0, model.layers) else end
-                await self._models.fetch_verified(name, "", start, last, lambda _, __="": None)
+                await self._models.fetch_verified(name, "", start, last, ignore_progress)
+
+    def _verify_slowly(self, model: ModelOnDisk, directory: Path) -> str:
+        """Verify the weights with `CPU_SHARE` of a core, and name any damage. Runs in a thread."""
+        last_cpu_time = time.thread_time()
+
+        def throttle(_fraction: float) -> None:
+            nonlocal last_cpu_time
+            cpu_time = time.thread_time()
+            pause_s = (cpu_time - last_cpu_time) / CPU_SHARE
+            last_cpu_time = cpu_time
+            trio.from_thread.run(self._pause, model, pause_s)
+
+        since = self._cluster.now() - SCRUB_AFTER_S
+        return scrub_weights(directory, self._library.digests_dir, since, throttle)
 
     async def _pause(self, model: ModelOnDisk, seconds: float) -> None:
         """Sleep, then wait until no request runs and no stage loads. Raises `ModelError` if the

@@ -25,7 +25,7 @@ from pxd.models.read_cost import read_cost
 from pxd.models.vision import Vision, read_vision, read_vision_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.source import ModelSource, Step
+from pxd.serving.model_manager.source import ModelSource, StatusLine
 from pxd.serving.model_manager.threads import in_thread
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
 
@@ -59,17 +59,17 @@ class ModelSpecs:
         self._source = source
         self._describe = describe
         self._described: dict[str, DescribedModel] = {}
-        self._describing = trio.Lock()
+        self._describe_lock = trio.Lock()
 
     async def describe(self, name: str, revision: Revision | None = None) -> DescribedModel:
         """Describe a `revision` of a model, or the cluster's. Check that its tokenizer and template
         can handle chats; otherwise it cannot be served. Raises `ExecutorError`, too."""
-        path, actual_revision = await self._source.files(name, revision)
-        async with self._describing:
+        path, actual_revision = await self._source.prepare_metadata(name, revision)
+        async with self._describe_lock:
             model = self._described.get(name)
             if model is None or (model.path, model.revision) != (path, actual_revision):
-                with self._source.working_on(name) as step:
-                    model = await self._describe_files(name, path, actual_revision, step)
+                with self._source.show_status(name) as status:
+                    model = await self._describe_files(name, path, actual_revision, status)
                     self._described[name] = model
             return model
 
@@ -97,9 +97,10 @@ class ModelSpecs:
         variant = options.variant(model.description.context)
         cost = model.cost
         if variant != DEFAULT_VARIANT:
-            text_variant = _as_text(variant, model.vision)
-            doing = "testing it with its options"
-            cost = merged_cost(await self._describe_variant(name, model, text_variant, doing), cost)
+            text_variant = _disable_vision(variant, model.vision)
+            activity = "testing it with its options"
+            description = await self._describe_variant(name, model, text_variant, activity)
+            cost = combine_costs(description, cost)
         spec = ModelSpec(
             revision=model.revision,
             context=model.description.context,
@@ -127,25 +128,25 @@ class ModelSpecs:
         return self._source.holders(name)
 
     async def _describe_files(
-        self, name: str, path: Path, revision: Revision, step: Step
+        self, name: str, path: Path, revision: Revision, status: StatusLine
     ) -> DescribedModel:
         await in_thread(check_tokenizer, path)
-        step("testing whether it runs here")
+        status.update("testing whether it runs here")
         vision = await in_thread(read_vision, path)
-        description = await self._describe(path, _as_text(DEFAULT_VARIANT, vision))
+        description = await self._describe(path, _disable_vision(DEFAULT_VARIANT, vision))
         if description.tools.is_refused:
             self._on_tools_refused(revision.files_digest)
         if left_out := (await in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd ignores: %s", name, ", ".join(left_out))
-        cost = merged_cost(description, await in_thread(_read_cost, path))
+        cost = combine_costs(description, await in_thread(_read_cost, path))
         return DescribedModel(path, revision, description, cost, vision)
 
     async def _describe_variant(
-        self, name: str, model: DescribedModel, variant: ModelVariant, doing: str
+        self, name: str, model: DescribedModel, variant: ModelVariant, activity: str
     ) -> ModelDescription:
-        async with self._describing:
-            with self._source.working_on(name) as step:
-                step(doing)
+        async with self._describe_lock:
+            with self._source.show_status(name) as status:
+                status.update(activity)
                 return await self._describe(model.path, variant)
 
     async def _cost_with_vision(
@@ -154,20 +155,25 @@ class ModelSpecs:
         """Return the model's cost with its vision encoder, or why it cannot take images."""
         if model.vision is None:
             return Cause("text-model")
+        if model.vision.refusal:
+            return _vision_refused(model.vision.refusal)
         try:
-            if not (why := model.vision.refusal):
-                doing = "testing its vision encoder"
-                description = await self._describe_variant(name, model, variant, doing)
-                why = description.why_no_images
-            if not why:
-                encoder = await in_thread(read_vision_cost, model.path, model.vision)
-                return msgspec.structs.replace(merged_cost(description, model.cost), vision=encoder)
+            description = await self._describe_variant(
+                name, model, variant, "testing its vision encoder"
+            )
+            if description.why_no_images:
+                return _vision_refused(description.why_no_images)
+            encoder = await in_thread(read_vision_cost, model.path, model.vision)
+            return msgspec.structs.replace(combine_costs(description, model.cost), vision=encoder)
         except (ExecutorError, ModelError) as error:
-            why = f"its vision encoder cannot be loaded: {error}"
-        return Cause("vision-refused", detail=why[:MAX_REASON])
+            return _vision_refused(f"its vision encoder cannot be loaded: {error}")
 
 
-def merged_cost(description: ModelDescription, file_cost: ModelCost | None) -> ModelCost:
+def _vision_refused(reason: str) -> Cause:
+    return Cause("vision-refused", detail=reason[:MAX_REASON])
+
+
+def combine_costs(description: ModelDescription, file_cost: ModelCost | None) -> ModelCost:
     """Combine the executor's sizes with the FLOPs and other estimates in `file_cost`, if any."""
     sizes: dict[str, Any] = {
         "layer_bytes": description.layer_bytes,
@@ -189,7 +195,7 @@ def merged_cost(description: ModelDescription, file_cost: ModelCost | None) -> M
     return msgspec.structs.replace(file_cost, **sizes)
 
 
-def _as_text(variant: ModelVariant, vision: Vision | None) -> ModelVariant:
+def _disable_vision(variant: ModelVariant, vision: Vision | None) -> ModelVariant:
     """Return `variant` with the model's vision encoder switched off, if it has one."""
     # A text model keeps the default, True, which has no effect on it.
     return msgspec.structs.replace(variant, vision=vision is None)

@@ -12,6 +12,7 @@ import trio
 from pxd.cluster.model_status import model_status
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.serving.cluster import Cluster
+from pxd.serving.model_manager.peers.fetch_chunks import ignore_progress
 from pxd.serving.model_manager.source import ModelSource
 from pxd.units import format_layer_range
 
@@ -27,13 +28,13 @@ class _Layers(NamedTuple):
     end: int
 
 
-async def stand_by(cluster: Cluster, models: ModelSource) -> None:
+async def prefetch_standby_layers(cluster: Cluster, models: ModelSource) -> None:
     """Follow the plans until cancelled. A fetch ends when the plan no longer asks for it."""
     fetches: dict[_Layers, trio.CancelScope] = {}
     async with trio.open_nursery() as nursery:
         while True:
             changed = cluster.changed.event
-            wanted = _wanted(cluster)
+            wanted = _planned_standby_layers(cluster)
             for layers in fetches.keys() - wanted:
                 fetches.pop(layers).cancel()
             for layers in wanted - fetches.keys():
@@ -42,7 +43,7 @@ async def stand_by(cluster: Cluster, models: ModelSource) -> None:
             await changed.wait()
 
 
-def _wanted(cluster: Cluster) -> set[_Layers]:
+def _planned_standby_layers(cluster: Cluster) -> set[_Layers]:
     return {
         _Layers(model.name, model.spec.fingerprint, standby.start, standby.end)
         for model in (cluster.plan.models if cluster.plan else ())
@@ -62,7 +63,7 @@ async def _fetch(models: ModelSource, layers: _Layers, scope: trio.CancelScope) 
                     layers.fingerprint,
                     layers.start,
                     layers.end,
-                    lambda _, __="": None,  # no progress reports
+                    ignore_progress,
                 )
             except (ModelError, OSError) as error:
                 log.warning("cannot fetch %s to stand by: %s", what, error)

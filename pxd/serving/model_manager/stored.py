@@ -38,23 +38,23 @@ def stored_models(
     ]
 
 
-def rival_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
+def find_conflicting_sources(name: str, records: Iterable[NodeRecord]) -> list[str]:
     """Return the hub ids and directories of different models that all have this name, because
     machines got them while they were apart. Empty if the name means one model."""
-    held = (model for record in records for model in record.models if model.name == name)
-    # Count users' own directories, and sources that are hub ids (neither empty nor a path).
-    # A copy of another node's directory may just be out of date.
-    origins = {
-        (model.source, model.fingerprint)
-        for model in held
-        if model.fingerprint and (model.is_original or model.source[:1] not in ("", "/"))
-    }
-    rivals = (
-        source or name
-        for (source, digest), (other, other_digest) in permutations(origins, 2)
-        if digest != other_digest and not is_same_source(source, other)
-    )
-    return sorted({*rivals})
+    origins = set()
+    for record in records:
+        for model in record.models:
+            if model.name != name or not model.fingerprint:
+                continue
+            is_from_hub = bool(model.source) and not model.source.startswith("/")
+            # Ignore copies of another node's directory, which may just be out of date.
+            if model.is_original or is_from_hub:
+                origins.add((model.source, model.fingerprint))
+    conflicting = set()
+    for (source, digest), (other_source, other_digest) in permutations(origins, 2):
+        if digest != other_digest and not is_same_source(source, other_source):
+            conflicting.add(source or name)
+    return sorted(conflicting)
 
 
 def _summarize_copies(
@@ -68,7 +68,7 @@ def _summarize_copies(
     best = max(
         complete or current or copies.values(), key=lambda held: (held.readable, held.is_complete)
     )
-    # Nodes that fetch it later have not modified it.
+    # Use the earliest date: later ones only say when another node fetched the files.
     identical = [held for held in copies.values() if held.fingerprint == best.fingerprint]
     modified = min(
         (held.details.modified for held in identical if held.details.modified), default=0

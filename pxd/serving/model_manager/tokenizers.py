@@ -16,8 +16,8 @@ from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, start_proc
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import ModelDemand
 from pxd.models.errors import (
-    CodeRefused,
     ModelError,
+    RemoteCodeRefused,
 )
 from pxd.models.hub import hugging_face
 from pxd.models.store.library import ModelLibrary
@@ -50,30 +50,33 @@ class Tokenizers:
         model to load, and stop it when the plan drops its revision. After the last tokenizer has
         stopped, keep a spare process ready."""
         cluster = self._cluster
-        awaited = set[str]()
+        loading = set[str]()
         try:
             while True:
                 change = cluster.changed.event
-                had_any = bool(self._tokenizers)
-                for name, revision in list(self._tokenizers):
-                    if (
-                        self._source.revision(name) != revision
-                        or cluster.get_model_plan(name) is None
-                    ):
-                        self._tokenizers.pop((name, revision)).stop()
-                awaited_before = awaited
-                awaited = {
+                had_tokenizers = bool(self._tokenizers)
+                self._stop_unused()
+                previously_loading = loading
+                loading = {
                     demand.name for demand in cluster.record.demands if self._is_loading(demand)
                 }
-                for name in awaited - awaited_before:
+                for name in loading - previously_loading:
                     self._nursery.start_soon(self._load_early, name)
-                if had_any and not (self._tokenizers or awaited or self._spare):
+                if had_tokenizers and not (self._tokenizers or loading or self._spare):
                     await self._start_spare()
                 await change.wait()
         finally:
             if self._spare is not None:
                 with trio.CancelScope(shield=True):
                     await self._spare.reap()
+
+    def _stop_unused(self) -> None:
+        for name, revision in list(self._tokenizers):
+            if (
+                self._source.revision(name) != revision
+                or self._cluster.get_model_plan(name) is None
+            ):
+                self._tokenizers.pop((name, revision)).stop()
 
     def _is_loading(self, demand: ModelDemand) -> bool:
         model = self._cluster.get_model_plan(demand.name)
@@ -114,17 +117,18 @@ class Tokenizers:
         async with self._start_locks[name]:
             revision = self._source.revision(name)
             if (name, revision) not in self._tokenizers:
-                path = await self._source.metadata(name, revision)
+                path = await self._source.fetch_metadata(name, revision)
                 self._tokenizers[name, revision] = await self._start_tokenizer(name, path, revision)
             return self._tokenizers[name, revision]
 
     async def check_code(self, name: str, revision: Revision | None = None) -> None:
         """Try out a model's tokenizer if it is remote code: no other process runs it."""
-        path, revision = await self._source.files(name, revision)
+        path, revision = await self._source.prepare_metadata(name, revision)
         if await in_thread(has_remote_code, path):
             # Its user may have just withdrawn their trust.
-            for key in [key for key in self._tokenizers if key[0] == name]:
-                self._tokenizers.pop(key).stop()
+            for model, old_revision in list(self._tokenizers):
+                if model == name:
+                    self._tokenizers.pop((model, old_revision)).stop()
             process = await self._start_tokenizer(name, path, revision)
             try:
                 await process.probes()
@@ -133,10 +137,10 @@ class Tokenizers:
 
     async def _start_tokenizer(self, name: str, path: Path, revision: Revision) -> TokenizerProcess:
         """Start a tokenizer process. A tokenizer with untrusted code is tried without that code,
-        and `CodeRefused` is raised only if that fails."""
-        is_code = await in_thread(has_remote_code, path)
+        and `RemoteCodeRefused` is raised only if that fails."""
+        is_remote_code = await in_thread(has_remote_code, path)
         code_directory = (
-            await self._trusted_code_directory(name, path, revision) if is_code else None
+            await self._trusted_code_directory(name, path, revision) if is_remote_code else None
         )
         process = TokenizerProcess(
             name,
@@ -147,9 +151,9 @@ class Tokenizers:
         try:
             await self._nursery.start(process.run)
         except ModelError as error:
-            if not is_code or code_directory:
+            if not is_remote_code or code_directory:
                 raise
-            raise CodeRefused(
+            raise RemoteCodeRefused(
                 f"the tokenizer of {name} runs custom code, which can do anything on this "
                 "machine; if you trust it, allow it on this node: `pxd pin "
                 f"{self._cluster.sources_of(name)[0]} --trust-remote-code`"
@@ -166,10 +170,12 @@ class Tokenizers:
             if source not in trusted:
                 continue
             if hugging_face.is_hub_id(source) and (revision.commit or not revision.files_digest):
-                fetch = partial(hugging_face.fetch_metadata, source, revision=revision.commit)
-                return await in_thread(partial(fetch, code=True))
+                fetch = partial(
+                    hugging_face.fetch_metadata, source, revision=revision.commit, code=True
+                )
+                return await in_thread(fetch)
             # Another node may have named another directory here for the same model.
-            user_directory = await in_thread(self._library.user_directory, name)
+            user_directory = await in_thread(self._library.find_user_directory, name)
             trusted_path = Path(source)
             if user_directory == path == await in_thread(trusted_path.resolve):
                 return path

@@ -11,7 +11,7 @@ from pxd.views.causes import missing_memory
 from pxd.views.shortage import in_gib
 
 
-def split_note(name: str, spec: ModelSpec, context: int, members: Members) -> str:
+def explain_unsplittable(name: str, spec: ModelSpec, context: int, members: Members) -> str:
     """Return sentences on why a model stays whole, and the memory for that; empty if it splits."""
     if not spec.cost.is_unsplittable_gguf:
         return ""

@@ -15,12 +15,12 @@ import trio
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, validate_settings
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalog import asked_for, catalog, unknown_model_advice
+from pxd.models.catalog import catalog, match_model_name, unknown_model_advice
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.model_manager.name_resolution import aliases_in_force, known_sources, resolve_alias
-from pxd.serving.model_manager.unsplittable import split_note
+from pxd.serving.model_manager.name_resolution import active_aliases, known_sources, resolve_alias
+from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.access_control import AccessControl
 from pxd.views.operation_types import Confirmations, SettingsChange, SettingsView
 
@@ -49,7 +49,7 @@ class SettingsManager:
 
     def aliases(self) -> dict[str, str]:
         """Return the model of each alias that is in force."""
-        return aliases_in_force(self._cluster)
+        return active_aliases(self._cluster)
 
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.aliases().items() if target == model]
@@ -93,7 +93,7 @@ class SettingsManager:
         members = self._cluster.members
         planned = self._cluster.get_model_plan(name)
         if planned and planned.spec.is_known:
-            return split_note(name, planned.spec, options.context, members)
+            return explain_unsplittable(name, planned.spec, options.context, members)
         copies = (copy for record in self._cluster.live_records() for copy in record.models)
         if not any(copy.name == name and copy.details.format == "gguf" for copy in copies):
             return ""
@@ -101,7 +101,7 @@ class SettingsManager:
             spec = await self._model_manager.specs.spec(name, options)
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             return f"This machine cannot tell whether it can be split: {error}"
-        return split_note(name, spec, options.context, members)
+        return explain_unsplittable(name, spec, options.context, members)
 
     async def change(
         self,
@@ -163,7 +163,7 @@ class SettingsManager:
         table = self.table
         known = known_sources(self._cluster)
         with_settings = {name: name for name in (*table.models, *table.alias_targets.values())}
-        name = asked_for(self.resolve(requested_name), with_settings | known)
+        name = match_model_name(self.resolve(requested_name), with_settings | known)
         if name is None:
             advice = unknown_model_advice(requested_name, known)
             raise ChoiceError("unknown_model", f"there is no model {requested_name!r}; {advice}")
@@ -186,7 +186,7 @@ class SettingsManager:
                 "and begin with a letter or digit",
             )
         known = known_sources(self._cluster) | {entry.name: entry.name for entry in catalog()}
-        if model := asked_for(alias, known):
+        if model := match_model_name(alias, known):
             raise ChoiceError(
                 "bad_alias", f"{alias} already refers to the model {model}; choose another"
             )

@@ -21,8 +21,8 @@ from pxd.cluster.model_names import suggest_names
 from pxd.cluster.model_settings import MAX_OFFLINE, RevisionEntry
 from pxd.cluster.model_spec import Revision
 from pxd.executors.kv_cache.offload_files import delete_model
-from pxd.models.catalog import asked_for
-from pxd.models.store.library import Deleted
+from pxd.models.catalog import match_model_name
+from pxd.models.store.library import RemovalResult
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.downloads import Downloads
@@ -154,7 +154,7 @@ class ModelRemover:
             }
             known |= {stored.name: stored.source or stored.name for stored in record.models}
         known |= served_models(cluster.choice)
-        name = asked_for(requested_name, known)
+        name = match_model_name(requested_name, known)
         if name is None:
             # In Ollama, removing a second name leaves the model.
             model = resolve_alias(cluster, requested_name)
@@ -240,7 +240,7 @@ class ModelRemover:
 
     async def _serve_check(self, _peer: str, removal: Removal) -> _DeleteReply:
         try:
-            self._downloads.refuse_in_use(removal.model)
+            self._downloads.check_not_in_use(removal.model)
         except ChoiceError as error:
             raise CallFailed(error.code, str(error)) from error
         return _DeleteReply()
@@ -256,12 +256,12 @@ class ModelRemover:
             log.warning("%s removed %s from this node", self._cluster.name_of(peer), removal.model)
         return _DeleteReply(freed, tuple(path[:512] for path in left[:MAX_LEFTOVER_PATHS]))
 
-    async def _delete_here(self, name: str) -> Deleted:
+    async def _delete_here(self, name: str) -> RemovalResult:
         self._refuse_if_pinned(name)
         self._served_models.stop_preparing(name)
         freed, left = await self._downloads.remove(name)
         freed += await trio.to_thread.run_sync(delete_model, self._kv_offload, name)
-        return Deleted(freed, left)
+        return RemovalResult(freed, left)
 
     async def run(self) -> None:
         """Carry out the removals that this node has missed, until cancelled."""

@@ -28,14 +28,14 @@ from pxd.cluster.model_choice import (
 from pxd.cluster.model_names import looks_like_gguf, shortest_unique_name, split_adapter
 from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalog import asked_for, entry_called
+from pxd.models.catalog import find_catalog_entry, match_model_name
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.name_resolution import (
     assign_name,
-    known_name,
     known_sources,
+    lookup_name,
     remember_source,
 )
 from pxd.serving.operations.access_control import AccessError
@@ -88,7 +88,7 @@ class ServedModels:
         if requested is not None and has_found_cluster and not self._settled.is_set():
             self._settled.set()
             self._publish_preparing()
-            name = known_name(self._cluster, requested)
+            name = lookup_name(self._cluster, requested)
             # Other models are left to `_pin_startup_model`, which first determines their revision.
             if name is not None and _is_plain_name(requested):
                 self._cluster.update(choice=self._choice_with_startup_model(name, requested))
@@ -205,8 +205,8 @@ class ServedModels:
         """Stop serving a model. Raises `ChoiceError`."""
         await self._wait_until_settled()
         current = self._cluster.choice
-        name = known_name(self._cluster, name) or name
-        name = asked_for(name, served_models(current)) or name
+        name = lookup_name(self._cluster, name) or name
+        name = match_model_name(name, served_models(current)) or name
         chosen = unpin_model(current, self._cluster.record.id, name)
         return await self._apply_choice(name, chosen)
 
@@ -220,7 +220,7 @@ class ServedModels:
         """Give up the startup model, if it is `name`."""
         if (
             self._startup_model is not None
-            and known_name(self._cluster, self._startup_model) == name
+            and lookup_name(self._cluster, self._startup_model) == name
         ):
             self._forget_startup_model()
 
@@ -332,7 +332,7 @@ def _is_plain_name(requested: str) -> bool:
     """Whether this is just a name, rather than a path, a Hugging Face id or a catalog entry."""
     if "/" in requested or _is_built_locally(requested):
         return False
-    return not looks_like_gguf(requested) and not entry_called(requested)
+    return not looks_like_gguf(requested) and not find_catalog_entry(requested)
 
 
 def _is_built_locally(requested: str) -> bool:

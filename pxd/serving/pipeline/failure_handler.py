@@ -28,7 +28,7 @@ from pxd.executors.protocol import (
     StageInfo,
     StageRejected,
 )
-from pxd.models.catalog import other_files
+from pxd.models.catalog import suggest_other_format
 from pxd.models.errors import ModelError
 from pxd.serving.lost_gpus import mark_gpu_lost
 from pxd.serving.pipeline.crash_loop import MAX_CRASHES, MAX_FAILED_LOADS
@@ -160,7 +160,9 @@ class FailureHandler:
     @property
     def _advice(self) -> str:
         model = self._assignment.model
-        return other_files(model.name, self._host.cluster.record, is_gguf=model.spec.cost.gguf)
+        return suggest_other_format(
+            model.name, self._host.cluster.record, is_gguf=model.spec.cost.gguf
+        )
 
 
 def _diagnose(

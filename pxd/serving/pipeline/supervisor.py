@@ -49,7 +49,7 @@ from pxd.models.errors import ModelError
 from pxd.models.store.integrity import WeightStamps
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.lost_gpus import mark_gpu_working
-from pxd.serving.model_manager.check_results import key_of
+from pxd.serving.model_manager.check_results import make_cache_key
 from pxd.serving.model_manager.threads import in_thread
 from pxd.serving.pipeline.failure_handler import FailureHandler, LoadAttempt
 from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer
@@ -348,10 +348,10 @@ class Supervisor:
         models = self._host.models
         # Requests start no downloads, so a model that is loaded on demand does not use the hub.
         hub = not self._host.cluster.is_on_demand(self.assignment.model.name)
-        await models.directory(*self._model_source_args, partial(progress, "fetch"), hub=hub)
+        await models.fetch_layers(*self._model_source_args, partial(progress, "fetch"), hub=hub)
         verifying = partial(progress, "verify")
         return await models.fetch_verified(
-            *self._model_source_args, verifying, hub=hub, again=self._may_be_corrupt
+            *self._model_source_args, verifying, hub=hub, force=self._may_be_corrupt
         )
 
     def _report_progress(self, step: LoadStep, done: float, activity: str = "") -> None:
@@ -374,7 +374,9 @@ class Supervisor:
         record = self._host.cluster.record
         files = assignment.model.spec.revision, list(weights.stamps.values())
         machine = record.software, [device.name for device in record.devices]
-        return key_of(files, assignment.load_key, working_bytes, selection.code_path_key, machine)
+        return make_cache_key(
+            files, assignment.load_key, working_bytes, selection.code_path_key, machine
+        )
 
     async def _load(
         self, executor: WorkerExecutor, selection: Selection, model_dir: Path, weights: WeightStamps
@@ -469,7 +471,7 @@ class Supervisor:
     async def _check_files_unchanged(self, model: ModelPlan, model_dir: Path) -> None:
         """Raise `ModelError` if the files were replaced during the load, which may mix layers."""
         # This raises if no directory has the planned files any more.
-        directory = await self._host.models.directory(
+        directory = await self._host.models.fetch_layers(
             *self._model_source_args, lambda _done, _doing="": None, hub=False
         )
         # Another directory may also just be a second copy of the same weights.

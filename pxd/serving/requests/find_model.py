@@ -1,18 +1,18 @@
 """Resolves a request's model name, among the loaded models and those on disk.
 
 A client may use a model's full name, a short form, or its *source*, such as a Hugging Face id.
-`asked_for` matches these. A request may cause a model on disk to be loaded, but never a download. A
-*capability* is a kind of request, such as "completion" or "embedding".
+`match_model_name` matches these. A request may cause a model on disk to be loaded, but never a
+download. A *capability* is a kind of request, such as "completion" or "embedding".
 """
 
 from collections.abc import Collection, Mapping
 
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.models.catalog import asked_for, unknown_model_advice
+from pxd.models.catalog import match_model_name, unknown_model_advice
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.offline import offline_models
-from pxd.serving.model_manager.stored import rival_sources, stored_models
+from pxd.serving.model_manager.stored import find_conflicting_sources, stored_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 
@@ -55,13 +55,13 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     at_least_partial = {model.name: model.source or model.name for model in stored}
     fully_stored = {model.name: at_least_partial[model.name] for model in stored if model.complete}
     fully_stored.setdefault(DEMO_MODEL, DEMO_MODEL)
-    name = asked_for(
+    name = match_model_name(
         requested_name, dict(choice.sources) | at_least_partial | fully_stored | pinned_or_planned
     )
     if name is not None and name in pinned_or_planned:
         return name
     if name is not None and name in fully_stored:
-        if sources := rival_sources(name, records):
+        if sources := find_conflicting_sources(name, records):
             raise UnknownModel(
                 f"{name} refers to different models on different machines: "
                 f"{' and '.join(sources)}. `pxd rm {name}` frees the name; then pull the one you "
@@ -78,7 +78,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
             "the machine that has it, or switch to the available files: `pxd pull "
             f"{at_least_partial[name]}`"
         )
-    if offline := asked_for(requested_name, offline_models(cluster)):
+    if offline := match_model_name(requested_name, offline_models(cluster)):
         return offline  # `Obstacles` decides whether to wait for its machine.
     if name is not None and name in at_least_partial:
         raise UnknownModel(
@@ -121,7 +121,7 @@ def default_model(
         # A model with unknown capabilities is taken for a chat model.
         if capability not in (capabilities.get(name) or ["completion"]):
             continue
-        if name in usable or (name in fully_stored and not rival_sources(name, records)):
+        if name in usable or (name in fully_stored and not find_conflicting_sources(name, records)):
             return name
     if capability == "embedding":
         return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.

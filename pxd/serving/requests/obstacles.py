@@ -18,7 +18,11 @@ from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.plans import ModelPlan
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits
-from pxd.serving.model_manager.offline import MissingMachines, alternatives, missing_machines
+from pxd.serving.model_manager.offline import (
+    MissingMachines,
+    find_missing_machines,
+    list_alternative_models,
+)
 from pxd.serving.requests.generation import CannotLoad, NotReady, RequestError
 from pxd.views.causes import explain
 from pxd.views.formats import listed
@@ -131,7 +135,7 @@ class Obstacles:
         if status.state == "stopping":
             return _make_wait_obstacle(f"{name} is waiting for its next turn", awaits_turn=True)
         # Check for offline machines first, because a load cannot succeed without their files.
-        if missing := missing_machines(cluster, name):
+        if missing := find_missing_machines(cluster, name):
             return self._missing_machines_obstacle(name, missing)
         why = explain(status.cause, name, cluster.members)
         if status.is_starting:
@@ -159,7 +163,7 @@ class Obstacles:
         if outage and outage.started_at is not None:
             # The machine that served last may not be listed as a former member yet.
             lost_at = max(lost_at, outage.started_at)
-        if others := alternatives(cluster, name):
+        if others := list_alternative_models(cluster, name):
             advice = f"Use one of the models here: {listed(others)}"
         else:
             advice = "`pxd search` lists the models that fit here"

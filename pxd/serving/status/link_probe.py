@@ -58,7 +58,7 @@ class LinkProber:
 
     def _is_busy(self) -> bool:
         loading = any(stage.state == "loading" for stage in self._cluster.record.stages)
-        return loading or self._models.sharing or self._cluster.is_busy
+        return loading or self._models.is_transferring or self._cluster.is_busy
 
     def _publish_paths(self) -> None:
         """Publish the links at once if a path for tensor parallelism has changed."""

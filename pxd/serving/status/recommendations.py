@@ -13,7 +13,12 @@ from pxd.cluster.model_names import resolve_model_name, shortest_unique_name
 from pxd.cluster.pipeline_status import Members
 from pxd.control.inputs import inputs_from_members, schedulable_nodes
 from pxd.models.catalog import CatalogEntry, catalog
-from pxd.models.file_choice import BEARABLE_SESSION_S, FileChoice, better_than, choose_files
+from pxd.models.file_choice import (
+    ACCEPTABLE_SESSION_S,
+    FileChoice,
+    choose_files,
+    find_better_repository,
+)
 from pxd.planning.capacity import StageSizes
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT
@@ -61,7 +66,7 @@ def suggest_better_files(stored: Sequence[StoredModel], members: Members) -> Ite
         for current in repositories:
             if not names[current.id]:
                 continue
-            better = better_than(entry, current, nodes)
+            better = find_better_repository(entry, current, nodes)
             if better and not names[better.id]:
                 yield (
                     f"{names[current.id]} is not the best format for these machines: `pxd pull "
@@ -112,7 +117,7 @@ def _build_recommendation(
         quantization=repository.label,
         kv_bits=choice.kv_bits,
         needs_cpu=any(stage.host_layers or stage.node in cpu_offer_ids for stage in stages),
-        slow=not cost.encoder and choice.session_s > BEARABLE_SESSION_S,
+        slow=not cost.encoder and choice.session_s > ACCEPTABLE_SESSION_S,
         measured_tokens_per_s=0.0 if cost.encoder else max(measured_tokens_per_s, default=0.0),
         is_dequantized=expansion > 1,
         encoder=cost.encoder,

@@ -15,7 +15,7 @@ from pxd.cluster.plan_memory import usable_bytes
 from pxd.control.inputs import inputs_from_members, nodes_by_software
 from pxd.models.errors import ModelError
 from pxd.models.hub.hub_search import HubModel, search_hub
-from pxd.models.read_cost import scaled_cost
+from pxd.models.read_cost import scale_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.forecast import forecast
@@ -101,7 +101,7 @@ def _estimate_fit(model: HubModel, members: Members) -> tuple[int, int]:
     config = {} if encoder_task(model.config) else model.config  # The formula is for decoders.
     # An empty or unknown configuration raises, which leads to the rough estimate below.
     with suppress(ValueError):
-        cost = scaled_cost(with_windows_as_state(cost_from_config(config)), model.size)
+        cost = scale_cost(with_windows_as_state(cost_from_config(config)), model.size)
         plan = forecast(inputs_from_members(model.name, cost, members)).plan
         missing = max(1, plan.shortage.missing_bytes) if plan.shortage else 0
         return missing, min(plan.context, cost.context)

@@ -41,7 +41,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context, is_too_short_for_agents
 from pxd.serving.context_price import estimate_context_price
-from pxd.serving.model_manager.offline import missing_machines, offline_models
+from pxd.serving.model_manager.offline import find_missing_machines, offline_models
 from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.memory_use import used_bytes_by_device
 from pxd.serving.status.resilience import find_essential_nodes, standby_views
@@ -225,7 +225,7 @@ def with_offline_reasons(views: list[ModelView], cluster: Cluster) -> list[Model
     offline = offline_models(cluster)
 
     def with_reason(view: ModelView) -> ModelView:
-        if view.name in offline and (missing := missing_machines(cluster, view.name)):
+        if view.name in offline and (missing := find_missing_machines(cluster, view.name)):
             # More memory would not help.
             state = "failed" if view.state == "no_memory" else view.state
             return msgspec.structs.replace(view, state=state, reason=f"it {missing.reason}")

@@ -44,9 +44,9 @@ async def test_one_that_takes_images_goes_before_a_faster_one(
     monkeypatch.setattr(executor_choice, "is_in_this_environment", lambda name: name != "mlx-vlm")
     mlx, torch = device("mlx", speed=2.0), device("torch")
     assert await best(mlx, torch) == torch
-    [finding] = executor_check.images(mlx)
+    [finding] = executor_check.check_images(mlx)
     assert "mlx-vlm" in finding.text
-    assert executor_check.images(torch) == []
+    assert executor_check.check_images(torch) == []
 
 
 async def test_one_that_does_not_work_is_passed_over() -> None:

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from pxd.executors import llama_cpp
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
-from pxd.models.gguf.linked_directory import linked_directory
+from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.weights.errors import ModelError
 from scripts.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.plain import batch_logits
@@ -53,7 +53,9 @@ def generate(generator: Path, architecture: str, file: Path) -> bool:
 def check_model(file: Path) -> tuple[object, ...]:
     """Compare a model's logits in one, two and three stages. Return the table's cells."""
     try:
-        description = Backend("llama.cpp").describe(linked_directory(file, file.parent / "linked"))
+        description = Backend("llama.cpp").describe(
+            ensure_linked_directory(file, file.parent / "linked")
+        )
     except (ExecutorError, ModelError) as error:
         return "", "", f"refused: {error}"
     layers = description.layers

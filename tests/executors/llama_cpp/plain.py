@@ -11,7 +11,7 @@ import numpy as np
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.loading.threads import ThreadCount
 from pxd.executors.runner import ForwardBatch, ForwardOutput
-from pxd.models.gguf.linked_directory import linked_directory
+from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 from tests.executors.pipeline import Pipeline
 
@@ -50,7 +50,7 @@ def load_stages(
     file: Path, layers: int, cuts: Sequence[int], variant: ModelVariant = DEFAULT_VARIANT
 ) -> tuple[Pipeline, list[np.ndarray]]:
     """Also returns the list that gets the logits of each step."""
-    directory = linked_directory(file, file.parent / "linked")
+    directory = ensure_linked_directory(file, file.parent / "linked")
     pipeline, logits = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant), []
     for engine in pipeline.engines:
         runner: Any = engine.runner

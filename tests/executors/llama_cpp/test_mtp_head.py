@@ -17,7 +17,7 @@ from pxd.executors.llama_cpp.library import llama
 from pxd.executors.worker.mtp import MAX_MTP_BATCH, MtpDrafter
 from pxd.models.describe import describe_files
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.serving.model_manager.specs import merged_cost
+from pxd.serving.model_manager.specs import combine_costs
 from pxd.weights.gguf import read_header
 from pxd.wire import MAX_MTP_TOKENS, Drafts, SamplingParams
 from tests.executors.llama_cpp.tiny import FAMILIES, MTP, VOCAB_SIZE, WIDTH, tiny_gguf
@@ -154,6 +154,6 @@ def test_the_last_stage_gets_the_embeddings_and_memory_for_the_head(tmp_path: Pa
     path, tensors = directory_of(file, tmp_path), read_header(file).tensors
     head = {name for name in tensors if name.startswith(f"blk.{LAYERS}.")}
     assert describe_files(path).tensors_for(8, LAYERS) >= {"token_embd.weight", *head}
-    cost = merged_cost(describe(path), None)
+    cost = combine_costs(describe(path), None)
     beside = cost.non_layer_bytes(embedding=False) - cost.lm_head_bytes
     assert beside > sum(tensors[name].nbytes for name in head)

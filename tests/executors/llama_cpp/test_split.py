@@ -19,7 +19,7 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, stage_header
 from pxd.executors.protocol import LoadSpec, StageRejected
-from pxd.models.gguf.linked_directory import linked_directory
+from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
@@ -175,7 +175,7 @@ def test_the_proof_finds_what_llama_cpp_derives(
 
 
 def test_proofs_are_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    directory = linked_directory(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
+    directory = ensure_linked_directory(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
     backend = Backend("llama.cpp")
     spec = LoadSpec(path=str(directory), start=1, end=2)
     with findings.cache_trial_results({}) as outcomes:

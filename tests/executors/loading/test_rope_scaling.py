@@ -10,7 +10,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
-from pxd.models.rope_scaling import yarn_for
+from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.wire import ModelVariant, SamplingParams
 from tests.executors.pipeline import Pipeline
 
@@ -77,14 +77,14 @@ def test_more_than_the_maximum_is_refused(
 ) -> None:
     raw = {"model_type": architecture, "max_position_embeddings": own, "rope_scaling": rope}
     config = ModelConfig(raw)
-    assert yarn_for(config, own) is None
+    assert choose_yarn_scaling(config, own) is None
     if maximum > own:
-        yarn = yarn_for(config, own + 1)
+        yarn = choose_yarn_scaling(config, own + 1)
         assert yarn is not None
         assert yarn.factor == (rope["factor"] if rope else (own + 1) / 32768)
-        assert yarn_for(config, maximum) is not None
+        assert choose_yarn_scaling(config, maximum) is not None
     with pytest.raises(ModelError, match=f"its maximum is {maximum} tokens"):
-        yarn_for(config, maximum + 1)
+        choose_yarn_scaling(config, maximum + 1)
 
 
 def test_an_executor_refuses_what_cannot_be_scaled(tmp_path: Path) -> None:

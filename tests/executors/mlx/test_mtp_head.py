@@ -24,7 +24,7 @@ from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.models.describe import describe_files
 from pxd.models.hub import hugging_face
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.serving.model_manager.specs import merged_cost
+from pxd.serving.model_manager.specs import combine_costs
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, SamplingParams
 from tests.executors.families import FAMILIES, LAYERS, Family, Reference
 from tests.executors.mlx.mlx_mtp import HEAD_FILE, OUTPUT_TOKENS, PROMPT, PROMPTS
@@ -125,7 +125,7 @@ def test_a_model_answers_without_a_usable_head(models: Models, tmp_path: Path, f
 
 
 def test_plans_count_the_head_and_the_embeddings_on_the_last_stage(models: Models) -> None:
-    cost = merged_cost(describe(models("moe")), None)
+    cost = combine_costs(describe(models("moe")), None)
     head: Any = mx.load(str(models("moe") / HEAD_FILE))
     kv = MTP_CONTEXT * max(cost.kv_bytes_per_token)
     assert cost.mtp_bytes == sum(each.nbytes for each in head.values()) + kv

@@ -20,8 +20,9 @@ from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_view import TIED_LM_HEAD, make_view
 from pxd.models.catalog import catalog
 from pxd.models.config import read_json
-from pxd.models.describe import INDEX_NAME, describe_files
-from pxd.models.store.chunks import SIDE_DIRECTORY
+from pxd.models.describe import describe_files
+from pxd.models.shards import INDEX_NAME
+from pxd.models.store.chunks import BOOKKEEPING_DIR
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.weights.safetensors import read_header
 from pxd.wire import ImageSpan, Row
@@ -169,7 +170,7 @@ def published(name: str, directory: Path, **changes: Any) -> Path:
     files = {f"model.layers.{layer}.mlp.weight": "model.safetensors" for layer in layers}
     index = {"weight_map": files, "metadata": {"total_size": 12 << 30}}
     (directory / INDEX_NAME).write_text(json.dumps(index))
-    (directory / SIDE_DIRECTORY).mkdir()
+    (directory / BOOKKEEPING_DIR).mkdir()
     return directory
 
 

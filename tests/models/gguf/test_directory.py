@@ -13,12 +13,12 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError, ModelError
-from pxd.models.gguf.directory import read_model
+from pxd.models.gguf.directory import read_model_header
 from pxd.models.gguf.linked_directory import why_unusable
-from pxd.models.hub.hugging_face import local_directory
-from pxd.models.pooling import read_embedding
+from pxd.models.hub.hugging_face import find_local_directory
+from pxd.models.pooling import read_embedding_config
 from pxd.models.read_cost import read_cost
-from pxd.models.rope_scaling import yarn_for
+from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.models.store.containment import model_paths
 from pxd.models.store.disk_usage import used_bytes
 from pxd.models.store.integrity import verify_weights
@@ -38,7 +38,11 @@ def library_of(file: Path, root: Path) -> ModelLibrary:
 def test_every_family_is_described_and_has_a_cost(tmp_path: Path, family: str) -> None:
     directory = directory_of(tiny.tiny_gguf(family, 8, tmp_path), tmp_path)
     files, cost = describe_files(directory), read_cost(directory)
-    assert (files.format, files.layers_here(), cost.is_consistent) == ("gguf", ((0, 8),), True)
+    assert (files.format, files.present_layer_ranges(), cost.is_consistent) == (
+        "gguf",
+        ((0, 8),),
+        True,
+    )
     assert files.tensors_for(0, 4) | files.tensors_for(4, 8) == files.shards.keys()
     assert sum(cost.kv_bytes_per_token) + sum(cost.state_bytes) > 0
     has_experts = any("_exps" in name for name in files.shards)
@@ -58,7 +62,7 @@ def test_a_longer_context_is_scaled_as_for_the_family(tmp_path: Path) -> None:
     file = write_gguf(
         tmp_path / "a.gguf", lambda w: w.add_context_length(32768), "qwen2", "qwen3moe"
     )
-    yarn = yarn_for(ModelConfig.read(directory_of(file, tmp_path)), 65536)
+    yarn = choose_yarn_scaling(ModelConfig.read(directory_of(file, tmp_path)), 65536)
     assert yarn is not None
     assert (yarn.original, yarn.factor) == (32768, 2)
 
@@ -69,9 +73,9 @@ def test_another_node_holds_only_its_layers_of_several_parts(tmp_path: Path) -> 
     whole = describe_files(source)
     copy = keep_part("a", source, tmp_path / "other", whole.tensors_for(2, 4))
     part = describe_files(copy)
-    assert (part.fingerprint, part.layers_here()) == (whole.fingerprint, ((2, 4),))
+    assert (part.fingerprint, part.present_layer_ranges()) == (whole.fingerprint, ((2, 4),))
     assert not verify_weights(copy, 2, 4, tmp_path / "digests", lambda _: None)
-    for name, tensor in read_model(copy).tensors.items():
+    for name, tensor in read_model_header(copy).tensors.items():
         assert tensor.path is not None
         here, there = (
             (each / tensor.path.name).read_bytes()[tensor.offset :][: tensor.nbytes]
@@ -86,7 +90,7 @@ def test_the_users_file_is_used_in_place_and_followed(tmp_path: Path) -> None:
     directory = library.find("a")
     assert directory is not None
     assert model_paths(directory) == [directory, file]
-    assert library.files_of("a") == (set(), {file})
+    assert library.list_files("a") == (set(), {file})
     assert used_bytes(directory.iterdir()) < 20_000
     assert library.remove("a") == (0, [str(file)])
     before = library.identify("a", directory)
@@ -96,16 +100,16 @@ def test_the_users_file_is_used_in_place_and_followed(tmp_path: Path) -> None:
     file.unlink()
     assert library.find("a") is None
     with pytest.raises(ModelError, match="there is no file"):
-        local_directory(str(file))
+        find_local_directory(str(file))
 
 
 def test_a_users_directory_cannot_have_such_links(tmp_path: Path) -> None:
     directory = directory_of(write_gguf(tmp_path / "a.gguf"), tmp_path)
     with pytest.raises(ModelError, match=r"has \.pxd"):
-        local_directory(str(directory))
+        find_local_directory(str(directory))
     (directory / ".pxd").rmdir()
     with pytest.raises(ModelError, match="points outside"):
-        local_directory(str(directory))
+        find_local_directory(str(directory))
 
 
 def test_a_file_of_the_hub_is_compared_with_its_digest(tmp_path: Path) -> None:
@@ -191,7 +195,7 @@ def test_the_fault_of_a_bad_file_is_named(tmp_path: Path, damage, fault: str) ->
 
 def test_a_damaged_header_costs_no_more_than_an_error(tmp_path: Path) -> None:
     file, rng = write_gguf(tmp_path / "a.gguf"), np.random.default_rng(0)
-    data, size = file.read_bytes(), read_model(directory_of(file, tmp_path)).size
+    data, size = file.read_bytes(), read_model_header(directory_of(file, tmp_path)).size
     refused = 0
     for number, offset in enumerate(rng.integers(-700, 700, 200) % size):
         file = tmp_path / f"{number}.gguf"
@@ -227,7 +231,10 @@ def test_a_decoder_for_embeddings_keeps_its_pooling_and_its_last_token(tmp_path:
         return directory_of(write_gguf(tmp_path / f"{pooling.name}.gguf", change), tmp_path)
 
     path = pooled(PoolingType.LAST)
-    assert (read_embedding(path).pooling, read_capabilities(path)) == ("lasttoken", ("embedding",))
+    assert (read_embedding_config(path).pooling, read_capabilities(path)) == (
+        "lasttoken",
+        ("embedding",),
+    )
     assert ChatTokenizer.load(path).encode_input("he", 9, truncate=False).tokens == [256, 257]
     assert "completion" in read_capabilities(pooled(PoolingType.NONE))
     with pytest.raises(ModelError, match="it is a reranker"):

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from pxd.cluster.model_names import normalize_model_name
-from pxd.models.catalog import repositories_of
+from pxd.models.catalog import candidate_repositories
 from pxd.models.errors import NoSuchModel
 from pxd.models.gguf.directory import MMPROJ
 from pxd.models.gguf.hub_copy import read_headers
-from pxd.models.gguf.hub_repository import resolve_source
+from pxd.models.gguf.hub_repository import resolve_hub_source
 from tests.executors.llama_cpp import tiny
 from tests.models.fake_hub import local_hub
 from tests.models.gguf_files import HIDDEN, split_gguf, write_gguf
@@ -41,7 +41,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
     ],
 )
 def test_a_name_means_a_model_and_its_projector(asked: str, file: str) -> None:
-    headers = read_headers(resolve_source(normalize_model_name(asked)))
+    headers = read_headers(resolve_hub_source(normalize_model_name(asked)))
     assert Path(next(iter(headers.values())).file.path).stem == file
     assert headers[MMPROJ].file.path == "vision-F16.gguf"
 
@@ -52,11 +52,11 @@ def test_a_name_means_a_model_and_its_projector(asked: str, file: str) -> None:
 )
 def test_a_tag_without_a_model_lists_the_others(tag: str, problem: str) -> None:
     with pytest.raises(NoSuchModel, match=f"{problem}.*UD-Q4_K_M, UD-Q4_K_XL"):
-        resolve_source(f"a/b:{tag}")
+        resolve_hub_source(f"a/b:{tag}")
 
 
 def test_a_short_name_may_lack_its_only_size_or_have_a_quantization() -> None:
-    assert repositories_of("smollm2") == repositories_of("smollm2:135m")
-    assert repositories_of("qwen3") == ["qwen3"]
+    assert candidate_repositories("smollm2") == candidate_repositories("smollm2:135m")
+    assert candidate_repositories("qwen3") == ["qwen3"]
     for name in ("qwen3.6:35b-q8_0", "qwen3.6:35b-a3b-q8_0"):
-        assert repositories_of(name) == ["unsloth/Qwen3.6-35B-A3B-MTP-GGUF:Q8_0"]
+        assert candidate_repositories(name) == ["unsloth/Qwen3.6-35B-A3B-MTP-GGUF:Q8_0"]

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from pxd.models.errors import ModelError
-from pxd.models.hub.adapter_files import files_of, find_adapter
+from pxd.models.hub.adapter_files import find_adapter, list_adapter_files
 from tests.models.adapters import write_peft
 
 MATTERS = {"adapter_config.json", "adapter_model.safetensors", "tokenizer_config.json"}
@@ -24,7 +24,7 @@ def test_only_what_matters_comes_from_the_hub(
 
     monkeypatch.setattr("huggingface_hub.snapshot_download", download)
     found = find_adapter("acme/there")
-    assert {path.name for path in files_of(found)} == MATTERS
+    assert {path.name for path in list_adapter_files(found)} == MATTERS
     names = [path.name for path in found.iterdir()]
     # The weights come by a download that can resume.
     small = {name for name in names if any(fnmatch(name, one) for one in asked)}

@@ -27,14 +27,14 @@ def test_only_what_pxd_downloaded_is_deleted(
         theirs = Path(huggingface_hub.hf_hub_download(NAME, shards[0]))
         directory = hugging_face.fetch_layers(NAME, 0, None)
     blobs = {*root.glob("blobs/*")} - {theirs.resolve()}
-    assert library.files_of(NAME) == (blobs, {theirs.resolve()})
-    assert hub_cache.downloaded_sources() == [NAME]
+    assert library.list_files(NAME) == (blobs, {theirs.resolve()})
+    assert hub_cache.list_downloaded_repositories() == [NAME]
     os.link(linked := (directory / shards[1]).resolve(), tmp_path / "backup")
     size = du(*blobs - {linked})
     assert library.remove(NAME) == (size, [str(root)])
     assert [*directory.iterdir()] == [theirs]
     assert theirs.read_bytes() == (source / shards[0]).read_bytes()
-    assert hub_cache.downloaded_sources() == []
+    assert hub_cache.list_downloaded_repositories() == []
 
 
 def test_a_running_download_is_shown_cancelled_and_deleted(
@@ -54,7 +54,7 @@ def test_a_running_download_is_shown_cancelled_and_deleted(
     with local_hub({NAME: source}, monkeypatch), pytest.raises(ModelError, match="was removed"):
         hugging_face.fetch_metadata(NAME, cancel_half_way)
     assert 600_000 < seen[-1][0] < seen[-1][1] == 1_200_000
-    assert (hub_cache.downloaded_sources(), running_downloads()) == ([NAME], [])
+    assert (hub_cache.list_downloaded_repositories(), running_downloads()) == ([NAME], [])
     size = du(*tmp_path.glob("*/blobs/*"))
     assert ModelLibrary(tmp_path / "pxd").remove(NAME) == (size, [])
     assert not hub_cache.repository_directory(NAME).exists()

@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
-from pxd.models.describe import INDEX_NAME, describe_files
+from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.hub import hugging_face
 from pxd.models.hub.hub_download import BUFFER_BYTES
+from pxd.models.shards import INDEX_NAME
 from pxd.models.store.library import ModelLibrary
 from tests.models.fake_hub import COMMIT, Hub
 from tests.models.files import model_shapes, write_model, write_random, write_sharded
@@ -190,7 +191,7 @@ def test_code_comes_from_the_main_branch_only(hub: Hub, tmp_path: Path) -> None:
 def test_weights_in_one_file_come_with_the_metadata(hub: Hub, tmp_path: Path) -> None:
     place, progress = fetch(hub, tmp_path / "home", "acme/single")
     checkpoint = describe_files(Path(place))
-    assert checkpoint.exact
+    assert checkpoint.has_exact_sizes
     assert checkpoint.layer_bytes == (128, 256, 384)
     assert progress[-1] == 1.0
 
@@ -203,13 +204,13 @@ def test_a_file_beyond_the_clients_limit_needs_no_xet(
     smallest = min(file.stat().st_size for file in weights.glob("*.safetensors"))
     monkeypatch.setattr(constants, "MAX_HTTP_DOWNLOAD_SIZE", smallest - 1)
     directory, _ = fetch(hub, tmp_path / "home", "acme/large", 0, None)
-    assert describe_files(Path(directory)).exact
+    assert describe_files(Path(directory)).has_exact_sizes
 
 
 def test_an_index_of_files_that_the_hub_does_not_have(hub: Hub, tmp_path: Path) -> None:
     place, _ = fetch(hub, tmp_path / "home", "acme/stale", 0, 2)
     checkpoint = describe_files(Path(place))
-    assert checkpoint.exact
+    assert checkpoint.has_exact_sizes
     assert set(checkpoint.shards.values()) == {"model.safetensors"}
 
 
@@ -275,7 +276,7 @@ def test_a_name_that_means_nothing_is_refused_without_asking_anyone(name: str) -
 
 @pytest.mark.parametrize("name", ["acme/a--b", "acme/a.git", "acme/a-", "acme-/a"])
 def test_what_the_hub_would_not_call_a_model_is_refused_by_all(name: str) -> None:
-    for find in (hugging_face.fetch_metadata, hugging_face.cached_directory):
+    for find in (hugging_face.fetch_metadata, hugging_face.find_cached_directory):
         with pytest.raises(ModelError, match="is not a Hugging Face ID"):
             find(name)
     assert ModelLibrary(Path("nowhere")).find(name) is None

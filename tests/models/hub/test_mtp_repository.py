@@ -10,7 +10,7 @@ import trio
 from pxd.models.describe import describe_files
 from pxd.models.gguf.directory import MTP_HEAD
 from pxd.models.hub import hugging_face
-from pxd.models.hub.hub_cache import cache_root, delete_downloads, downloaded_sources
+from pxd.models.hub.hub_cache import cache_root, delete_downloads, list_downloaded_repositories
 from pxd.models.store.files_digest import digest_files
 from pxd.models.store.integrity import verify_weights
 from tests.models.fake_hub import local_hub
@@ -51,7 +51,7 @@ async def test_a_pull_makes_the_head_one_of_the_models_files(
     assert files.mtp_tensors == {"mtp.fc.weight", "mtp.layers.0.mlp.weight"}
     assert files.mtp_tensors | {"model.embed_tokens.weight"} <= files.tensors_for(2, 3)
     assert files.mtp_tensors.isdisjoint(files.tensors_for(0, 2))
-    assert downloaded_sources() == [MODEL]
+    assert list_downloaded_repositories() == [MODEL]
     delete_downloads(MODEL)
     assert not [*cache_root().glob("models--*")]
 
@@ -87,4 +87,4 @@ def test_a_model_is_fetched_without_a_head_that_cannot_be_had(
     with local_hub(repositories, monkeypatch):
         files = describe_files(hugging_face.fetch_layers(MODEL, 0, None))
     assert (files.missing, files.mtp_tensors) == ((), set())
-    assert downloaded_sources() == [MODEL]
+    assert list_downloaded_repositories() == [MODEL]

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from mlx.utils import tree_flatten, tree_unflatten
 
-from pxd.executors.worker.copy_worker import loaded_by_mlx
+from pxd.executors.worker.merge_worker import sample_mlx_weights
 from pxd.models.errors import ModelError
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.lora.merge_adapter import merge
@@ -53,8 +53,8 @@ def is_same(one: mx.array, other: mx.array) -> bool:
 
 def copied(model: Path, adapter: Path, target: Path) -> Path:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("pxd.models.lora.copy_tasks.SLICE", 10_000)
-        shares = list(merge(model, adapter, target, loaded_by_mlx, lambda *_: 3))
+        patch.setattr("pxd.models.lora.write_tasks.SLICE_ELEMENTS", 10_000)
+        shares = list(merge(model, adapter, target, sample_mlx_weights, lambda *_: 3))
     assert shares == sorted(shares)
     assert shares[-1] == 1
     return target
@@ -180,7 +180,7 @@ def test_what_cannot_be_merged_is_refused_by_name(
 ) -> None:
     write_peft(tmp_path / "a", shapes, **changes)
     with pytest.raises(ModelError, match=words):
-        list(merge(DEMO_DIRECTORY, tmp_path / "a", tmp_path / "b", loaded_by_mlx))
+        list(merge(DEMO_DIRECTORY, tmp_path / "a", tmp_path / "b", sample_mlx_weights))
 
 
 def test_other_weights_than_those_that_were_trained_are_refused(tmp_path: Path) -> None:
@@ -189,8 +189,8 @@ def test_other_weights_than_those_that_were_trained_are_refused(tmp_path: Path) 
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"quantization": {"bits": 4}}))
     with pytest.raises(ModelError, match="use the original model"):
-        list(merge(model, adapter, tmp_path / "b", loaded_by_mlx))
+        list(merge(model, adapter, tmp_path / "b", sample_mlx_weights))
     full = json.loads((adapter / "adapter_config.json").read_text()) | {"fine_tune_type": "full"}
     (adapter / "adapter_config.json").write_text(json.dumps(full))
     with pytest.raises(ModelError, match=r"mlx_lm\.fuse"):
-        list(merge(DEMO_DIRECTORY, adapter, tmp_path / "b", loaded_by_mlx))
+        list(merge(DEMO_DIRECTORY, adapter, tmp_path / "b", sample_mlx_weights))

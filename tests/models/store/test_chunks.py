@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pxd.models.store.chunks import CHUNK_BYTES, DIGEST_BYTES, ChunkedFile, MissingData, digest_of
+from pxd.models.store.chunks import CHUNK_BYTES, DIGEST_BYTES, ChunkedFile, MissingData, hash_bytes
 from pxd.models.store.manifest import WeightsFile
 from tests.models.files import write_safetensors
 
@@ -36,7 +36,7 @@ def test_every_tensor_has_its_own_chunks(tmp_path: Path, sizes: list[int]) -> No
             position += length
         assert sum(file.span(chunk.number, 1)[1] for chunk in chunks) == size
         numbers += [chunk.number for chunk in chunks]
-    assert numbers == list(range(file.count))
+    assert numbers == list(range(file.num_chunks))
     assert position == file.size
 
 
@@ -44,7 +44,7 @@ def test_every_tensor_has_its_own_chunks(tmp_path: Path, sizes: list[int]) -> No
 def test_runs_say_what_is_held(held: list[bool]) -> None:
     runs = [(n, 1) for n, here in enumerate(held) if here]
     file = WeightsFile("f", 0, 8, bytes(DIGEST_BYTES), tuple(runs))
-    assert [file.has(number) for number in range(len(held) + 1)] == [*held, False]
+    assert [file.has_chunk(number) for number in range(len(held) + 1)] == [*held, False]
 
 
 def filled(tmp_path: Path) -> ChunkedFile:
@@ -56,18 +56,21 @@ def filled(tmp_path: Path) -> ChunkedFile:
 
 def test_what_is_written_is_remembered(tmp_path: Path) -> None:
     file, data = filled(tmp_path), os.urandom(CHUNK_BYTES)
-    assert (list(file.held()), list(file.absent())) == ([], ["t0", "t1"])
-    file.write(1, memoryview(data), digest_of(data))
+    assert (list(file.present_runs()), list(file.incomplete_tensors())) == ([], ["t0", "t1"])
+    file.write(1, memoryview(data), hash_bytes(data))
     for opened in (file, filled(tmp_path)):
-        assert (list(opened.held()), list(opened.absent())) == ([(1, 1)], ["t0", "t1"])
-        assert opened.digests(1, 1) == digest_of(data)
+        assert (list(opened.present_runs()), list(opened.incomplete_tensors())) == (
+            [(1, 1)],
+            ["t0", "t1"],
+        )
+        assert opened.digests(1, 1) == hash_bytes(data)
         assert opened.read(*opened.span(1, 1)) == data
         with pytest.raises(MissingData):
             opened.read(*opened.span(1, 2))
         with pytest.raises(MissingData):
             opened.digests(0, 2)
-    file.write(0, memoryview(data), digest_of(data))
-    assert (list(file.held()), list(file.absent())) == ([(0, 2)], ["t1"])
+    file.write(0, memoryview(data), hash_bytes(data))
+    assert (list(file.present_runs()), list(file.incomplete_tensors())) == ([(0, 2)], ["t1"])
 
 
 def test_nothing_is_promised_that_may_not_be_on_the_disk(
@@ -79,15 +82,15 @@ def test_nothing_is_promised_that_may_not_be_on_the_disk(
     file, data = filled(tmp_path), bytes(CHUNK_BYTES)
     monkeypatch.setattr(os, "fsync", fsync)
     with pytest.raises(OSError, match="power cut"):
-        file.write(1, memoryview(data), digest_of(data))
-    assert list(filled(tmp_path).held()) == []
+        file.write(1, memoryview(data), hash_bytes(data))
+    assert list(filled(tmp_path).present_runs()) == []
 
 
 def test_a_journal_of_another_file_is_not_believed(tmp_path: Path) -> None:
     data = bytes(CHUNK_BYTES)
-    filled(tmp_path).write(1, memoryview(data), digest_of(data))
+    filled(tmp_path).write(1, memoryview(data), hash_bytes(data))
     write(tmp_path / "model.safetensors", [CHUNK_BYTES])
     file = filled(tmp_path)
-    assert list(file.held()) == []
-    file.write(0, memoryview(data), digest_of(data))
-    assert list(filled(tmp_path).held()) == [(0, 1)]
+    assert list(file.present_runs()) == []
+    file.write(0, memoryview(data), hash_bytes(data))
+    assert list(filled(tmp_path).present_runs()) == [(0, 1)]

@@ -11,16 +11,16 @@ import pytest
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.gguf.file_names import find_gguf_parts, read_ollama_layers
 from pxd.models.hub import hugging_face
 from pxd.models.hub.adapter_files import find_adapter
-from pxd.models.pooling import read_embedding
+from pxd.models.pooling import read_embedding_config
 from pxd.models.read_cost import read_cost
 from pxd.models.store.chunks import MissingData
 from pxd.models.store.containment import check_directory, model_paths
 from pxd.models.store.files_digest import digest_files
 from pxd.models.store.files_to_send import SharedFiles
 from pxd.models.store.library import ModelLibrary
-from pxd.models.store.local_models import layers_of, parts_of
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, write_model, write_random
 from tests.models.gguf_files import write_ollama
@@ -118,18 +118,18 @@ def test_adapters_and_gguf_files(tmp_path: Path, secret: Path) -> None:
         find_adapter(str(tmp_path / "adapter"))
     link(tmp_path / "parts" / "a-00002-of-00002.gguf", secret)
     with pytest.raises(ModelError, match="points outside"):
-        parts_of(tmp_path / "parts" / "a-00001-of-00002.gguf")
+        find_gguf_parts(tmp_path / "parts" / "a-00001-of-00002.gguf")
     manifest = write_ollama(tmp_path, secret, system="Be brief.")
-    link(layers_of(manifest)["system"], secret)
+    link(read_ollama_layers(manifest)["system"], secret)
     with pytest.raises(ModelError, match="points outside"):
-        layers_of(manifest)
+        read_ollama_layers(manifest)
 
 
 @pytest.mark.parametrize("path", ["..", "../other", "/etc", "a/../.."])
 def test_the_pooling_lies_in_the_directory(model: Path, path: str) -> None:
     (model.parent / "config.json").write_text("{}")
     (model / "modules.json").write_text(json.dumps([{"type": "Pooling", "path": path}]))
-    assert "names a file in `path`" in read_embedding(model).flaw
+    assert "names a file in `path`" in read_embedding_config(model).unsupported_reason
 
 
 @pytest.mark.parametrize("file", ["../../a.gguf", "/a.gguf"])
@@ -140,7 +140,7 @@ def test_the_hub_names_only_files_of_the_repository(file: str) -> None:
 
 def test_a_relative_path_is_no_model(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(model.parents[1])
-    assert hugging_face.local_directory(f"{model.parent.name}/model") is None
+    assert hugging_face.find_local_directory(f"{model.parent.name}/model") is None
 
 
 def test_a_directory_cannot_pose_as_a_commit(tmp_path: Path) -> None:
@@ -158,6 +158,6 @@ def test_a_label_counts_only_in_the_own_store(tmp_path: Path) -> None:
     forged = write_random(tmp_path / "models--a--b" / "snapshots" / "c0ffee", seed=1)
     shutil.copytree(kept / ".pxd", forged / ".pxd")
     library = ModelLibrary(tmp_path / "own", lambda _: (str(forged), "a/b"))
-    assert library.find("tiny", revision="c0ffee", files_digest=digest_files(original)) == kept
+    assert library.find("tiny", commit="c0ffee", files_digest=digest_files(original)) == kept
     with pytest.raises(ModelError, match=r"has \.pxd"):
         hugging_face.fetch_metadata(str(forged))

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pxd.models.errors import ModelError
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY, cached_directory
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY, find_cached_directory
 from pxd.models.store.files_digest import digest_files
 from tests.models.files import flip, model_shapes, write_model
 
@@ -44,7 +44,7 @@ def test_a_hub_model_of_which_nothing_is_here(
     from huggingface_hub import constants
 
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
-    assert cached_directory("some/model") is None
+    assert find_cached_directory("some/model") is None
 
 
 def test_a_hub_model_in_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,7 +55,7 @@ def test_a_hub_model_in_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     snapshot = write_model(home / "snapshots" / ("0" * 40))
     (home / "refs").mkdir()
     (home / "refs" / "main").write_text("0" * 40)
-    assert cached_directory("some/model") == snapshot
+    assert find_cached_directory("some/model") == snapshot
 
 
 def test_files_that_cannot_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,11 +13,11 @@ from pxd.models.store.files_to_send import SharedFiles
 from pxd.models.store.integrity import (
     HEADER_DIGESTS,
     WeightStamps,
-    damaged_metadata,
+    find_damaged_metadata,
     verify_weights,
 )
 from pxd.models.store.library import ModelLibrary
-from pxd.models.store.manifest import LABEL
+from pxd.models.store.manifest import LABEL_FILE
 from tests.models.files import flip, keep_part, write_random
 from tests.models.gguf_files import directory_of, write_gguf
 from tests.models.store.corruption import UP, flip_weight, verify
@@ -27,7 +27,7 @@ from tests.models.store.corruption import UP, flip_weight, verify
 def library(tmp_path: Path) -> ModelLibrary:
     library = ModelLibrary(tmp_path)
     write_random(library.store.staging_directory("copy"))
-    library.store.adopt("copy", "original")
+    library.store.commit_staged("copy", "original")
     return library
 
 
@@ -38,19 +38,19 @@ def test_only_the_damaged_chunk_of_a_copy_is_missing_afterwards(library: ModelLi
     assert verify(copy) == f"{UP} in {file.name}"
     assert library.find_layers("copy", "", 0, 1) == copy
     assert library.find_layers("copy", "", 1, 2) is None
-    assert "`pxd rm copy`" in library.advice("copy")
+    assert "`pxd rm copy`" in library.repair_advice("copy")
     last = ChunkedFile(max(copy.glob("*.safetensors")))
     chunk = next(last.chunks_of({"model.layers.3.mlp.weight"}))
     flip(journal_path(last.path), chunk.number * DIGEST_BYTES)
     assert verify(copy, 2)
 
 
-@pytest.mark.parametrize("name", ["config.json", "*1-of-*.safetensors", LABEL, HEADER_DIGESTS])
+@pytest.mark.parametrize("name", ["config.json", "*1-of-*.safetensors", LABEL_FILE, HEADER_DIGESTS])
 def test_a_copy_with_damaged_metadata_is_not_used(library: ModelLibrary, name: str) -> None:
     copy = library.find("copy")
     assert copy is not None
     flip(next(copy.glob(name)), 20)
-    assert damaged_metadata(copy)
+    assert find_damaged_metadata(copy)
     assert library.find("copy") is library.find_layers("copy", "", 0, None) is None
 
 
@@ -66,7 +66,7 @@ def test_the_hubs_files_are_compared_with_their_names(
         name = (hashlib.sha256(data) if path.suffix == ".safetensors" else small).hexdigest()
         path.rename(blobs / name)
         path.symlink_to(f"../../blobs/{name}")
-    assert (verify(snapshot), damaged_metadata(snapshot)) == ("", [])
+    assert (verify(snapshot), find_damaged_metadata(snapshot)) == ("", [])
     first, second = sorted(snapshot.glob("*.safetensors"))
     blob = flip_weight(snapshot).resolve()
     assert first.name in verify(snapshot, 1, 2)
@@ -75,7 +75,7 @@ def test_the_hubs_files_are_compared_with_their_names(
     with pytest.raises(DamagedChunk):
         SharedFiles(snapshot, tmp_path / "digests").digests(second.name, 0, 1)
     flip(snapshot / "config.json", 20)
-    assert damaged_metadata(snapshot) == ["config.json"]
+    assert find_damaged_metadata(snapshot) == ["config.json"]
 
 
 def test_own_weights_may_change_but_not_behind_the_file_systems_back(
@@ -97,7 +97,7 @@ def test_weights_are_read_when_they_are_new_or_changed(
 ) -> None:
     def reads(directory: Path, start: int = 0, end: int | None = None) -> bool:
         progress: list[float] = []
-        assert not verify_weights(directory, start, end, library.digests, progress.append)
+        assert not verify_weights(directory, start, end, library.digests_dir, progress.append)
         return bool(progress)
 
     source, adopted = write_random(tmp_path / "source"), library.store.find("copy")

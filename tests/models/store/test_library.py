@@ -7,7 +7,7 @@ from huggingface_hub import constants
 
 from pxd.models.describe import describe_files
 from pxd.models.store.library import ModelLibrary
-from pxd.models.store.manifest import LABEL, ModelLabel, read_label
+from pxd.models.store.manifest import LABEL_FILE, ModelLabel, read_label
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 
 HUB = "acme/tiny"
@@ -31,11 +31,11 @@ def test_the_revision_that_is_meant_is_found(cache: Path, tmp_path: Path) -> Non
     library = ModelLibrary(tmp_path)
     old = describe_files(cache / OLD).fingerprint
     assert library.find(HUB) == cache / NEW
-    assert library.find(HUB, revision=OLD) == cache / OLD
+    assert library.find(HUB, commit=OLD) == cache / OLD
     assert library.find(HUB, old, OLD) == library.find_layers(HUB, old, 0, 3, OLD) == cache / OLD
     assert library.find(HUB, old) is None
-    assert library.revision(HUB, cache / OLD) == OLD
-    assert library.revision("demo", cache / OLD) == ""
+    assert library.hub_commit(HUB, cache / OLD) == OLD
+    assert library.hub_commit("demo", cache / OLD) == ""
 
 
 def test_single_files_in_the_cache_are_no_model(cache: Path, tmp_path: Path) -> None:
@@ -82,6 +82,6 @@ def test_a_copy_whose_making_was_killed_can_be_removed(tmp_path: Path) -> None:
 
 
 def test_a_label_of_an_earlier_release_is_read(tmp_path: Path) -> None:
-    (tmp_path / LABEL).parent.mkdir()
-    (tmp_path / LABEL).write_text('{"name": "m", "fingerprint": "f", "files_digest": "d"}')
+    (tmp_path / LABEL_FILE).parent.mkdir()
+    (tmp_path / LABEL_FILE).write_text('{"name": "m", "fingerprint": "f", "files_digest": "d"}')
     assert read_label(tmp_path) == ModelLabel("m", "f", files_digest="d")

@@ -9,8 +9,9 @@ import pytest
 from huggingface_hub import constants
 
 from pxd.models.errors import ModelError
+from pxd.models.gguf.file_names import resolve_gguf_path
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.models.store.local_models import LocalModel, find_local, gguf_of, local_models
+from pxd.models.store.local_models import LocalModel, find_local_model, local_models
 from pxd.serving.status.local_models import list_unused_local_models
 from pxd.views.status_types import StoredModel
 from tests.cli.tools import pxd
@@ -73,12 +74,12 @@ def test_all_programs_models_have_a_name_that_finds_them(home: Path) -> None:
             LocalModel(str(twin), str(twin), "llama.cpp", "GGUF Q8_0", 7),
         )
     }
-    assert gguf_of(manifest) == blob
-    assert find_local("tiny") == found["tiny"]
-    assert find_local("acme/tiny-GGUF") == found["acme/tiny-GGUF:Q4_K_M"]
-    assert find_local("acme/other") is None
+    assert resolve_gguf_path(manifest) == blob
+    assert find_local_model("tiny") == found["tiny"]
+    assert find_local_model("acme/tiny-GGUF") == found["acme/tiny-GGUF:Q4_K_M"]
+    assert find_local_model("acme/other") is None
     put(home / f"{HUB}both/snapshots/1/both-Q4_K_M.gguf")
-    assert find_local("acme/both") is None, "its other weights are not here yet"
+    assert find_local_model("acme/both") is None, "its other weights are not here yet"
 
 
 def test_a_model_that_pxd_uses_is_not_listed_twice(home: Path) -> None:
@@ -124,4 +125,4 @@ def test_unreadable_directories_are_skipped(home: Path) -> None:
 
 def test_a_model_of_ollama_needs_a_gguf_file(home: Path) -> None:
     with pytest.raises(ModelError, match="no GGUF file"):
-        gguf_of(put_manifest(home, "library/tuned/latest", "tensor"))
+        resolve_gguf_path(put_manifest(home, "library/tuned/latest", "tensor"))

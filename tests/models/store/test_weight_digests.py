@@ -29,5 +29,5 @@ def test_a_file_is_not_read_again_after_a_restart(
     for _ in range(2):
         digests = FileDigests()
         digests.directory = tmp_path / "digests"
-        assert digests.of(file) == hashlib.sha256(file.read_bytes()).hexdigest()
+        assert digests.sha256(file) == hashlib.sha256(file.read_bytes()).hexdigest()
         monkeypatch.setattr(weight_digests, "hash_file", lambda *_: "read again")

@@ -14,7 +14,7 @@ from pxd.identity import NodeState
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.store.library import ModelLibrary
-from pxd.serving.model_manager.converter import Converter
+from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.source import ModelSource
 from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.serving.model_manager.tokenizers import Tokenizers
@@ -40,10 +40,12 @@ class FakeFetcher:
     def user_directories(self, name: str) -> dict[str, ModelOnDisk]:
         return self.own
 
-    async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:
+    async def fetch_metadata(
+        self, name: str, fingerprint: str = "", files_digest: str = ""
+    ) -> Path:
         return self._give(name, fingerprint, *([files_digest] if files_digest else []))
 
-    async def layers(
+    async def fetch_layers(
         self, name: str, fingerprint: str, start: int, end: int | None, progress: Any, vision: bool
     ) -> Path:
         return self._give(name, fingerprint, start, end)
@@ -76,7 +78,7 @@ class Source:
         )
         seen.plan = Plan(Epoch(1, "a", 1), (planned,))
         self.cluster = seen
-        self.models = ModelSource(seen, self.library, fetcher, Converter(seen), self.check)  # type: ignore[arg-type]
+        self.models = ModelSource(seen, self.library, fetcher, MergeRunner(seen), self.check)  # type: ignore[arg-type]
         self.specs = ModelSpecs(seen, self.models, self.describe)
         self.tokenizers = Tokenizers(seen, self.models, self.library, nursery)
 
@@ -88,6 +90,6 @@ class Source:
         fingerprint = describe_files(path).fingerprint
         return msgspec.structs.replace(description(), fingerprint=fingerprint)
 
-    async def directory(self, start: int, end: int, fingerprint: str = "") -> Path:
+    async def fetch_layers(self, start: int, end: int, fingerprint: str = "") -> Path:
         ignored = lambda done, words="": None  # noqa: E731
-        return await self.models.directory(HUB, fingerprint, start, end, ignored)
+        return await self.models.fetch_layers(HUB, fingerprint, start, end, ignored)

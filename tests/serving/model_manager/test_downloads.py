@@ -43,7 +43,7 @@ class Models:
     async def check(self, name: str, revision: Revision) -> None:
         pass
 
-    async def directory(
+    async def fetch_layers(
         self, name: str, fingerprint: str, start: int, end: int | None, progress: object, **_: str
     ) -> Path:
         await trio.sleep(1)
@@ -55,7 +55,7 @@ class Models:
         self.fetched.append(name)
         return Path("/models") / name
 
-    fetch_verified = directory
+    fetch_verified = fetch_layers
 
     def holders(self, name: str) -> list[str]:
         return ["ben"] if name in self.on_peers else []
@@ -171,5 +171,5 @@ async def test_pulling_again_updates_once_the_new_revision_is_here(
         node.models.latest = latest
         assert len((await node.added.add("acme/tiny")).notes) == notes
         assert node.view.model_settings.revision_of("acme/tiny") == old
-        await node.added.completed("acme/tiny")
+        await node.added.wait_until_complete("acme/tiny")
     assert node.view.model_settings.revision_of("acme/tiny") == new

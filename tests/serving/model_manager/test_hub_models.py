@@ -18,9 +18,9 @@ from pxd.models.gguf import hub_repository
 from pxd.models.gguf.directory import weight_files
 from pxd.models.store.disk_usage import used_bytes
 from pxd.serving.model_manager import hub_models, hub_transfer
-from pxd.serving.model_manager.converter import Converter
 from pxd.serving.model_manager.downloads import Downloads
 from pxd.serving.model_manager.inventory import Inventory
+from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.source import ModelSource
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.models.fake_hub import Hub, local_hub
@@ -58,8 +58,8 @@ class Node:
         self.peer = peer
         self.refusal = ""
         cluster = peer.cluster
-        converter = Converter(cluster)
-        self.models = ModelSource(cluster, peer.library, peer.files, converter, self.check)
+        merge_runner = MergeRunner(cluster)
+        self.models = ModelSource(cluster, peer.library, peer.files, merge_runner, self.check)
         self.inventory = Inventory(cluster, peer.library)
         self.downloads = Downloads(
             cluster,
@@ -80,7 +80,7 @@ class Node:
     async def finish_pull(self) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(self.downloads.run)
-            await self.downloads.completed(NAME)
+            await self.downloads.wait_until_complete(NAME)
             nursery.cancel_scope.cancel()
 
 
@@ -100,7 +100,7 @@ async def test_nodes_download_only_the_layers_that_no_peer_has(
     anna, ben = map(Node, members.nodes.values())
     async with members.running():
         middle = describe_files(await anna.fetch(2, 4))
-        assert middle.layers_here() == ((2, 4),)
+        assert middle.present_layer_ranges() == ((2, 4),)
         members.announce("anna", NAME)
         assert contents(weight_files(await ben.fetch())) == contents(parts)
     assert hub.sent < 1.05 * len(contents(parts))
@@ -139,7 +139,7 @@ async def test_a_download_waits_a_while_for_a_restarting_node(
 
     def progress(_done: float, step: str = "") -> None:
         steps.append(step)
-        monkeypatch.setattr(hub_models, "RESTART_S", 0.0)
+        monkeypatch.setattr(hub_models, "RESTART_GRACE_S", 0.0)
 
     await node.models.fetch_verified(NAME, "", 0, 2, progress)
     assert "ben has some of these layers" in steps[0]
@@ -209,5 +209,5 @@ async def test_layers_of_an_earlier_plan_make_room(
     monkeypatch.setattr(hub_models, "free_bytes", lambda _: (0,))
     stage = StageReport(model=NAME, pipeline="p", start=3, end=5, state="loading")
     node.peer.cluster.update(stages=(stage,))
-    assert describe_files(await node.fetch(3, 5)).layers_here() == ((3, 5),)
+    assert describe_files(await node.fetch(3, 5)).present_layer_ranges() == ((3, 5),)
     assert used_bytes(files) < before

@@ -8,8 +8,8 @@ import trio
 
 from pxd.control.imagined_nodes import make_hypothetical_node
 from pxd.planning.machines import find_machine
-from pxd.serving.model_manager.converter import Converter
 from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.merge_runner import MergeRunner
 from tests.memory_network import MemoryHub
 from tests.serving.views import configure, view
 
@@ -28,8 +28,12 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
-    monkeypatch.setattr("pxd.serving.model_manager.source.resolve_source", lambda name: name)
+    monkeypatch.setattr(
+        "pxd.serving.model_manager.source_resolver.find_local_model", lambda _, **__: None
+    )
+    monkeypatch.setattr(
+        "pxd.serving.model_manager.source_resolver.resolve_hub_source", lambda name: name
+    )
     cluster = view("a")
     cluster.update(devices=make_hypothetical_node("a", find_machine(card)).devices)
     configure(cluster, NAME, {"kv_bits": set_by_user})
@@ -39,7 +43,7 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
         cluster,
         tmp_path,
         describe=AsyncMock(),
-        converter=Converter(cluster),
+        merge_runner=MergeRunner(cluster),
         set_revision=AsyncMock(),
         store_settings=store_settings,
         nursery=nursery,

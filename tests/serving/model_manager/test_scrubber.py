@@ -24,20 +24,20 @@ async def test_silent_damage_is_named_and_repaired(
     monkeypatch.setattr(scrubber, "POLL_S", 0.0)
     monkeypatch.setattr(scrubber, "CPU_SHARE", 100.0)
     events: list[str] = []
-    library = ModelLibrary(tmp_path, report=lambda _, why: events.append(why))
+    library = ModelLibrary(tmp_path, on_damage=lambda _, why: events.append(why))
     write_random(library.store.staging_directory("copy"))
-    library.store.adopt("copy", "original")
+    library.store.commit_staged("copy", "original")
     [copy] = library.store.directories("copy")
     file = flip_weight(copy)
     ChunkedFile(file).mark_verified()
     assert not verify(copy)
-    assert not scrub_weights(copy, library.digests, time.time() - 60, lambda _: None)
+    assert not scrub_weights(copy, library.digests_dir, time.time() - 60, lambda _: None)
 
     class Peers:
         def holders(self, name: str) -> list[str]:
             return ["ben"]
 
-        async def layers(self, name: str, *_: object) -> Path:
+        async def fetch_layers(self, name: str, *_: object) -> Path:
             events.append(f"fetched {name}")
             scope.cancel()
             return copy

@@ -15,10 +15,10 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import Device, ModelChoice, ModelOnDisk, NodeRecord
 from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import describe_files
-from pxd.models.errors import CodeRefused, DiskFull, ModelError, NoSuchModel
+from pxd.models.errors import DiskFull, ModelError, NoSuchModel, RemoteCodeRefused
 from pxd.models.hub import hugging_face
 from pxd.models.store.files_digest import digest_files
-from pxd.models.store.manifest import METADATA
+from pxd.models.store.manifest import METADATA_PATTERNS
 from tests.models.adapters import write_peft
 from tests.models.files import keep_part, model_shapes, write_model, write_random
 from tests.models.gguf_files import write_gguf, write_ollama
@@ -33,7 +33,7 @@ class Hub:
         self.cached: Path | None = None
         patch.setattr(hugging_face, "fetch_metadata", self.fetch_metadata)
         patch.setattr(hugging_face, "fetch_layers", self.fetch_layers)
-        patch.setattr(hugging_face, "cached_directory", lambda *_: self.cached)
+        patch.setattr(hugging_face, "find_cached_directory", lambda *_: self.cached)
 
     def fetch_metadata(
         self, name: str, progress: Any = None, revision: str = "", *, code: bool = False
@@ -70,7 +70,7 @@ async def test_a_snapshot_without_a_template_is_completed_once(
     source = Source(nursery, tmp_path, FakeFetcher(None))
     for _ in range(2):
         await source.specs.describe(HUB)
-    assert asked == [(HUB, METADATA, "c0ffee")]
+    assert asked == [(HUB, METADATA_PATTERNS, "c0ffee")]
 
 
 async def test_what_is_here_needs_nobody(
@@ -82,7 +82,7 @@ async def test_what_is_here_needs_nobody(
     await source.specs.describe(HUB)
     await source.specs.describe(HUB)
     assert source.described == [there]
-    assert await source.directory(0, 4) == there
+    assert await source.fetch_layers(0, 4) == there
     assert (fetcher.asked, hub.asked) == ([], [])
 
 
@@ -92,7 +92,7 @@ async def test_other_nodes_are_asked_before_the_hub(
     fetcher = FakeFetcher(there)
     source = Source(nursery, tmp_path, fetcher, Revision("f", "c0ffee"))
     await source.specs.describe(HUB)
-    assert await source.directory(1, 3, "f") == there
+    assert await source.fetch_layers(1, 3, "f") == there
     assert fetcher.asked == [(HUB, "f"), (HUB, "f", 1, 3)]
     assert hub.asked == []
 
@@ -116,11 +116,11 @@ async def test_the_hub_is_asked_for_the_revision_of_the_plan(
 ) -> None:
     source = Source(nursery, tmp_path, FakeFetcher(None), Revision("f", "c0ffee"))
     await source.specs.describe(HUB)
-    assert await source.directory(1, 3, "f") == there
+    assert await source.fetch_layers(1, 3, "f") == there
     fetcher = FakeFetcher(there)
     fetcher.refuses = ModelError("nobody can")
     assert (
-        await Source(nursery, tmp_path, fetcher, Revision("f", "c0ffee")).directory(1, 3, "f")
+        await Source(nursery, tmp_path, fetcher, Revision("f", "c0ffee")).fetch_layers(1, 3, "f")
         == there
     )
     assert hub.asked == [(HUB, "c0ffee"), (HUB, 1, 3, "c0ffee"), (HUB, 1, 3, "c0ffee")]
@@ -133,7 +133,7 @@ async def test_another_model_at_the_same_path_is_not_taken(
     hub.cached = write_model(tmp_path / "tiny/snapshots/another", model_shapes(tied=True))
     fetcher = FakeFetcher(there)
     fingerprint = describe_files(there).fingerprint
-    assert await Source(nursery, tmp_path, fetcher).directory(0, 4, fingerprint) == there
+    assert await Source(nursery, tmp_path, fetcher).fetch_layers(0, 4, fingerprint) == there
     assert fetcher.asked == [(HUB, fingerprint, 0, 4)]
 
 
@@ -146,11 +146,11 @@ async def test_what_came_before_is_taken_again(
     part = keep_part(HUB, there, tmp_path / "cache", checkpoint.tensors_for(1, 3))
     await source.specs.describe(HUB)
     assert source.described == [part]
-    assert await source.directory(1, 3, checkpoint.fingerprint) == part
-    assert await source.directory(1, 3) == part
+    assert await source.fetch_layers(1, 3, checkpoint.fingerprint) == part
+    assert await source.fetch_layers(1, 3) == part
     assert fetcher.asked == []
-    assert await source.directory(0, 3, checkpoint.fingerprint) == there
-    assert await source.directory(1, 3, "of another") == there
+    assert await source.fetch_layers(0, 3, checkpoint.fingerprint) == there
+    assert await source.fetch_layers(1, 3, "of another") == there
     assert len(fetcher.asked) == 2
 
 
@@ -161,7 +161,7 @@ async def test_a_model_that_nobody_has(nursery: trio.Nursery, tmp_path: Path) ->
         await source.specs.describe("/gone")
     fetcher.directory, fetcher.refuses = tmp_path, ModelError("anna sent damaged bytes")
     with pytest.raises(ModelError, match=r"^anna sent damaged bytes$"):
-        await source.models.directory("/gone", "", 0, 1, lambda done, words="": None)
+        await source.models.fetch_layers("/gone", "", 0, 1, lambda done, words="": None)
 
 
 async def test_with_a_full_disk_the_hub_is_not_asked(
@@ -171,7 +171,7 @@ async def test_with_a_full_disk_the_hub_is_not_asked(
     fetcher.refuses = DiskFull("no space left")
     source = Source(nursery, tmp_path, fetcher)
     with pytest.raises(ModelError, match=r"^no space left$"):
-        await source.directory(0, 1)
+        await source.fetch_layers(0, 1)
     with pytest.raises(ModelError, match=r"^no space left$"):
         await source.specs.describe(HUB)
     assert hub.asked == []
@@ -196,7 +196,7 @@ async def test_what_is_not_wanted_any_more_does_not_go_on_coming(
     monkeypatch.setattr(hugging_face, "fetch_layers", fetch_layers)
     with trio.CancelScope() as scope:
         stop = lambda done, words="": scope.cancel()  # noqa: E731
-        await Source(nursery, tmp_path, FakeFetcher(None)).models.directory(HUB, "", 0, 1, stop)
+        await Source(nursery, tmp_path, FakeFetcher(None)).models.fetch_layers(HUB, "", 0, 1, stop)
     await trio.to_thread.run_sync(over.wait, 30)
     assert ended == [True]
 
@@ -218,12 +218,12 @@ async def test_a_tokenizer_that_is_code_needs_leave(nursery: trio.Nursery, tmp_p
     path = save_code_tokenizer(write_model(tmp_path / "model"))
     stranger = Source(nursery, tmp_path, FakeFetcher(None), trusted=("acme/other",))
     await stranger.specs.describe(str(path))
-    with pytest.raises(CodeRefused, match=f"pxd pin {path} --trust-remote-code"):
+    with pytest.raises(RemoteCodeRefused, match=f"pxd pin {path} --trust-remote-code"):
         await stranger.tokenizers.check_code(str(path))
     gone = str(tmp_path / "gone")
     misled = Source(nursery, tmp_path, FakeFetcher(None), trusted=(gone,))
     misled.cluster.local_sources[str(path)] = gone
-    with pytest.raises(CodeRefused):
+    with pytest.raises(RemoteCodeRefused):
         await misled.tokenizers.tokenizer(str(path))
     assert not (path / "ran").exists()
     friend = Source(nursery, tmp_path, FakeFetcher(None), trusted=(str(path),))
@@ -245,7 +245,7 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
     source = Source(
         nursery, tmp_path, FakeFetcher(fetched), Revision("f", files_digest="m"), (HUB,)
     )
-    with pytest.raises(CodeRefused):
+    with pytest.raises(RemoteCodeRefused):
         await source.tokenizers.tokenizer(HUB)
     assert not (fetched / "ran").exists()
 
@@ -253,7 +253,9 @@ async def test_code_comes_from_its_makers_and_from_no_other_node(
 async def test_a_short_name_means_its_repository_unless_a_model_has_it(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
+    monkeypatch.setattr(
+        "pxd.serving.model_manager.source_resolver.find_local_model", lambda _, **__: None
+    )
     source = Source(nursery, tmp_path, FakeFetcher(tmp_path))
     repository = "mlx-community/Qwen3-8B-4bit"
     assert await source.models.locate("qwen3:8b") == repository
@@ -275,8 +277,10 @@ async def test_a_short_name_takes_gguf_if_the_hub_has_it_and_says_which(
             raise failure
         return name
 
-    monkeypatch.setattr("pxd.serving.model_manager.source.find_local", lambda _, **__: None)
-    monkeypatch.setattr("pxd.serving.model_manager.source.resolve_source", find)
+    monkeypatch.setattr(
+        "pxd.serving.model_manager.source_resolver.find_local_model", lambda _, **__: None
+    )
+    monkeypatch.setattr("pxd.serving.model_manager.source_resolver.resolve_hub_source", find)
     source, notes = Source(nursery, tmp_path, FakeFetcher(None)), list[str]()
     source.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
     assert await source.models.locate("qwen3:8b", notes=notes) in on_hub
@@ -365,7 +369,7 @@ async def test_a_directory_with_other_weights_than_are_served_is_refused(
     served = describe_files(there).fingerprint
     source = Source(nursery, tmp_path, FakeFetcher(None))
     with pytest.raises(ModelError, match="own has changed since it was last pulled"):
-        await source.models.directory(str(own), served, 0, 2, lambda done, words="": None)
+        await source.models.fetch_layers(str(own), served, 0, 2, lambda done, words="": None)
 
 
 async def test_a_model_that_only_other_nodes_may_run_gets_its_adapter(

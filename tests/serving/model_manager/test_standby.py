@@ -6,7 +6,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.models.errors import ModelError
-from pxd.serving.model_manager.standby import RETRY_S, stand_by
+from pxd.serving.model_manager.standby import RETRY_S, prefetch_standby_layers
 from tests.control.leader import Leader, Models, description
 
 
@@ -16,7 +16,7 @@ async def test_it_fetches_once_the_model_serves_and_retries_until_that_is_declin
     leader = Leader(Models(description), a=16, b=32)
     source = AsyncMock()
     source.fetch_verified.side_effect = ModelError("the disk is full")
-    nursery.start_soon(stand_by, leader.view, source)
+    nursery.start_soon(prefetch_standby_layers, leader.view, source)
     await leader.run_for(10)
     source.fetch_verified.assert_not_called()
 

@@ -15,7 +15,7 @@ from pxd.executors.client.fallbacks import REPEAT_WINDOW_S, ExecutorFailure, Fal
 from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
 from pxd.executors.worker.messages import Suspects
 from pxd.executors.worker.step_errors import classify_step_error
-from pxd.models.catalog import other_files
+from pxd.models.catalog import suggest_other_format
 from pxd.serving.requests.generation import GenerationFailed
 from pxd.views.fallbacks import left_out
 from pxd.wire import NackCode, Step
@@ -129,9 +129,9 @@ def test_rare_failures_do_not_count_and_others_last_until_the_weights_change() -
 
 def test_the_pull_names_the_other_format_of_a_known_model() -> None:
     node = NodeRecord(id="a", name="a", devices=(GPU,))
-    gguf = other_files("Qwen/Qwen3-8B", node, is_gguf=False).split("`")[1].split()[-1]
+    gguf = suggest_other_format("Qwen/Qwen3-8B", node, is_gguf=False).split("`")[1].split()[-1]
     assert "Qwen3-8B-GGUF:" in gguf
-    assert "GGUF" not in (back := other_files(gguf, node, is_gguf=True))
+    assert "GGUF" not in (back := suggest_other_format(gguf, node, is_gguf=True))
     assert "Qwen3-8B" in back
 
 

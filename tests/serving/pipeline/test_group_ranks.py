@@ -87,7 +87,7 @@ def _demo_and_short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     async def directory(*_: object, **__: object) -> Path:
         return DEMO_DIRECTORY
 
-    monkeypatch.setattr(FakeModels, "directory", directory)
+    monkeypatch.setattr(FakeModels, "fetch_layers", directory)
     monkeypatch.setattr(FakeModels, "fetch_verified", directory)
     monkeypatch.setattr(group_ranks, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(recovery, "RETRY_S", (0.05,))

@@ -106,7 +106,7 @@ async def test_another_variant_is_loaded_again_from_the_same_files(
             variants.append(spec.variant)
             return await super().load(spec, progress)
 
-    monkeypatch.setattr(FakeModels, "directory", directory)
+    monkeypatch.setattr(FakeModels, "fetch_layers", directory)
     monkeypatch.setattr(FakeModels, "fetch_verified", directory)
     wanted = [ModelVariant(), ModelVariant(scaled_context=1024)]
     async with ServingCluster("a").running() as cluster:

@@ -8,7 +8,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from pxd.cluster.plans import Plan
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.context_watcher import ContextWatcher
-from pxd.serving.model_manager.specs import merged_cost
+from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.requests.generation import ContextExceeded, Generation
 from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.serving.status.view import model_views
@@ -82,7 +82,7 @@ async def test_during_a_rollout_the_new_context_is_advertised_and_waited_for(
         cluster.nodes["b"].executor_type = SlowToLoad
         [line] = plan.models[0].pipelines
         line = replace(line, stages=(replace(line.stages[0], kv_bytes=new * 4 * harness.LAYERS),))
-        spec = replace(plan.models[0].spec, cost=merged_cost(description(), None))
+        spec = replace(plan.models[0].spec, cost=combine_costs(description(), None))
         model = replace(
             plan.models[0], pipelines=(line,), retiring=before.models[0].pipelines, spec=spec
         )

@@ -27,7 +27,7 @@ class Surroundings:
         members = {peer: Seen(NodeRecord(id=peer, name=peer), rtt=0.01) for peer in ("a", *hosts)}
         self.members = members
         self.view = view("a", members)
-        self.sharing = False
+        self.is_transferring = False
         self.prober = LinkProber(self, self.view, self)  # type: ignore[arg-type]
         self.prober.meter = self  # type: ignore[assignment]
 
@@ -77,7 +77,7 @@ async def test_another_way_to_a_node_is_measured_anew(clock: MockClock) -> None:
     assert around.links == (PeerLink("b", 0.01, 5.0),)
     del around.hosts["b"]
     assert await around.go(LONGEST_S) == []
-    around.hosts["b"], around.sharing = "cable", True
+    around.hosts["b"], around.is_transferring = "cable", True
     await around.go(3 * LONGEST_S)
     assert around.links == (PeerLink("b", 0.01, 5.0),), "while it is away, and cannot be measured"
     around.members["b"].state = "dead"
@@ -95,7 +95,7 @@ async def test_who_refuses_is_asked_again(clock: MockClock) -> None:
 
 async def test_nothing_is_measured_while_the_node_works(clock: MockClock) -> None:
     around = Surroundings({"b": "eth"})
-    around.sharing = True
+    around.is_transferring = True
     assert await around.go(3600) == []
     assert around.links == (PeerLink("b", 0.01),)
 

@@ -137,11 +137,13 @@ def _find_offline(client: Client, name: str) -> str | None:
     if not status.offline_models:
         return None
     # The catalog is slow to import, and most runs do not need it.
-    from pxd.models.catalog import asked_for
+    from pxd.models.catalog import match_model_name
 
     name = status.aliases.get(name, known_model(name))
     available = {model.name: model.source for model in status.stored if model.complete}
-    return None if asked_for(name, available) else asked_for(name, status.offline_models)
+    return (
+        None if match_model_name(name, available) else match_model_name(name, status.offline_models)
+    )
 
 
 def _pull_if_missing(client: Client, name: str, source: str) -> ModelEntry:

@@ -15,7 +15,7 @@ from pxd.cli.commands.node.stop import stop
 from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, read_daemon_file
 from pxd.cli.options import CommandError, fail, print_wrapped, with_examples
 from pxd.install_advice import is_from_installer
-from pxd.models.store.disk_usage import files_below, freeable_bytes
+from pxd.models.store.disk_usage import freeable_bytes, walk_files
 from pxd.settings import SERVICE_DATA_DIR
 from pxd.views.formats import gib
 
@@ -82,7 +82,7 @@ def uninstall(
             typer.confirm(f"A node is running (process {pid}). Stop it?", default=True, abort=True)
         stop(data_dir=path)
     for path in data_dirs:
-        size = freeable_bytes(files_below(path.resolve()))
+        size = freeable_bytes(walk_files(path.resolve()))
         text = f"Also delete the keys and models in {path} ({gib(size)})?"
         if _should_delete(text, delete=delete):
             shutil.rmtree(path.resolve())
@@ -107,9 +107,9 @@ def _delete_downloads(*, delete: bool | None) -> None:
     """Delete pxd's downloads from the Hugging Face cache. Ask first if `delete` is None."""
     from pxd.models.hub import hub_cache
 
-    if not (sources := hub_cache.downloaded_sources()):
+    if not (sources := hub_cache.list_downloaded_repositories()):
         return
-    files = (file for source in sources for file in hub_cache.cached_files(source).downloaded)
+    files = (file for source in sources for file in hub_cache.list_cached_files(source).downloaded)
     what = f"{gib(freeable_bytes(files))} that pxd downloaded into {hub_cache.cache_root()}"
     if _should_delete(f"Also delete the {what}?", delete=delete):
         for source in sources:

@@ -240,7 +240,7 @@ def resolve_model(value: str) -> str:
         return value
     path = expand_home(Path(value))
     if value and path.is_dir():
-        from pxd.models.store.local_models import is_model_file
+        from pxd.models.gguf.file_names import is_model_file
 
         files = sorted(file for file in path.glob(f"*{GGUF}") if is_model_file(file))
         if files and not (path / "config.json").is_file():

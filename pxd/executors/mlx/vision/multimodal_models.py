@@ -16,7 +16,7 @@ from mlx_lm.utils import _get_classes
 
 from pxd.executors.mlx.config import get_text_config
 from pxd.models.config import Config, ModelConfig
-from pxd.models.vision import vision_of
+from pxd.models.vision import vision_from_config
 from pxd.planning.cost.tensors import IGNORED
 
 Weights = dict[str, mx.array]
@@ -42,7 +42,7 @@ def get_mlx_lm_classes(config: Config) -> tuple[Any, Any]:
         model_class, args_class = _get_classes({"model_type": "mistral3"})
     else:
         model_class, args_class = _get_classes(config)
-    vision = vision_of(ModelConfig(config))
+    vision = vision_from_config(ModelConfig(config))
     if vision is None or vision.refusal:
         return model_class, args_class
     return _make_adapted_class(model_class, model_type), args_class

@@ -35,14 +35,14 @@ class ChunkReceiver:
         self._pending_reads: dict[int, _PendingRead] = {}
 
     @property
-    def expecting(self) -> bool:
+    def is_receiving(self) -> bool:
         return bool(self._pending_reads)
 
     def expects(self, peer: str, frame: Weights) -> bool:
         pending = self._pending_reads.get(frame.number)
         return pending is not None and (pending.peer, pending.size) == (peer, frame.size)
 
-    def arrived(self, peer: str, frame: Weights, body: Buffer) -> None:
+    def on_frame(self, peer: str, frame: Weights, body: Buffer) -> None:
         """Hand a frame's bytes to the read that waits for them. Ignore any other frame."""
         if self.expects(peer, frame) and len(body) == frame.size:
             pending = self._pending_reads[frame.number]

@@ -1,10 +1,13 @@
-"""Fetches the weights that a stage lacks, in chunks, from all nodes that have them.
+"""Fetches the weights that a stage lacks, in chunks, from all peers that have them.
 
-A *source* is a peer with the same revision of the model. A *run* is a list of consecutive chunks
-of one file. One task looks for sources. Another asks them for the chunks' digests, and queues the
-chunks whose digests are known. For each source, `MAX_IN_FLIGHT` tasks (its *lanes*) fetch runs
-from that queue. A chunk is written only if it matches its digest. A source that sends damaged
-data, or is outvoted on a digest, is excluded.
+Three kinds of task run concurrently:
+
+- `_find_sources` keeps the list of peers with the same revision of the model up to date.
+- `_fetch_digests` gets each chunk's digest by a majority vote of peers, then queues the chunk.
+- `_fetch_from` takes runs of consecutive chunks from the queue, and downloads, verifies and writes
+  them. Each peer has `MAX_IN_FLIGHT` of these workers.
+
+A peer that sends damaged data, or loses a vote, is excluded from the rest of the transfer.
 """
 
 import logging
@@ -15,7 +18,7 @@ from typing import Protocol
 import trio
 
 from pxd.models.errors import ModelError
-from pxd.models.store.chunks import DIGEST_BYTES, Chunk, ChunkedFile, digest_of
+from pxd.models.store.chunks import DIGEST_BYTES, Chunk, ChunkedFile, hash_bytes
 from pxd.models.store.disk_space import disk_error
 from pxd.models.store.manifest import Manifest, ModelLabel, WeightsFile
 from pxd.p2p.network import CallFailed, Network, NetworkError
@@ -23,7 +26,7 @@ from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.model_manager.peers.chunk_receiver import ChunkReceiver
 from pxd.serving.model_manager.peers.protocol import (
     DAMAGED,
-    DIGESTS,
+    GET_DIGESTS,
     MAX_DIGESTS,
     DigestsRequest,
     FileRef,
@@ -55,6 +58,10 @@ class Progress(Protocol):
         """`done` is from 0 to 1; `step` says what is being done."""
 
 
+def ignore_progress(_done: float, _step: str = "", /) -> None:
+    """A `Progress` callback for background work that nobody watches."""
+
+
 class ChunkTransfer:
     """Fetches chunks of the model that `label` names into `files`."""
 
@@ -79,13 +86,13 @@ class ChunkTransfer:
         self._progress = progress
         self._sources: dict[str, dict[str, WeightsFile]] = {}
         """For each source, its weights files by name. They say which chunks it has."""
-        self._busy: dict[str, bool] = {}
-        """Whether each source is serving requests. A peer is listed once its lanes are started."""
+        self._is_peer_busy: dict[str, bool] = {}
+        """Whether each source is serving requests. A peer is listed once its workers run."""
         self._excluded: dict[str, str] = {}
         """The reason for each excluded peer."""
         self._missing: set[Chunk] = set()
         self._queue: list[Chunk] = []
-        """The missing chunks whose digests are known, and that no lane is fetching."""
+        """The missing chunks whose digests are known, and that no worker is fetching."""
         self._digests: dict[Chunk, bytes] = {}
         self._changed = ChangeSignal()
         self._calls_in_flight = trio.CapacityLimiter(math.inf)
@@ -93,7 +100,7 @@ class ChunkTransfer:
         self._stall_deadline = math.inf
         """On trio's clock. Infinite until the first search for sources has ended."""
         self._failure: ModelError | None = None
-        self.received = 0
+        self.bytes_received = 0
         """Bytes received, including wasted ones."""
 
     async def fetch(self, wanted: Sequence[Chunk]) -> None:
@@ -104,10 +111,7 @@ class ChunkTransfer:
             nursery.start_soon(self._fetch_digests, wanted)
             while self._missing and self._failure is None:
                 event = self._changed.event
-                if (
-                    trio.current_time() >= self._stall_deadline
-                    and not self._calls_in_flight.borrowed_tokens
-                ):
+                if self._has_stalled():
                     self._failure = ModelError(self._stall_message())
                     break
                 with trio.move_on_after(1):
@@ -116,6 +120,10 @@ class ChunkTransfer:
         if self._failure is not None:
             raise self._failure
 
+    def _has_stalled(self) -> bool:
+        is_waiting_for_peer = self._calls_in_flight.borrowed_tokens > 0
+        return trio.current_time() >= self._stall_deadline and not is_waiting_for_peer
+
     def _extend_deadline(self) -> None:
         """Restart the timeout: something has arrived, however long that took."""
         self._stall_deadline = trio.current_time() + STALL_TIMEOUT_S
@@ -123,7 +131,7 @@ class ChunkTransfer:
     def _stall_message(self) -> str:
         first = min(self._missing)
         tensor = self._files[first.file].tensor_of(first.number)
-        size = sum(self._span([chunk])[1] for chunk in self._missing)
+        size = sum(self._num_bytes([chunk]) for chunk in self._missing)
         excluded = "".join(
             f"; {self._cluster.name_of(peer)} {why}" for peer, why in self._excluded.items()
         )
@@ -143,11 +151,11 @@ class ChunkTransfer:
             if self._stall_deadline == math.inf:
                 # Only now: the first search may itself take longer.
                 self._extend_deadline()
-            for peer in self._sources.keys() - self._busy.keys():
+            for peer in self._sources.keys() - self._is_peer_busy.keys():
                 # Assume a busy source until it says otherwise.
-                self._busy[peer] = True
-                for lane in range(MAX_IN_FLIGHT):
-                    nursery.start_soon(self._fetch_from, peer, lane)
+                self._is_peer_busy[peer] = True
+                for worker_index in range(MAX_IN_FLIGHT):
+                    nursery.start_soon(self._fetch_from, peer, worker_index)
             self._changed.notify()
             await trio.sleep(FIND_SOURCES_EVERY_S)
 
@@ -158,16 +166,16 @@ class ChunkTransfer:
             return False
         return local.size == file.size and local.header_size == file.header_size
 
-    def _has(self, peer: str, chunk: Chunk) -> bool:
+    def _peer_has(self, peer: str, chunk: Chunk) -> bool:
         file = self._sources.get(peer, {}).get(chunk.file)
-        return file is not None and file.has(chunk.number)
+        return file is not None and file.has_chunk(chunk.number)
 
     def _leading_run(self, peer: str, chunks: Sequence[Chunk]) -> list[Chunk]:
         """Return the consecutive chunks at the beginning of `chunks` that a source has."""
         file, first = chunks[0]
         run = []
         for number, chunk in enumerate(chunks, start=first):
-            if chunk != Chunk(file, number) or not self._has(peer, chunk):
+            if chunk != Chunk(file, number) or not self._peer_has(peer, chunk):
                 break
             run.append(chunk)
         return run
@@ -194,37 +202,26 @@ class ChunkTransfer:
         run = max(runs.values(), key=len, default=[])
         if not run:
             return {}
-        file, first = run[0]
+        file = run[0].file
         holders = [peer for peer in runs if len(runs[peer]) == len(run)]
         # In a tie the first one wins: the file unchanged for longest, or else the leader's.
-        holders.sort(key=lambda peer: self._sources[peer][file].changed)
+        holders.sort(key=lambda peer: self._sources[peer][file].mtime_ns)
         responses: dict[str, list[bytes]] = {}
 
-        async def ask(peer: str) -> None:
-            request = DigestsRequest(self._ref(file), first, len(run))
-            try:
-                async with self._calls_in_flight:
-                    response = await self._network.call(
-                        peer, DIGESTS, request, timeout=DIGESTS_TIMEOUT_S
-                    )
-                    self._extend_deadline()
-            except NetworkError as error:
-                log.info("%s has no digests: %s", peer, error)
-                return
-            offsets = range(0, len(response.digests), DIGEST_BYTES)
-            responses[peer] = [
-                response.digests[offset : offset + DIGEST_BYTES] for offset in offsets
-            ]
-            if len(response.digests) != DIGEST_BYTES * len(run):
-                del responses[peer]
-                self._exclude(peer, "sent digests of the wrong chunks")
+        async def collect_vote(peer: str) -> None:
+            if digests := await self._request_digests(peer, run):
+                responses[peer] = digests
 
         async with trio.open_nursery() as nursery:
             for peer in holders[:DIGEST_VOTERS]:
-                nursery.start_soon(ask, peer)
+                nursery.start_soon(collect_vote, peer)
         # Use the order of the sources, not the order in which they responded.
         voters = [peer for peer in holders if peer in responses]
-        agreed = [majority(votes) for votes in zip(*(responses[p] for p in voters), strict=True)]
+        if not voters:
+            return {}
+        agreed = [
+            majority([responses[peer][index] for peer in voters]) for index in range(len(run))
+        ]
         for peer in voters:
             for chunk, vote, winner in zip(run, responses[peer], agreed, strict=True):
                 if vote != winner:
@@ -233,8 +230,25 @@ class ChunkTransfer:
                         peer, f"has a copy of {tensor} that differs from the other nodes'"
                     )
                     break
-        # `agreed` is empty if no source answered.
-        return dict(zip(run, agreed, strict=False))
+        return dict(zip(run, agreed, strict=True))
+
+    async def _request_digests(self, peer: str, run: Sequence[Chunk]) -> list[bytes] | None:
+        """Return a peer's digest for each chunk in `run`; None if it gives no valid answer."""
+        request = DigestsRequest(self._ref(run[0].file), run[0].number, len(run))
+        try:
+            async with self._calls_in_flight:
+                response = await self._network.call(
+                    peer, GET_DIGESTS, request, timeout=DIGESTS_TIMEOUT_S
+                )
+                self._extend_deadline()
+        except NetworkError as error:
+            log.info("%s has no digests: %s", peer, error)
+            return None
+        if len(response.digests) != DIGEST_BYTES * len(run):
+            self._exclude(peer, "sent digests of the wrong chunks")
+            return None
+        offsets = range(0, len(response.digests), DIGEST_BYTES)
+        return [response.digests[offset : offset + DIGEST_BYTES] for offset in offsets]
 
     def _ref(self, file: str) -> FileRef:
         return FileRef(self._label.name, self._label.fingerprint, self._label.files_digest, file)
@@ -246,17 +260,17 @@ class ChunkTransfer:
         self._excluded[peer] = why
         self._sources.pop(peer, None)
 
-    async def _fetch_from(self, peer: str, lane: int) -> None:
+    async def _fetch_from(self, peer: str, worker_index: int) -> None:
         """Fetch runs of chunks from a source, one after another. While the source or this node is
-        busy, only one lane works, one chunk at a time."""
+        busy, only one worker runs, one chunk at a time."""
         failures = 0
         while peer not in self._excluded:
             event = self._changed.event
-            throttled = self._busy[peer] or self._cluster.is_busy
-            if not throttled:
-                run = self._take_run(peer, MAX_WEIGHTS_BYTES)
-            elif lane == 0:
-                run = self._take_run(peer, limit=1)  # 1 byte, so a single chunk
+            is_throttled = self._is_peer_busy[peer] or self._cluster.is_busy
+            if not is_throttled:
+                run = self._take_run(peer, max_chunks=MAX_RUN_CHUNKS)
+            elif worker_index == 0:
+                run = self._take_run(peer, max_chunks=1)
             else:
                 run = []
             if not run:
@@ -266,7 +280,9 @@ class ChunkTransfer:
             try:
                 async with self._calls_in_flight:
                     offset, size = self._span(run)
-                    data, self._busy[peer] = await self._receiver.read(peer, ref, offset, size)
+                    data, self._is_peer_busy[peer] = await self._receiver.read(
+                        peer, ref, offset, size
+                    )
                     self._extend_deadline()
             except NetworkError as error:
                 log.info("%s sent nothing: %s", peer, error)
@@ -277,15 +293,15 @@ class ChunkTransfer:
                 failures += 1
             else:
                 failures = 0
-                self.received += len(data)
+                self.bytes_received += len(data)
                 await self._store(peer, run, data)
 
-    def _take_run(self, peer: str, limit: int) -> list[Chunk]:
-        """Take consecutive waiting chunks that a source has: one, or more within `limit` bytes."""
+    def _take_run(self, peer: str, max_chunks: int) -> list[Chunk]:
+        """Dequeue consecutive chunks that `peer` has, no more than fit into one frame."""
         for index, chunk in enumerate(self._queue):
-            if self._has(peer, chunk):
-                run = self._leading_run(peer, self._queue[index : index + MAX_RUN_CHUNKS])
-                while len(run) > 1 and self._span(run)[1] > limit:
+            if self._peer_has(peer, chunk):
+                run = self._leading_run(peer, self._queue[index : index + max_chunks])
+                while len(run) > 1 and self._num_bytes(run) > MAX_WEIGHTS_BYTES:
                     run.pop()
                 del self._queue[index : index + len(run)]
                 return run
@@ -294,6 +310,9 @@ class ChunkTransfer:
     def _span(self, run: Sequence[Chunk]) -> tuple[int, int]:
         """Return the offset and size of consecutive chunks."""
         return self._files[run[0].file].span(run[0].number, len(run))
+
+    def _num_bytes(self, run: Sequence[Chunk]) -> int:
+        return self._files[run[0].file].num_bytes(run[0].number, len(run))
 
     def _requeue(self, run: Sequence[Chunk]) -> None:
         self._queue = sorted([*self._queue, *run])
@@ -325,8 +344,8 @@ class ChunkTransfer:
         file = self._files[run[0].file]
         offset = 0
         for chunk in run:
-            _, size = self._span([chunk])
-            if digest_of(data[offset : offset + size]) != self._digests[chunk]:
+            size = self._num_bytes([chunk])
+            if hash_bytes(data[offset : offset + size]) != self._digests[chunk]:
                 return chunk
             offset += size
         file.write(run[0].number, data, b"".join(self._digests[chunk] for chunk in run))

@@ -22,29 +22,29 @@ from pxd.cluster.records import ModelOnDisk
 from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.store import model_store
-from pxd.models.store.chunks import Chunk, ChunkedFile, digest_of
-from pxd.models.store.disk_space import disk_errors, reserve_disk
-from pxd.models.store.integrity import damaged_metadata
+from pxd.models.store.chunks import Chunk, ChunkedFile, hash_bytes
+from pxd.models.store.disk_space import reserve_disk, translate_disk_errors
+from pxd.models.store.integrity import find_damaged_metadata
 from pxd.models.store.manifest import (
     Manifest,
     MetadataFile,
     ModelLabel,
     WeightsFile,
-    layout,
-    one_revision,
+    majority_weights_files,
     read_label,
+    select_revision,
 )
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.inventory import Inventory
 from pxd.serving.model_manager.peers.chunk_receiver import ChunkReceiver
 from pxd.serving.model_manager.peers.fetch_chunks import ChunkTransfer, Progress
-from pxd.serving.model_manager.peers.protocol import OPEN, FileRef, ManifestRequest
+from pxd.serving.model_manager.peers.protocol import GET_MANIFEST, FileRef, ManifestRequest
 from pxd.wire import MAX_WEIGHTS_BYTES
 
 log = logging.getLogger("pxd.serving.weights")
 
-OPEN_TIMEOUT_S = 30.0
+MANIFEST_TIMEOUT_S = 30.0
 
 ResultT = TypeVar("ResultT")
 BytesProgress = Callable[[int, str], None]
@@ -91,13 +91,15 @@ class PeerFetcher:
             if model.name == name and model.is_original
         }
 
-    async def metadata(self, name: str, fingerprint: str = "", files_digest: str = "") -> Path:
+    async def fetch_metadata(
+        self, name: str, fingerprint: str = "", files_digest: str = ""
+    ) -> Path:
         """Return a directory with everything of a model except its weights. Raises `ModelError`."""
-        with disk_errors(name):
+        with translate_disk_errors(name):
             async with self.lock(name):
-                return await self._metadata_locked(name, fingerprint, files_digest)
+                return await self._fetch_metadata_locked(name, fingerprint, files_digest)
 
-    async def layers(
+    async def fetch_layers(
         self,
         name: str,
         fingerprint: str,
@@ -110,21 +112,23 @@ class PeerFetcher:
 
         Fetches only what is missing here. Raises `ModelError`.
         """
-        with disk_errors(name):
+        with translate_disk_errors(name):
             async with self.lock(name):
-                return await self._layers_locked(name, fingerprint, start, end, progress, vision)
+                return await self._fetch_layers_locked(
+                    name, fingerprint, start, end, progress, vision
+                )
 
     async def fill_available(
         self, directory: Path, tensors: frozenset[str], progress: BytesProgress
     ) -> None:
         """Fetch those missing chunks of `tensors` that members have now. The caller holds the
         `lock`. Raises `ModelError` and `OSError`."""
-        label = await _in_thread(_label_of, directory)
-        manifests = await self._sources_of(label)
+        label = await _in_thread_to_completion(_require_label, directory)
+        manifests = await self._find_sources(label)
         offered = [file for manifest in manifests.values() for file in manifest.weights]
-        files = await _in_thread(model_store.open_weights, directory)
-        missing = await _in_thread(model_store.missing_chunks, files, tensors)
-        available = await _in_thread(_filter_offered, missing, offered)
+        files = await _in_thread_to_completion(model_store.open_weights, directory)
+        missing = await _in_thread_to_completion(model_store.missing_chunks, files, tensors)
+        available = await _in_thread_to_completion(_filter_offered, missing, offered)
         await self._transfer(directory, files, available, progress)
 
     def announce(self, name: str) -> None:
@@ -135,19 +139,21 @@ class PeerFetcher:
         """Return the lock that must be held while writing to a model's copies."""
         return self._locks.setdefault(name, trio.Lock())
 
-    async def _manifests(self, name: str) -> dict[str, Manifest]:
+    async def _fetch_manifests(self, name: str) -> dict[str, Manifest]:
         """Return what members have of a model, in any revision; the leader first."""
         responses: dict[str, Manifest] = {}
 
         async def find(peer: str) -> None:
             try:
                 request = ManifestRequest(name)
-                manifest = await self._network.call(peer, OPEN, request, timeout=OPEN_TIMEOUT_S)
+                manifest = await self._network.call(
+                    peer, GET_MANIFEST, request, timeout=MANIFEST_TIMEOUT_S
+                )
             except NetworkError as error:
                 log.info("%s cannot send %s: %s", peer, name, error)
                 return
-            if flaw := manifest.flaw():
-                log.warning("%s cannot send %s: %s", peer, name, flaw)
+            if problem := manifest.find_problem():
+                log.warning("%s cannot send %s: %s", peer, name, problem)
             else:
                 responses[peer] = manifest
 
@@ -157,10 +163,12 @@ class PeerFetcher:
                 nursery.start_soon(find, peer)
         return {peer: responses[peer] for peer in holders if peer in responses}
 
-    async def _metadata_locked(self, name: str, fingerprint: str, files_digest: str = "") -> Path:
-        manifests = await self._manifests(name)
-        while sources := one_revision(manifests, fingerprint, files_digest):
-            directory = await self._fetch_metadata(name, sources)
+    async def _fetch_metadata_locked(
+        self, name: str, fingerprint: str, files_digest: str = ""
+    ) -> Path:
+        manifests = await self._fetch_manifests(name)
+        while sources := select_revision(manifests, fingerprint, files_digest):
+            directory = await self._download_metadata(name, sources)
             if directory is not None:
                 self._inventory.invalidate(name)
                 return directory
@@ -170,27 +178,34 @@ class PeerFetcher:
             }
         raise ModelError(f"no reachable node has {name}")
 
-    async def _fetch_metadata(self, name: str, sources: Mapping[str, Manifest]) -> Path | None:
+    async def _download_metadata(self, name: str, sources: Mapping[str, Manifest]) -> Path | None:
         """Fetch the small files and headers, and return their directory. Return None if they differ
         from what the sources announced."""
         manifest = next(iter(sources.values()))
         directory = self._store.directory_of(name, manifest)
-        files: list[MetadataFile | WeightsFile] = [*manifest.files, *layout(sources.values())]
-        await _in_thread(model_store.make_directory, directory)
-        files = [f for f in files if not await _in_thread(model_store.has_header, directory, f)]
+        files: list[MetadataFile | WeightsFile] = [
+            *manifest.files,
+            *majority_weights_files(sources.values()),
+        ]
+        await _in_thread_to_completion(model_store.make_directory, directory)
+        files = [
+            f
+            for f in files
+            if not await _in_thread_to_completion(model_store.has_header, directory, f)
+        ]
         with reserve_disk(name, directory, sum(file.header_size for file in files)):
             for file in files:
                 header = await self._fetch_header(name, sources, file)
-                await _in_thread(model_store.write_header, directory, file, header)
-        model_files = await _in_thread(describe_files, directory)
+                await _in_thread_to_completion(model_store.write_header, directory, file, header)
+        model_files = await _in_thread_to_completion(describe_files, directory)
         # A fingerprint begins with a digest of the layout, which can be checked without weights.
         if model_files.layout != manifest.fingerprint[: len(model_files.layout)]:
             names = ", ".join(map(self._cluster.name_of, sources))
             log.error("%s: the fetched files are not those that %s announced", name, names)
-            await _in_thread(shutil.rmtree, directory)
+            await _in_thread_to_completion(shutil.rmtree, directory)
             return None
         label = ModelLabel(name, *manifest.identity, manifest.revision, manifest.source)
-        await _in_thread(model_store.write_label, directory, label)
+        await _in_thread_to_completion(model_store.write_label, directory, label)
         return directory
 
     async def _fetch_header(
@@ -200,7 +215,7 @@ class PeerFetcher:
         right digest. Raises `ModelError`."""
         why = "no node has it"
         for peer, manifest in sources.items():
-            if all(file.digest != offered.digest for offered in manifest.everything):
+            if all(file.digest != offered.digest for offered in manifest.all_files):
                 continue
             ref = FileRef(name, *manifest.identity, file.name)
             data = bytearray()
@@ -212,13 +227,13 @@ class PeerFetcher:
             except NetworkError as error:
                 why = f"{self._cluster.name_of(peer)}: {error}"
                 continue
-            if digest_of(data) == file.digest:
+            if hash_bytes(data) == file.digest:
                 return bytes(data)
             why = f"what {self._cluster.name_of(peer)} sent is damaged"
             log.error("%s of %s: %s", file.name, name, why)
         raise ModelError(f"{file.name} of {name} cannot be fetched: {why}")
 
-    async def _layers_locked(
+    async def _fetch_layers_locked(
         self,
         name: str,
         fingerprint: str,
@@ -227,14 +242,14 @@ class PeerFetcher:
         progress: Progress,
         vision: bool,
     ) -> Path:
-        directory = await _in_thread(self._store.find, name, fingerprint)
-        model_files = await _in_thread(_describe, directory) if directory else None
+        directory = await _in_thread_to_completion(self._store.find, name, fingerprint)
+        model_files = await _in_thread_to_completion(_describe, directory) if directory else None
         if model_files is None or _missing_files(model_files, start, end, vision):
             # No node had the headers of these files when the metadata was fetched.
             progress(0.0, "fetching configuration and tokenizer")
             known = model_files.fingerprint if model_files else fingerprint
-            directory = await self._metadata_locked(name, known)
-            model_files = await _in_thread(describe_files, directory)
+            directory = await self._fetch_metadata_locked(name, known)
+            model_files = await _in_thread_to_completion(describe_files, directory)
             if lacking := _missing_files(model_files, start, end, vision):
                 raise ModelError(f"no reachable node has {min(lacking)} of {name}")
         assert directory is not None
@@ -245,9 +260,9 @@ class PeerFetcher:
         return directory
 
     async def _fill(self, directory: Path, tensors: frozenset[str], progress: Progress) -> None:
-        files = await _in_thread(model_store.open_weights, directory)
-        missing = await _in_thread(model_store.missing_chunks, files, tensors)
-        total = await _in_thread(model_store.tensor_bytes, directory, tensors)
+        files = await _in_thread_to_completion(model_store.open_weights, directory)
+        missing = await _in_thread_to_completion(model_store.missing_chunks, files, tensors)
+        total = await _in_thread_to_completion(model_store.tensor_bytes, directory, tensors)
         present = total - sum(missing.values())
 
         def report(received: int, step: str) -> None:
@@ -265,7 +280,7 @@ class PeerFetcher:
         """Fetch the `wanted` chunks, which are given with their sizes."""
         if not wanted:
             return
-        label = await _in_thread(_label_of, directory)
+        label = await _in_thread_to_completion(_require_label, directory)
         size = sum(wanted.values())
         log.info("fetching %.1f MiB of %s from other nodes", size / (1 << 20), label.name)
 
@@ -274,20 +289,22 @@ class PeerFetcher:
             report_written(done)  # bound by the `with` below
             progress(round(done * size), step)
 
-        find = partial(self._sources_of, label)
+        find = partial(self._find_sources, label)
         transfer = ChunkTransfer(
             self._network, self._cluster, self.receiver, label, files, find, report
         )
         with reserve_disk(label.name, directory, size) as report_written:
             await transfer.fetch(list(wanted))
-        log.info("fetched %d bytes of %s; %d transferred", size, label.name, transfer.received)
+        log.info(
+            "fetched %d bytes of %s; %d transferred", size, label.name, transfer.bytes_received
+        )
 
-    async def _sources_of(self, label: ModelLabel) -> dict[str, Manifest]:
-        manifests = await self._manifests(label.name)
-        return one_revision(manifests, label.fingerprint, label.files_digest)
+    async def _find_sources(self, label: ModelLabel) -> dict[str, Manifest]:
+        manifests = await self._fetch_manifests(label.name)
+        return select_revision(manifests, label.fingerprint, label.files_digest)
 
 
-def _label_of(directory: Path) -> ModelLabel:
+def _require_label(directory: Path) -> ModelLabel:
     if label := read_label(directory):
         return label
     raise ModelError(f"{directory} is being deleted")
@@ -304,13 +321,13 @@ def _filter_offered(chunks: dict[Chunk, int], offered: list[WeightsFile]) -> dic
     return {
         chunk: size
         for chunk, size in chunks.items()
-        if any(file.name == chunk.file and file.has(chunk.number) for file in offered)
+        if any(file.name == chunk.file and file.has_chunk(chunk.number) for file in offered)
     }
 
 
 def _describe(directory: Path) -> ModelFiles | None:
     """Describe a copy, or return None if its files cannot be used. Its valid chunks stay."""
-    if damaged_metadata(directory):
+    if find_damaged_metadata(directory):
         return None
     try:
         return describe_files(directory)
@@ -319,6 +336,6 @@ def _describe(directory: Path) -> ModelFiles | None:
         return None
 
 
-async def _in_thread(call: Callable[..., ResultT], *arguments: object) -> ResultT:
+async def _in_thread_to_completion(call: Callable[..., ResultT], *arguments: object) -> ResultT:
     # Wait for the thread even if cancelled, or it would go on writing after the lock is released.
     return await trio.to_thread.run_sync(call, *arguments)

@@ -1,7 +1,7 @@
 """Defines the messages with which nodes ask each other for model files.
 
-A node calls OPEN for the list of a model's files, DIGESTS for the checksums of chunks (pieces of a
-weights file), and READ for the bytes.
+A node calls GET_MANIFEST for the list of a model's files, GET_DIGESTS for the checksums of chunks
+(pieces of a weights file), and READ for the bytes.
 """
 
 from typing import Annotated
@@ -65,8 +65,8 @@ class ReadResponse(msgspec.Struct, frozen=True):
     busy: bool
 
 
-OPEN = Method("pxd.model.open", ManifestRequest, Manifest, limit=4096)
-DIGESTS = Method("pxd.model.digests", DigestsRequest, DigestsResponse, limit=4096)
+GET_MANIFEST = Method("pxd.model.open", ManifestRequest, Manifest, limit=4096)
+GET_DIGESTS = Method("pxd.model.digests", DigestsRequest, DigestsResponse, limit=4096)
 READ = Method("pxd.model.read", ReadRequest, ReadResponse, limit=4096)
 
 # A chunk must fit into one frame.

@@ -8,15 +8,15 @@ import trio
 
 from pxd.models.errors import ModelError
 from pxd.models.store.chunks import DamagedChunk, MissingData
-from pxd.models.store.files_to_send import SharedFiles, stamp_of
+from pxd.models.store.files_to_send import SharedFiles, read_directory_stamp
 from pxd.models.store.library import ModelLibrary
 from pxd.models.store.manifest import Manifest
 from pxd.p2p.network import CallFailed, Network, NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.peers.protocol import (
     DAMAGED,
-    DIGESTS,
-    OPEN,
+    GET_DIGESTS,
+    GET_MANIFEST,
     READ,
     DigestsRequest,
     DigestsResponse,
@@ -29,9 +29,9 @@ from pxd.wire import Weights
 
 log = logging.getLogger("pxd.serving.weights")
 
-READS_AT_ONCE = 8
+MAX_CONCURRENT_READS = 8
 READS_WHILE_BUSY = 1
-OPENED_KEPT = 4
+MAX_OPEN_MODELS = 4
 
 
 class FileServer:
@@ -43,68 +43,74 @@ class FileServer:
         self._library = library
         self._cluster = cluster
         self._opened: OrderedDict[str, SharedFiles] = OrderedDict()
-        """The `OPENED_KEPT` models that were opened last, by name."""
-        self._opening = trio.Lock()
+        """The `MAX_OPEN_MODELS` models that were opened last, by name."""
+        self._open_lock = trio.Lock()
         """Held while a model is opened, so that concurrent callers reuse the result."""
-        self._hashing = trio.Lock()
+        self._hash_lock = trio.Lock()
         """Allows one request for digests at a time, since each may read and hash many chunks."""
-        self._reads = trio.CapacityLimiter(READS_AT_ONCE)
-        network.serve(OPEN, self._on_open)
-        network.serve(DIGESTS, self._on_digests)
+        self._reads = trio.CapacityLimiter(MAX_CONCURRENT_READS)
+        network.serve(GET_MANIFEST, self._on_manifest)
+        network.serve(GET_DIGESTS, self._on_digests)
         network.serve(READ, self._on_read)
 
     @property
-    def sending(self) -> bool:
+    def is_sending(self) -> bool:
         return self._reads.borrowed_tokens > 0
 
-    async def _on_open(self, _peer: str, request: ManifestRequest) -> Manifest:
-        return (await self._files(request.model)).manifest
+    async def _on_manifest(self, _peer: str, request: ManifestRequest) -> Manifest:
+        return (await self._open_current(request.model)).manifest
 
-    async def _files(self, name: str) -> SharedFiles:
+    async def _open_current(self, name: str) -> SharedFiles:
         """Return the model's current files. Raises `CallFailed`."""
         if not self._cluster.record.can_send_model(name):
             raise CallFailed("not-here", "this node has no such model")
-        async with self._opening:
+        async with self._open_lock:
             try:
                 files = await trio.to_thread.run_sync(self._open, name)
             except ModelError as error:
                 raise CallFailed("not-here", str(error)) from error
             self._opened[name] = files
             self._opened.move_to_end(name)
-            if len(self._opened) > OPENED_KEPT:
+            if len(self._opened) > MAX_OPEN_MODELS:
                 self._opened.popitem(last=False)
             return files
 
     def _open(self, name: str) -> SharedFiles:
-        directory = self._library.current(name, self._cluster.model_settings.revision_of(name))
+        directory = self._library.find_preferring(
+            name, self._cluster.model_settings.revision_of(name)
+        )
         if directory is None:
             raise ModelError("this node does not have that model any more")
         known = self._opened.get(name)
-        if known and known.directory == directory and known.stamp == stamp_of(directory):
+        if (
+            known
+            and known.directory == directory
+            and known.stamp == read_directory_stamp(directory)
+        ):
             return known
-        revision = self._library.revision(name, directory)
-        return SharedFiles(directory, self._library.digests, revision)
+        revision = self._library.hub_commit(name, directory)
+        return SharedFiles(directory, self._library.digests_dir, revision)
 
-    async def _files_for(self, ref: FileRef) -> SharedFiles:
+    async def _open_revision(self, ref: FileRef) -> SharedFiles:
         """Return the files of the requested revision. Raises `CallFailed`."""
         files = self._opened.get(ref.model)
         if files is None or files.manifest.identity != (ref.fingerprint, ref.files_digest):
-            files = await self._files(ref.model)
+            files = await self._open_current(ref.model)
         if files.manifest.identity != (ref.fingerprint, ref.files_digest):
             raise CallFailed("not-here", "this node has a different revision of that model")
         return files
 
     async def _on_digests(self, _peer: str, request: DigestsRequest) -> DigestsResponse:
-        files = await self._files_for(request.ref)
-        async with self._hashing:
+        files = await self._open_revision(request.ref)
+        async with self._hash_lock:
             return DigestsResponse(
                 await self._read(files.digests, request.ref, request.first, request.count)
             )
 
     async def _on_read(self, peer: str, request: ReadRequest) -> ReadResponse:
-        files = await self._files_for(request.ref)
+        files = await self._open_revision(request.ref)
         busy = self._cluster.is_busy
-        self._reads.total_tokens = READS_WHILE_BUSY if busy else READS_AT_ONCE
+        self._reads.total_tokens = READS_WHILE_BUSY if busy else MAX_CONCURRENT_READS
         async with self._reads:
             data = await self._read(files.read, request.ref, request.offset, request.size)
             try:
@@ -121,7 +127,7 @@ class FileServer:
         try:
             return await trio.to_thread.run_sync(call, ref.file, first, count)
         except DamagedChunk as error:
-            self._library.damaged(ref.model, str(error))
+            self._library.report_damage(ref.model, str(error))
             raise CallFailed(DAMAGED, str(error)) from error
         except MissingData as error:
             raise CallFailed("not-here", str(error)) from error

@@ -62,9 +62,9 @@ def check_capability(model: str, capabilities: Collection[str], requested: str) 
 
 def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generation) -> None:
     """Check that the model can give the requested embeddings. Raises `InvalidRequest`."""
-    if embedding.flaw:
+    if embedding.unsupported_reason:
         raise InvalidRequest(
-            f"{model} does not support embeddings: {embedding.flaw}", param="model"
+            f"{model} does not support embeddings: {embedding.unsupported_reason}", param="model"
         )
     if generation.prompt_name and generation.prompt_name not in embedding.prompts:
         known = ", ".join(filter(None, embedding.prompts))[:200] or "none"
@@ -74,8 +74,8 @@ def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generati
     if dimensions is None or dimensions == size:
         return
     # Only Matryoshka embeddings (`shortens`) stay meaningful when they are truncated.
-    if not embedding.shortens or size is None or dimensions > size:
-        others = "longer ones" if embedding.shortens else "others"
+    if not embedding.is_truncatable or size is None or dimensions > size:
+        others = "longer ones" if embedding.is_truncatable else "others"
         raise InvalidRequest(
             f"dimensions: {model} gives vectors of {size} dimensions, and no {others}",
             param="dimensions",

@@ -93,7 +93,7 @@ def check_fetched(subject: Subject) -> None:
         for start, end in itertools.pairwise(bounds):
             tensors = checkpoint.tensors_for(start, end)
             part = keep_part("m", path, Path(root) / f"{start}", tensors)
-            assert describe_files(part).absent == checkpoint.shards.keys() - tensors
+            assert describe_files(part).incomplete_tensors == checkpoint.shards.keys() - tensors
             engine = Backend("mlx").engine()
             mark = checkpoint.fingerprint
             spec = LoadSpec(path=str(part), start=start, end=end, fingerprint=mark)

@@ -49,14 +49,14 @@ class Peer:
         self.meanwhile(sum(self.received.values()))
         if self.files.receiver.expects(peer, frame):
             self.received[peer] = self.received.get(peer, 0) + frame.size
-        self.files.receiver.arrived(peer, frame, body)
+        self.files.receiver.on_frame(peer, frame, body)
 
     async def fetch(self, start: int, end: int, seen: list[float] | None = None) -> Path:
         def progress(done: float, words: str = "") -> None:
             if seen is not None:
                 seen.append(done)
 
-        return await self.files.layers(MODEL, "", start, end, progress)
+        return await self.files.fetch_layers(MODEL, "", start, end, progress)
 
 
 class Members:

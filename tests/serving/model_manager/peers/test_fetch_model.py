@@ -23,8 +23,8 @@ from pxd.models.store.manifest import Manifest
 from pxd.p2p.network import CallFailed, Method
 from pxd.serving.model_manager.peers.fetch_chunks import STALL_TIMEOUT_S
 from pxd.serving.model_manager.peers.protocol import (
-    DIGESTS,
-    OPEN,
+    GET_DIGESTS,
+    GET_MANIFEST,
     READ,
     DigestsRequest,
     DigestsResponse,
@@ -69,7 +69,7 @@ def check(fetched: Path, source: Path, start: int, end: int) -> None:
     assert {name: got[name] for name in wanted} == {name: right[name] for name in wanted}
     kept = describe_files(fetched)
     assert kept.fingerprint == checkpoint.fingerprint
-    assert kept.absent == right.keys() - wanted
+    assert kept.incomplete_tensors == right.keys() - wanted
 
 
 @pytest.fixture
@@ -119,9 +119,11 @@ async def test_a_stage_that_becomes_the_first_fetches_the_vision_encoder(
     cluster.give("anna", source)
     async with cluster.running():
         for start, vision, has_it in ((1, True, False), (0, False, False), (0, True, True)):
-            fetch = cluster.nodes["ben"].files.layers
+            fetch = cluster.nodes["ben"].files.fetch_layers
             fetched = await fetch(MODEL, "", start, 3, lambda _, __="": None, vision)
-            assert ("visual.blocks.0.weight" not in describe_files(fetched).absent) == has_it
+            assert (
+                "visual.blocks.0.weight" not in describe_files(fetched).incomplete_tensors
+            ) == has_it
 
 
 async def test_several_sources_give_at_once(clock: MockClock, tmp_path: Path) -> None:
@@ -287,7 +289,7 @@ async def main(root):
     cluster = Members(root, "anna", "ben")
     cluster.give("anna", root / "source" / "snapshots" / "c0ffee")
     async with cluster.running():
-        await cluster.nodes["ben"].files.layers(MODEL, "", 0, 4, progress)
+        await cluster.nodes["ben"].files.fetch_layers(MODEL, "", 0, 4, progress)
 
 trio.run(main, Path(sys.argv[1]))
 """
@@ -340,7 +342,7 @@ async def test_a_source_that_cannot_write_still_serves(
 ) -> None:
     cluster = Members(tmp_path, "anna", "ben")
     cluster.give("anna", source)
-    digests = cluster.nodes["anna"].library.digests
+    digests = cluster.nodes["anna"].library.digests_dir
     digests.parent.mkdir()
     digests.touch()
     async with cluster.running():
@@ -369,7 +371,7 @@ async def test_the_one_that_has_all_is_found_among_many_that_have_little(
     async with cluster.running():
         for name in names:
             # From then on it says that it has files of the model.
-            await cluster.nodes[name].files.metadata(MODEL)
+            await cluster.nodes[name].files.fetch_metadata(MODEL)
         check(await cluster.nodes["node0"].fetch(0, LAYERS), source, 0, LAYERS)
 
 
@@ -442,8 +444,8 @@ async def test_nothing_is_served_but_what_is_announced(
         return caught.value.code
 
     async with cluster.running():
-        assert await code(OPEN, ManifestRequest("/etc")) == "not-here"
-        manifest = await network.call("anna", OPEN, ManifestRequest(MODEL), timeout=5)
+        assert await code(GET_MANIFEST, ManifestRequest("/etc")) == "not-here"
+        manifest = await network.call("anna", GET_MANIFEST, ManifestRequest(MODEL), timeout=5)
         assert "secret.key" not in [file.name for file in manifest.files]
         of = {"fingerprint": manifest.fingerprint, "files_digest": manifest.files_digest}
         for file in ("../secret.key", "/etc/passwd", ".pxd", ""):
@@ -457,7 +459,7 @@ async def test_nothing_is_served_but_what_is_announced(
         ):
             assert await code(READ, ReadRequest(1, ref(**of, file=file), offset, 4)) == "not-here"
         request = DigestsRequest(ref(**of, file=shard.name), 1, 99)
-        assert await code(DIGESTS, request) == "not-here"
+        assert await code(GET_DIGESTS, request) == "not-here"
         assert await code(READ, ReadRequest(1, ref(file="config.json"), 0, 4)) == "not-here"
     assert sum(cluster.nodes["ben"].received.values()) == 0
 
@@ -466,7 +468,7 @@ async def test_frames_that_nobody_asked_for_are_not_read(tmp_path: Path) -> None
     receiver = Members(tmp_path, "anna").nodes["anna"].files.receiver
     frame = Weights(number=7, size=4)
     assert not receiver.expects("ben", frame)
-    receiver.arrived("ben", frame, b"abcd")
+    receiver.on_frame("ben", frame, b"abcd")
 
 
 Lie = Literal["its name twice", "another revision", "short digests", "other bytes", "nothing"]
@@ -499,8 +501,8 @@ async def lie(
             await network.send(peer, Weights(number=request.number, size=len(data)), data)
         return ReadResponse(busy=False)
 
-    network.serve(OPEN, on_open)
-    network.serve(DIGESTS, on_digests)
+    network.serve(GET_MANIFEST, on_open)
+    network.serve(GET_DIGESTS, on_digests)
     network.serve(READ, on_read)
 
 

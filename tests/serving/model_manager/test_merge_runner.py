@@ -10,24 +10,24 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import Device, NodeRecord
-from pxd.models.errors import ConversionError, DiskFull
+from pxd.models.errors import DiskFull, MergeError
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.models.lora.copy_jobs import CopyJob
+from pxd.models.lora.merge_protocol import MergeJob
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager import converter
-from pxd.serving.model_manager.converter import Converter
+from pxd.serving.model_manager import merge_runner
+from pxd.serving.model_manager.merge_runner import MergeRunner
 from tests.models.adapters import write_mlx
 from tests.serving.views import Member, view
 
 MIB = 1 << 20
 WORKER = """
 import socket, sys, time
-from pxd.models.lora.copy_jobs import *
+from pxd.models.lora.merge_protocol import *
 from pxd.process.worker_socket import FrameSocket
-frames = FrameSocket(socket.socket(fileno=int(sys.argv[1])), order_decoder)
+frames = FrameSocket(socket.socket(fileno=int(sys.argv[1])), daemon_message_decoder)
 frames.receive()
-frames.send(Needs(1000, {memory}))
-frames.send(Progress(frames.receive()[0].count / 1000))
+frames.send(ResourceRequest(1000, {memory}))
+frames.send(MergeProgress(frames.receive()[0].num_threads / 1000))
 taken = b"x" * {takes}
 while taken:
     time.sleep(1)
@@ -43,36 +43,36 @@ def node(offer: int) -> Cluster:
 @pytest.fixture
 def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Runs a process that reports its number of threads as its progress."""
-    monkeypatch.setattr(converter, "_count_cores", lambda: 8)
+    monkeypatch.setattr(merge_runner, "_count_cores", lambda: 8)
 
-    async def run(own: Converter, memory: int = 0, takes: int = 0) -> int:
+    async def run(own: MergeRunner, memory: int = 0, takes: int = 0) -> int:
         code = WORKER.format(memory=memory, takes=takes)
-        monkeypatch.setattr(converter, "COMMAND", (sys.executable, "-c", code))
+        monkeypatch.setattr(merge_runner, "WORKER_COMMAND", (sys.executable, "-c", code))
         seen: list[float] = []
-        await own.run(CopyJob("", str(tmp_path / "copy"), ""), "copying", seen.append)
+        await own.run(MergeJob("", str(tmp_path / "copy"), ""), "copying", seen.append)
         return round(1000 * seen[0])
 
     return run
 
 
 async def test_threads_follow_the_cores_and_the_memory(threads) -> None:
-    assert await threads(Converter(node(1000 * MIB), limited=True)) == 8
+    assert await threads(MergeRunner(node(1000 * MIB), has_memory_limit=True)) == 8
     cluster = node(200 * MIB)
-    assert await threads(Converter(cluster, limited=True), memory=100 * MIB) == 2
+    assert await threads(MergeRunner(cluster, has_memory_limit=True), memory=100 * MIB) == 2
     assert cluster.record.copy_bytes == 0
-    with pytest.raises(ConversionError, match=r"copying failed: .* 2\d\d MiB .* got 200 MiB"):
-        await threads(Converter(cluster, limited=True), memory=180 * MIB)
+    with pytest.raises(MergeError, match=r"copying failed: .* 2\d\d MiB .* got 200 MiB"):
+        await threads(MergeRunner(cluster, has_memory_limit=True), memory=180 * MIB)
 
 
 async def test_a_process_that_takes_more_is_killed(threads) -> None:
-    with pytest.raises(ConversionError, match="raise that limit"):
-        await threads(Converter(node(60 * MIB), limited=True), takes=70 * MIB)
+    with pytest.raises(MergeError, match="raise that limit"):
+        await threads(MergeRunner(node(60 * MIB), has_memory_limit=True), takes=70 * MIB)
 
 
 async def test_nothing_starts_before_the_caches_have_shrunk(
     threads, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(converter, "SHRINK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(merge_runner, "SHRINK_TIMEOUT_S", 0.01)
     cluster, claimed = node(500 * MIB), []
     pipeline = PipelinePlan("p", (StagePlan("a", 0, 1, 200 * MIB),))
     cluster.plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="m", pipelines=(pipeline,)),))
@@ -81,18 +81,18 @@ async def test_nothing_starts_before_the_caches_have_shrunk(
         claimed.append(cluster.record.copy_bytes)
         await trio.sleep_forever()
 
-    with pytest.raises(ConversionError, match="running requests are using the memory"):
-        await threads(Converter(cluster, shrunk, limited=True))
+    with pytest.raises(MergeError, match="running requests are using the memory"):
+        await threads(MergeRunner(cluster, shrunk, has_memory_limit=True))
     assert claimed == [300 * MIB]
 
 
 async def test_memory_is_lent_even_if_the_caches_do_not_shrink(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(converter, "LEND_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(merge_runner, "BORROW_TIMEOUT_S", 0.01)
     cluster = node(500 * MIB)
-    own = Converter(cluster, trio.sleep_forever, limited=True)
-    async with own.lend(300 * MIB), own.lend(MIB):
+    own = MergeRunner(cluster, trio.sleep_forever, has_memory_limit=True)
+    async with own.borrow_memory(300 * MIB), own.borrow_memory(MIB):
         assert cluster.record.copy_bytes == 300 * MIB
     assert cluster.record.copy_bytes == 0
 
@@ -101,9 +101,9 @@ async def test_a_copy_that_does_not_fit_is_not_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     adapter = write_mlx(tmp_path / "adapter", DEMO_DIRECTORY)
-    job = CopyJob(str(DEMO_DIRECTORY), str(tmp_path / "copy"), str(adapter))
+    job = MergeJob(str(DEMO_DIRECTORY), str(tmp_path / "copy"), str(adapter))
     usage = shutil.disk_usage(tmp_path)._replace(free=100_000)
     monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
     with pytest.raises(DiskFull, match="no space left for the copy: it needs"):
-        await Converter(view("a")).run(job, "merging", print)
+        await MergeRunner(view("a")).run(job, "merging", print)
     assert not (tmp_path / "copy/model.safetensors").exists()

@@ -1,4 +1,4 @@
-"""Writes the tensors of a copy of a model in slices, on several threads."""
+"""Writes the tensors of a merged model in slices, on several threads."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -7,13 +7,12 @@ from pathlib import Path
 
 import numpy as np
 
-SLICE = 1 << 19
+SLICE_ELEMENTS = 1 << 19
 """How many weights a thread converts at a time."""
 
-Admit = Callable[[int, int], int]
-"""Gets the bytes that the weights will take on disk, and those of memory that are needed beside
-what the threads take. Returns the number of threads."""
-Task = Callable[[], int]
+RequestResources = Callable[[int, int], int]
+"""Takes (disk_bytes, memory_bytes), waits until they are reserved, and returns a thread count."""
+WriteTask = Callable[[], int]
 """Converts and writes a slice of a tensor, and returns how many bytes it wrote."""
 
 
@@ -26,21 +25,21 @@ def write_rows(path: Path, start: int, first_row: int, rows: np.ndarray) -> int:
 
 def row_slices(rows: int, columns: int) -> Iterator[slice]:
     """Cut a matrix into slices of whole rows."""
-    step = max(1, SLICE // max(1, columns))
+    step = max(1, SLICE_ELEMENTS // max(1, columns))
     return (slice(start, min(start + step, rows)) for start in range(0, rows, step))
 
 
-def run_tasks(tasks: Iterable[Task], size: int, threads: int) -> Iterator[float]:
-    """Run tasks that write `size` bytes together, and yield the fraction done."""
+def run_tasks(tasks: Iterable[WriteTask], total_bytes: int, num_threads: int) -> Iterator[float]:
+    """Run tasks that write `total_bytes` bytes together, and yield the fraction done."""
     pending: deque[Future[int]] = deque()
-    done = 0
-    with ThreadPoolExecutor(threads) as pool:
+    written_bytes = 0
+    with ThreadPoolExecutor(num_threads) as pool:
         for task in tasks:
             pending.append(pool.submit(task))
             # Queue just enough to keep the threads busy, so that `tasks` is consumed lazily.
-            if len(pending) > 2 * threads:
-                done += pending.popleft().result()
-                yield done / size
+            if len(pending) > 2 * num_threads:
+                written_bytes += pending.popleft().result()
+                yield written_bytes / total_bytes
         for future in pending:
             future.result()
     yield 1.0

@@ -1,7 +1,6 @@
-"""Runs the processes that make copies of models, within this node's memory and disk.
+"""Runs the worker process that merges a LoRA adapter, within this node's memory and disk.
 
-The only such copy is a model with a LoRA adapter merged in. Under `--memory`, the process borrows
-its memory from the KV caches of running models:
+Under `--memory`, the worker borrows its memory from the KV caches of running models:
 
 1. This node publishes the amount as `copy_bytes` in its record, which all nodes see.
 2. The leader makes a plan with smaller caches, and this node's stages shrink theirs.
@@ -19,15 +18,15 @@ import trio
 
 from pxd import hardware
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
-from pxd.models.errors import ConversionError
-from pxd.models.lora.copy_jobs import (
-    COMMAND,
-    CopyJob,
-    Failed,
-    Needs,
-    Progress,
-    Threads,
-    report_decoder,
+from pxd.models.errors import MergeError
+from pxd.models.lora.merge_protocol import (
+    WORKER_COMMAND,
+    MergeFailed,
+    MergeJob,
+    MergeProgress,
+    ResourceGrant,
+    ResourceRequest,
+    worker_message_decoder,
 )
 from pxd.models.store.disk_space import reserve_disk
 from pxd.process.child_process import REAP_TIMEOUT_S, ChildProcess, worker_environment
@@ -38,81 +37,83 @@ STALL_TIMEOUT_S = 1800.0
 """The longest wait for progress; the process limits its processor time, as machines may be busy."""
 SHRINK_TIMEOUT_S = 120.0
 """How long to wait for KV caches to give memory back."""
-LEND_TIMEOUT_S = 15.0
+BORROW_TIMEOUT_S = 15.0
 POLL_S = 0.02
 START_BYTES = 1 << 30
 """The memory reserved, if available, for reading a model's settings and tokenizer. Most models need
 a third of it."""
 THREAD_BYTES = 32 << 20
-"""What a thread takes for a slice of `pxd.models.lora.copy_tasks`."""
+"""What a thread takes for a slice of `pxd.models.lora.write_tasks`."""
 MAX_THREADS = 32
 
 
-class Converter:
-    """Runs one process at a time, since each uses all cores.
+class MergeRunner:
+    """Runs one merge at a time, since each uses all cores.
 
-    If the host's memory is `limited` by `--memory`, a process gets at most what the stages do not
-    reserve, and is killed if it takes more. The node's record asks the KV caches for that memory,
-    and `shrunk` waits until they are as small as the plan in force says.
+    Args:
+        wait_until_shrunk: Returns once this node's KV caches are as small as the current plan says.
+        on_start: Is called just before a worker starts.
+        has_memory_limit: Whether `--memory` limits the host's memory. If so, the worker is killed
+            when it uses more than it has borrowed.
     """
 
     def __init__(
         self,
         cluster: Cluster,
-        shrunk: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        wait_until_shrunk: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         on_start: Callable[[], None] = lambda: None,
         *,
-        limited: bool = False,
+        has_memory_limit: bool = False,
     ) -> None:
         self._cluster = cluster
-        self._wait_until_shrunk = shrunk
-        self._has_memory_limit = limited
+        self._wait_until_shrunk = wait_until_shrunk
+        self._has_memory_limit = has_memory_limit
         self._on_start = on_start
         # Held for a whole job or loan, because the record has only one `copy_bytes`.
         self._lock = trio.Lock()
 
-    async def run(self, job: CopyJob, doing: str, progress: Callable[[float], None]) -> None:
-        """Run `job` in a child process. A failure may leave files in the job's target.
+    async def run(self, job: MergeJob, activity: str, progress: Callable[[float], None]) -> None:
+        """Run `job` in a worker. A failure may leave files in the output directory.
 
         Args:
-            doing: Names the job in errors, such as "merging its adapter".
+            activity: Names the job in errors, such as "merging its adapter".
             progress: Gets the fraction done.
 
-        Raises `ConversionError`, `DiskFull` and `OSError`.
+        Raises `MergeError`, `DiskFull` and `OSError`.
         """
         async with self._lock:
             try:
                 await self._reserve(START_BYTES)
                 self._on_start()
                 await self._run(job, progress)
-            except (ConversionError, ExceptionGroup) as caught:
+            except (MergeError, ExceptionGroup) as caught:
                 error = caught.exceptions[0] if isinstance(caught, ExceptionGroup) else caught
-                if isinstance(error, ConversionError):
-                    raise ConversionError(f"{doing} failed: {error}") from None
+                if isinstance(error, MergeError):
+                    raise MergeError(f"{activity} failed: {error}") from None
                 raise error from None
             finally:
                 self._cluster.update(copy_bytes=0)
 
     @asynccontextmanager
-    async def lend(self, wanted: int) -> AsyncIterator[None]:
-        """Borrow up to `wanted` bytes from the KV caches during the block, for a short-lived
+    async def borrow_memory(self, num_bytes: int) -> AsyncIterator[None]:
+        """Borrow up to `num_bytes` from the KV caches during the block, for a short-lived
         process. That process must run in any case, so this waits only briefly, and never for a
-        running copy."""
+        running merge."""
         if self._lock.locked():
             yield
             return
         async with self._lock:
             try:
-                with trio.move_on_after(LEND_TIMEOUT_S):
-                    await self._reserve(wanted)
+                with trio.move_on_after(BORROW_TIMEOUT_S):
+                    await self._reserve(num_bytes)
                 yield
             finally:
                 self._cluster.update(copy_bytes=0)
 
-    async def _run(self, job: CopyJob, progress: Callable[[float], None]) -> None:
+    async def _run(self, job: MergeJob, progress: Callable[[float], None]) -> None:
         # The child has its own thread pool.
         environment = worker_environment() | {"OPENBLAS_NUM_THREADS": "1"}
-        child = await ChildProcess.start(COMMAND, "copy", environment)
+        child = await ChildProcess.start(WORKER_COMMAND, "copy", environment)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(child.read_output)
@@ -128,31 +129,33 @@ class Converter:
             with trio.CancelScope(shield=True):
                 await child.reap()
         if child.exit_code != 0:
-            raise ConversionError(child.describe_exit())
+            raise MergeError(child.describe_exit())
 
     async def _drive_job(
-        self, child: ChildProcess, job: CopyJob, progress: Callable[[float], None]
+        self, child: ChildProcess, job: MergeJob, progress: Callable[[float], None]
     ) -> None:
         """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
         it ends."""
         await child.stream.send_all(encode(job, 0))
-        report_written = None  # set once the child has sent `Needs` and the disk is reserved
+        report_written = (
+            None  # set once the child has sent `ResourceRequest` and the disk is reserved
+        )
         with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
             while True:
-                message, _ = await read_frame(child.read_exactly, report_decoder)
+                message, _ = await read_frame(child.read_exactly, worker_message_decoder)
                 match message:
-                    case Needs(disk, memory) if not report_written:
-                        reserve = reserve_disk("the copy", Path(job.target).parent, disk)
+                    case ResourceRequest(disk, memory) if not report_written:
+                        reserve = reserve_disk("the copy", Path(job.output_dir).parent, disk)
                         report_written = stack.enter_context(reserve)
                         num_threads = await self._choose_num_threads(child.resident_bytes, memory)
-                        await child.stream.send_all(encode(Threads(num_threads), 0))
-                    case Progress(done) if report_written:
+                        await child.stream.send_all(encode(ResourceGrant(num_threads), 0))
+                    case MergeProgress(done) if report_written:
                         scope.deadline = trio.current_time() + STALL_TIMEOUT_S
                         report_written(done)
                         progress(done)
-                    case Failed(reason):
-                        raise ConversionError(reason)
-        raise ConversionError(f"no progress for {STALL_TIMEOUT_S:g} s")
+                    case MergeFailed(reason):
+                        raise MergeError(reason)
+        raise MergeError(f"no progress for {STALL_TIMEOUT_S:g} s")
 
     async def _choose_num_threads(self, resident_bytes: int, extra_bytes: int) -> int:
         """Return how many threads fit beside the memory that the child has and still needs."""
@@ -166,14 +169,14 @@ class Converter:
             raise self._out_of_memory_error(resident_bytes + extra_bytes + THREAD_BYTES)
         return min(num_cores, spare_bytes // THREAD_BYTES)
 
-    async def _reserve(self, wanted: int) -> None:
-        """Take `wanted` bytes from the KV caches, or as many as they can spare."""
+    async def _reserve(self, num_bytes: int) -> None:
+        """Take `num_bytes` from the KV caches, or as many as they can spare."""
         if not self._has_memory_limit:
             return
         cluster = self._cluster
 
         def obtainable_bytes() -> int:
-            return min(wanted, self._unreserved_bytes(whole_cache=False))
+            return min(num_bytes, self._unreserved_bytes(whole_cache=False))
 
         cluster.update(copy_bytes=obtainable_bytes())
         with trio.move_on_after(SHRINK_TIMEOUT_S):
@@ -181,7 +184,7 @@ class Converter:
                 await cluster.changed.event.wait()
             await self._wait_until_shrunk()
             return
-        raise ConversionError("running requests are using the memory it needs: try again later")
+        raise MergeError("running requests are using the memory it needs: try again later")
 
     def _unreserved_bytes(self, *, whole_cache: bool) -> int:
         """Return the bytes of this node that the current plan leaves free. With `whole_cache`, KV
@@ -200,8 +203,8 @@ class Converter:
                 raise self._out_of_memory_error(resident)
             await trio.sleep(POLL_S)
 
-    def _out_of_memory_error(self, needed: int) -> ConversionError:
-        return ConversionError(
+    def _out_of_memory_error(self, needed: int) -> MergeError:
+        return MergeError(
             f"it needs at least {math.ceil(needed / 2**20)} MiB of memory, and got "
             f"{self._cluster.record.copy_bytes >> 20} MiB of this node's `--memory`: "
             "`pxd stop` a model first, or raise that limit"

@@ -1,0 +1,172 @@
+"""Finds out which safetensors file (shard) of a model holds each tensor.
+
+model.safetensors.index.json is supposed to say so, but it may be missing, or left over from another
+version of the model. So the headers of the shards on disk take precedence, and the index only
+covers the shards that have not been downloaded yet.
+"""
+
+import hashlib
+import os
+import re
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from pxd.models.config import ModelConfig, read_json
+from pxd.models.errors import ModelError
+from pxd.models.store.chunks import BOOKKEEPING_DIR, read_tensor_spans
+from pxd.models.store.manifest import MAX_FILES
+from pxd.models.store.weight_digests import READ_BYTES
+from pxd.planning.cost.tensors import (
+    find_layers,
+)
+from pxd.weights.safetensors import TensorInfo, read_header
+
+INDEX_NAME = "model.safetensors.index.json"
+MAX_INDEX_BYTES = 256 << 20
+
+Headers = Mapping[str, Mapping[str, TensorInfo]]
+"""The safetensors header of each file, by the file's name."""
+
+_SHARD_NAME = re.compile(r"model[\w.-]{0,200}\.safetensors")
+_NUMBERED = re.compile(r"(model[\w.-]*-)(\d+)-of-(\d+)\.safetensors")
+
+
+class ShardIndex(msgspec.Struct):
+    weight_map: dict[str, str]
+    metadata: dict[str, Any] = {}
+
+    @property
+    def total_size(self) -> int | None:
+        value = self.metadata.get("total_size")
+        # Some files store it as a float.
+        return int(value) if isinstance(value, int | float) and 0 < value < 1e18 else None
+
+
+def read_index(directory: Path) -> ShardIndex | None:
+    path = directory / INDEX_NAME
+    if not path.is_file():
+        return None
+    try:
+        index = msgspec.convert(read_json(path, MAX_INDEX_BYTES), ShardIndex)
+    except msgspec.ValidationError as error:
+        raise ModelError(f"{path} is damaged: {error}") from error
+    for name in set(index.weight_map.values()):
+        # Also keeps a hostile index from naming files outside the directory.
+        if not _SHARD_NAME.fullmatch(name):
+            raise ModelError(f"{path} names {name!r}, which is not a model*.safetensors file")
+    if not index.weight_map:
+        raise ModelError(f"{path} names no tensors")
+    return index
+
+
+def read_indexed_files(directory: Path) -> frozenset[str]:
+    """Return the files that the index names; none without an index. Raises `ModelError`."""
+    index = read_index(directory)
+    return frozenset(index.weight_map.values()) if index else frozenset()
+
+
+def read_tensor_names(directory: Path) -> frozenset[str]:
+    """Return the names of all tensors, also of those that are not fetched yet. Unlike
+    `describe_files`, it reads no weights. Raises `ModelError`."""
+    index = read_index(directory)
+    headers = read_shard_headers(directory, index)
+    present_tensors = frozenset(tensor for header in headers.values() for tensor in header)
+    if index is None or is_stale_index(index, headers, ModelConfig.read(directory).layers):
+        return present_tensors
+    return present_tensors.union(index.weight_map)
+
+
+def read_shard_headers(
+    directory: Path, index: ShardIndex | None
+) -> dict[str, dict[str, TensorInfo]]:
+    """Return the header of each shard on disk, by file name. Raises `ModelError`."""
+    return {name: read_header(directory / name) for name in _list_shards(directory, index)}
+
+
+def _list_shards(directory: Path, index: ShardIndex | None) -> list[str]:
+    """Return the weight files that are present: loaders read them all, whatever an index says."""
+    files = sorted(path.name for path in directory.glob("model*.safetensors") if path.is_file())
+    if files or index:
+        return files
+    if any(directory.glob("*.bin")) or any(directory.glob("*.pt")):
+        raise ModelError(
+            f"{directory} has its weights as pickle files, which can run code when loaded; "
+            "convert them to safetensors first"
+        )
+    if any(directory.glob("*.safetensors")):
+        raise ModelError(
+            f"{directory} has no weights in Hugging Face layout: their files are called "
+            "model*.safetensors"
+        )
+    raise ModelError(f"{directory} has no model*.safetensors and no {INDEX_NAME}")
+
+
+def is_stale_index(index: ShardIndex, headers: Headers, layers: int | None) -> bool:
+    """Return whether an index belongs to another copy: some of its files are absent, and those
+    present have all of its tensors, or all layers but none of its files."""
+    indexed_names = set(index.weight_map.values())
+    present_tensors = {tensor for header in headers.values() for tensor in header}
+    if indexed_names <= headers.keys():
+        return False
+    is_complete_without_index = (
+        not indexed_names & headers.keys() and find_layers(present_tensors, layers)[0] is not None
+    )
+    return is_complete_without_index or index.weight_map.keys() <= present_tensors
+
+
+def map_tensors_to_files(
+    directory: Path, index: ShardIndex | None, headers: Headers
+) -> dict[str, str]:
+    """Map each tensor to a file that has it, else to the one that the index gives."""
+    weight_map = index.weight_map if index else {}
+    shards: dict[str, str] = {}
+    for file, header in headers.items():
+        for tensor in header:
+            other = shards.get(tensor)
+            if other is not None:
+                _check_duplicate_tensor(directory, tensor, other, file)
+            if other is None or weight_map.get(tensor) == file:
+                shards[tensor] = file
+    for tensor, file in weight_map.items():
+        if tensor not in shards and file in headers:
+            raise ModelError(
+                f"{directory / file} lacks {tensor}, which its index lists; pull it again"
+            )
+    return {**weight_map, **shards}
+
+
+def _check_duplicate_tensor(directory: Path, tensor: str, first: str, second: str) -> None:
+    """Raise `ModelError` if two files have different data for a tensor: loaders may use either."""
+    if (directory / BOOKKEEPING_DIR).is_dir():
+        return  # checked at its source; data may be missing here
+    if _hash_tensor(directory / first, tensor) != _hash_tensor(directory / second, tensor):
+        raise ModelError(
+            f"{tensor} differs between {directory / first} and {second}: "
+            "remove the file that does not belong to the model"
+        )
+
+
+def _hash_tensor(path: Path, tensor: str) -> bytes:
+    digest = hashlib.sha256()
+    try:
+        begin, end = read_tensor_spans(path)[tensor]
+        with path.open("rb") as file:
+            for offset in range(begin, end, READ_BYTES):
+                digest.update(os.pread(file.fileno(), min(READ_BYTES, end - offset), offset))
+    except OSError as error:
+        raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
+    return digest.digest()
+
+
+def find_missing_shards(files: Collection[str]) -> list[str]:
+    """List the files that are missing from a series such as model-00001-of-00003.safetensors."""
+    names = set()
+    for file in files:
+        if match := _NUMBERED.fullmatch(file):
+            prefix, digits, total = match.groups()
+            for number in range(1, min(int(total), MAX_FILES) + 1):
+                names.add(f"{prefix}{number:0{len(digits)}}-of-{total}.safetensors")
+    return sorted(names - {*files})
