@@ -9,7 +9,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pxd.api.access.callers import IdentifyCaller
 from pxd.api.access.cors import cors_middleware
-from pxd.api.access.known_hosts import KnownHosts, known_names
+from pxd.api.access.known_hosts import KnownHosts, collect_known_host_names
 from pxd.api.access.rules import GENERATE, PUBLIC, PULL, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
@@ -23,7 +23,7 @@ from pxd.api.dialects import (
     responses,
 )
 from pxd.api.dialects.models import ModelRoutes
-from pxd.api.errors import HANDLERS, CatchExceptions
+from pxd.api.errors import EXCEPTION_HANDLERS, CatchExceptions
 from pxd.api.http.request_body import DiscardUnreadBody
 from pxd.api.routes.control_routes import control_routes
 from pxd.api.routes.inference_endpoint import InferenceEndpoint
@@ -45,7 +45,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     model_files = PullAndDelete(daemon)
     routes = []
     for dialect in dialects:
-        for path in (*dialect.routes, *dialect.private_routes):
+        for path in (*dialect.routes, *dialect.stateful_routes):
             endpoint = InferenceEndpoint(daemon, dialect, path, salt)
             routes.append(RuledRoute(path, endpoint.__call__, GENERATE, "POST"))
     routes += [
@@ -73,15 +73,15 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
             Middleware(CatchExceptions),
             Middleware(NormalizePath, below_v1=below_v1),
             *cors_middleware(daemon.settings.cors),
-            Middleware(KnownHosts, names=known_names(daemon.settings)),
+            Middleware(KnownHosts, names=collect_known_host_names(daemon.settings)),
         ],
-        exception_handlers=HANDLERS,
+        exception_handlers=EXCEPTION_HANDLERS,
     )
     app.router.redirect_slashes = False
     app.state.daemon = daemon
     app.state.sign_in = sign_in
     app.state.error_bodies = {
-        dialect.begin: dialect.error_body for dialect in dialects if dialect.begin
+        dialect.path_prefix: dialect.error_body for dialect in dialects if dialect.path_prefix
     }
     return app
 

@@ -29,11 +29,11 @@ from pxd.serving.requests.generation import (
 
 log = logging.getLogger("pxd.api")
 
-INVALID = "invalid_request_error"
-SERVER = "server_error"
-OVERLOADED = "overloaded_error"
+INVALID_REQUEST_ERROR = "invalid_request_error"
+SERVER_ERROR = "server_error"
+OVERLOADED_ERROR = "overloaded_error"
 
-NOT_STORED = {"cache-control": "no-store"}
+NO_STORE_HEADERS = {"cache-control": "no-store"}
 """The headers of responses that hold secrets or are soon out of date."""
 
 
@@ -45,7 +45,7 @@ class ApiError(Exception):
         status: int,
         message: str,
         *,
-        type: str = INVALID,
+        type: str = INVALID_REQUEST_ERROR,
         param: str | None = None,
         code: str | None = None,
         headers: Mapping[str, str] | None = None,
@@ -107,18 +107,20 @@ def from_request_error(error: RequestError) -> ApiError:
             return ApiError(401, message, type="authentication_error", code="invalid_api_key")
         case CannotLoad():
             headers = {"x-should-retry": "false"}
-            return ApiError(503, message, type=SERVER, code="cannot_load", headers=headers)
+            return ApiError(503, message, type=SERVER_ERROR, code="cannot_load", headers=headers)
         case Overloaded():
-            return ApiError(429, message, type=OVERLOADED, code="overloaded", headers=headers)
+            return ApiError(429, message, type=OVERLOADED_ERROR, code="overloaded", headers=headers)
         case NotReady():
-            return ApiError(503, message, type=SERVER, code="not_ready", headers=headers)
+            return ApiError(503, message, type=SERVER_ERROR, code="not_ready", headers=headers)
         case DeadlineExceeded():
             # OpenAI's clients would retry at once and wait just as long again.
             headers = {"x-should-retry": "false"}
-            return ApiError(504, message, type=SERVER, code="deadline_exceeded", headers=headers)
+            return ApiError(
+                504, message, type=SERVER_ERROR, code="deadline_exceeded", headers=headers
+            )
         case GenerationFailed():
-            return ApiError(502, message, type=SERVER, code="generation_failed")
-    return ApiError(500, message, type=SERVER)
+            return ApiError(502, message, type=SERVER_ERROR, code="generation_failed")
+    return ApiError(500, message, type=SERVER_ERROR)
 
 
 def _from_http_exception(request: Request, error: HTTPException) -> ApiError:
@@ -153,7 +155,7 @@ _OPERATION_STATUS = {
 }
 
 
-async def _respond(request: Request, error: Exception) -> Response:
+async def _handle_exception(request: Request, error: Exception) -> Response:
     match error:
         case ApiError():
             return error.response(request)
@@ -166,14 +168,14 @@ async def _respond(request: Request, error: Exception) -> Response:
             return _from_http_exception(request, error).response(request)
         case ChoiceError() | AccessError() | NodeCallError():
             status = _OPERATION_STATUS.get(error.code, 400)
-            kind = SERVER if status >= 500 else INVALID
+            kind = SERVER_ERROR if status >= 500 else INVALID_REQUEST_ERROR
             return ApiError(status, str(error), type=kind, code=error.code).response(request)
     raise error
 
 
-HANDLERS: dict[Any, ExceptionHandler] = dict.fromkeys(
+EXCEPTION_HANDLERS: dict[Any, ExceptionHandler] = dict.fromkeys(
     (ApiError, RequestError, HTTPException, ChoiceError, AccessError, NodeCallError),
-    _respond,
+    _handle_exception,
 )
 
 
@@ -205,7 +207,7 @@ class CatchExceptions:
             log.exception("%s %s failed; this is a bug in pxd", scope["method"], scope["path"])
             if not response_started:
                 message = "Internal error; see `pxd logs`"
-                error = ApiError(500, message, type=SERVER)
+                error = ApiError(500, message, type=SERVER_ERROR)
                 await error.response(Request(scope))(scope, receive, send)
 
 

@@ -20,12 +20,20 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from pxd.api.access.callers import caller_of
+from pxd.api.access.callers import get_caller
 from pxd.api.access.model_permissions import usable_models
-from pxd.api.access.rules import ASKS_FOR_KEY, CONTROL, PUBLIC, READ, RENDER, Endpoint, RuledRoute
+from pxd.api.access.rules import (
+    AUTH_CHALLENGE_HEADERS,
+    CONTROL,
+    PUBLIC,
+    READ,
+    RENDER,
+    Endpoint,
+    RuledRoute,
+)
 from pxd.api.access.sign_in import SESSION_S, SignIn, cookie_name, is_encrypted
 from pxd.api.daemon import Daemon
-from pxd.api.errors import NOT_STORED, ApiError, json_response
+from pxd.api.errors import NO_STORE_HEADERS, ApiError, json_response
 from pxd.api.http.request_body import MAX_BODY, read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
@@ -205,11 +213,13 @@ class Page:
     async def enter(self, request: Request) -> Response:
         """Sign in the browser that opens the link of `pxd open`."""
         try:
-            session = await self._sign_in.enter(request, request.query_params.get("code", ""))
+            session = await self._sign_in.redeem_link_code(
+                request, request.query_params.get("code", "")
+            )
         except ApiError as error:
             return self._html("refused.html", error.status, reason=error.message)
         # Nobody but the browser sees what follows the `#`.
-        response = RedirectResponse(f"../#signed-in={session.key}", 303, HEADERS | NOT_STORED)
+        response = RedirectResponse(f"../#signed-in={session.key}", 303, HEADERS | NO_STORE_HEADERS)
         response.set_cookie(
             cookie_name(request),
             session.cookie,
@@ -223,7 +233,7 @@ class Page:
     async def agents(self, request: Request) -> Response:
         query = decode_body(await read_json_body(request), AgentsQuery)
         status = await self._daemon.status_with_speeds()
-        needs_key = caller_of(request).needs_key
+        needs_key = get_caller(request).needs_key
         models = loaded_for_agents(status, usable_models(request, status))
         default = models[0] if models else None
         model = next((view for view in models if view.name == query.model), default)
@@ -272,7 +282,7 @@ class Page:
     def _html(self, template: str, status: int = 200, /, **values: object) -> Response:
         """Render a template into a response that browsers must not cache."""
         rendered = self._templates.get_template(template).render(values)
-        return Response(rendered, status, HEADERS | NOT_STORED, "text/html")
+        return Response(rendered, status, HEADERS | NO_STORE_HEADERS, "text/html")
 
 
 class _RootRoute(RuledRoute):
@@ -284,8 +294,8 @@ class _RootRoute(RuledRoute):
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope)
-        if _is_browser(request) and not self.knows_caller(request):
-            headers = HEADERS | NOT_STORED | ASKS_FOR_KEY
+        if _is_browser(request) and not self.is_authenticated(request):
+            headers = HEADERS | NO_STORE_HEADERS | AUTH_CHALLENGE_HEADERS
             await Response(self._sign_in_html, 401, headers, "text/html")(scope, receive, send)
         else:
             await super().handle(scope, receive, send)

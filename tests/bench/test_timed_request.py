@@ -24,7 +24,7 @@ async def ask(response: Response, timeout_s: float = 60) -> RequestTiming:
 
 def test_pxd_honours_the_extensions() -> None:
     bodies = (msgspec.json.encode(REQUEST.body(ChatServer(""))) for _ in range(2))
-    first, second = (chat_completions.read(body)[0].generation for body in bodies)
+    first, second = (chat_completions.parse_request(body)[0].generation for body in bodies)
     assert first.ignore_eos
     assert first.cache_salt != second.cache_salt
 

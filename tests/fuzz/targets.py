@@ -341,18 +341,24 @@ def all_targets() -> list[Target]:
         *(
             Target(f"requests of {read.__module__}", read, (InvalidRequest,), [_request(content)])
             for read, content in (
-                (chat_completions.read, _CHAT),
-                (embeddings.read, {"input": ["a"], "truncate": True, "dimensions": 2}),
-                (rerank.read, {"query": "a", "documents": ["b", {"text": "c"}], "top_n": 1}),
-                (_keep_alive, {"model": "demo", "keep_alive": "1h30m", "ttl": 5}),
-                (completions.read, {"prompt": "a", "seed": 1, "logprobs": 2}),
+                (chat_completions.parse_request, _CHAT),
+                (embeddings.parse_request, {"input": ["a"], "truncate": True, "dimensions": 2}),
                 (
-                    responses.ResponsesParser().read,
+                    rerank.parse_request,
+                    {"query": "a", "documents": ["b", {"text": "c"}], "top_n": 1},
+                ),
+                (_keep_alive, {"model": "demo", "keep_alive": "1h30m", "ttl": 5}),
+                (completions.parse_request, {"prompt": "a", "seed": 1, "logprobs": 2}),
+                (
+                    responses.ResponsesParser().parse_request,
                     {"input": _CHAT["messages"], "temperature": 0.5},
                 ),
-                (messages.read, {"messages": [{"role": "user", "content": "a"}], "max_tokens": 5}),
                 (
-                    ollama.read_chat,
+                    messages.parse_request,
+                    {"messages": [{"role": "user", "content": "a"}], "max_tokens": 5},
+                ),
+                (
+                    ollama.parse_chat_request,
                     {"model": "demo", "messages": [{"role": "user", "content": "a"}]},
                 ),
             )

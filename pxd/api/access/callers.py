@@ -43,9 +43,9 @@ them all, so further ones queue behind them.
 
 # Estimates of how long a request, one byte of it, and the smallest chunk of its body keep the
 # event loop busy.
-REQUEST_S = 1e-3
-BYTE_S = 1e-8
-PIECE_S = 4e-5
+CPU_S_PER_REQUEST = 1e-3
+CPU_S_PER_BYTE = 1e-8
+MIN_CPU_S_PER_CHUNK = 4e-5
 
 CPU_SHARE = 0.1
 """The fraction of the event loop's time that one caller may use on average."""
@@ -66,21 +66,21 @@ class CallerQuotas:
         self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
         self.load_waiters: WeakValueDictionary[object, trio.Semaphore] = WeakValueDictionary()
         self.locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
-        self._cpu: dict[str, TokenBucket] = {}
+        self._cpu_buckets: dict[str, TokenBucket] = {}
 
     def charge(self, caller: str, seconds: float) -> float:
         """Charge `seconds` of event loop time, and return the time when the caller may go on."""
         now = trio.current_time()
-        if caller not in self._cpu:
+        if caller not in self._cpu_buckets:
             # Forget idle callers: their buckets have refilled, and so equal new ones.
-            self._cpu = {
+            self._cpu_buckets = {
                 name: bucket
-                for name, bucket in self._cpu.items()
+                for name, bucket in self._cpu_buckets.items()
                 if not bucket.has(now, CPU_BURST_S)
             }
-            self._cpu[caller] = TokenBucket(CPU_SHARE, CPU_BURST_S)
-        self._cpu[caller].charge(now, seconds)
-        return self._cpu[caller].ready_at(0)
+            self._cpu_buckets[caller] = TokenBucket(CPU_SHARE, CPU_BURST_S)
+        self._cpu_buckets[caller].charge(now, seconds)
+        return self._cpu_buckets[caller].ready_at(0)
 
 
 class Caller:
@@ -93,17 +93,23 @@ class Caller:
     """
 
     def __init__(
-        self, name: str, key: ApiKey | None, quotas: CallerQuotas, *, owner: bool, asks: bool
+        self,
+        name: str,
+        key: ApiKey | None,
+        quotas: CallerQuotas,
+        *,
+        is_owner: bool,
+        needs_key: bool,
     ) -> None:
         self.name = name
         self.key = key
-        self.is_owner = owner
-        self.needs_key = asks
-        self.is_client = owner or key is not None or not asks
+        self.is_owner = is_owner
+        self.needs_key = needs_key
+        self.is_client = is_owner or key is not None or not needs_key
         # This takes one of the caller's connections, which `close` gives back.
-        self.is_admitted = owner or (self.is_client and quotas.connections.acquire(name, 1))
+        self.is_admitted = is_owner or (self.is_client and quotas.connections.acquire(name, 1))
         self._quotas = quotas
-        self._held_bytes = 0
+        self._charged_bytes = 0
 
     @property
     def may_load(self) -> bool:
@@ -119,8 +125,8 @@ class Caller:
         """Release all that the request holds."""
         if self.is_admitted and not self.is_owner:
             self._quotas.connections.release(self.name, 1)
-        if self._held_bytes:
-            self._quotas.memory.release(self.name, self._held_bytes)
+        if self._charged_bytes:
+            self._quotas.memory.release(self.name, self._charged_bytes)
 
     def tenant(self, cache_salt: str = "") -> Tenant:
         """Return the caller's tenant: its key's id, and the salt of its prefix cache.
@@ -148,7 +154,7 @@ class Caller:
             raise
 
     @asynccontextmanager
-    async def exclusive(self) -> AsyncIterator[None]:
+    async def serialize_and_charge(self) -> AsyncIterator[None]:
         """Run a caller's costly requests one at a time, and charge their processor time."""
         if self.is_owner:
             yield
@@ -156,11 +162,11 @@ class Caller:
         async with self._quotas.locks.setdefault(self.name, trio.Lock()):
             # Wait until earlier requests are paid for.
             await self.charge_cpu(0)
-            began = time.process_time()
+            started_at = time.process_time()
             try:
                 yield
             finally:
-                self._quotas.charge(self.name, min(time.process_time() - began, MAX_CHARGE_S))
+                self._quotas.charge(self.name, min(time.process_time() - started_at, MAX_CHARGE_S))
 
     def charge_memory(self, size: int) -> None:
         """Charge `size` bytes to the caller's memory quota until the request ends.
@@ -171,9 +177,10 @@ class Caller:
         """
         if size <= 0 or self.is_owner:
             return
-        if self._held_bytes + size > MAX_MEMORY // 2:
+        max_bytes = MAX_MEMORY // 2
+        if self._charged_bytes + size > max_bytes:
             raise InvalidRequest(
-                f"This request needs more than {MAX_MEMORY >> 21} MiB of this node's memory; send "
+                f"This request needs more than {max_bytes >> 20} MiB of this node's memory; send "
                 "fewer prompts or images, ask for fewer log probabilities, or stream them"
             )
         if not self._quotas.memory.acquire(self.name, size):
@@ -181,9 +188,9 @@ class Caller:
                 "your requests are using their full share of this node's memory; send fewer at "
                 "once, or ask for fewer choices, embeddings or log probabilities"
             )
-        self._held_bytes += size
+        self._charged_bytes += size
 
-    def sequences(self) -> list[trio.Semaphore]:
+    def get_sequence_semaphores(self) -> list[trio.Semaphore]:
         """Return the semaphores that a sequence must acquire, in this order, before it runs.
 
         A key has one limit for all its requests. Without a key, there is a limit for this request
@@ -199,19 +206,19 @@ class Caller:
         per_address = by_caller.setdefault(self.name, trio.Semaphore(MAX_KEYLESS_SEQUENCES))
         return [per_request, per_address]
 
-    def load_waiters(self, model: str | None) -> trio.Semaphore:
+    def get_load_semaphore(self, model: str | None) -> trio.Semaphore:
         """Return the semaphore that limits the caller's requests waiting for `model` to load."""
         limit = trio.Semaphore(MAX_LOAD_WAITERS)
         return self._quotas.load_waiters.setdefault((self.name, model), limit)
 
 
-def caller_of(request: Request) -> Caller:
+def get_caller(request: Request) -> Caller:
     caller: Caller = request.state.caller
     return caller
 
 
 class IdentifyCaller:
-    """Middleware that finds the caller of each request, for `caller_of`, and slows down one that
+    """Middleware that finds the caller of each request, for `get_caller`, and slows down one that
     sends more than its share. It refuses nothing: the rules of the routes do.
 
     A valid key counts also where none is needed.
@@ -236,23 +243,27 @@ class IdentifyCaller:
         async def throttled_receive() -> Message:
             message = await receive()
             if size := len(message.get("body", b"")):
-                await caller.charge_cpu(max(size * BYTE_S, PIECE_S))
+                await caller.charge_cpu(max(size * CPU_S_PER_BYTE, MIN_CPU_S_PER_CHUNK))
             return message
 
         with closing(caller):
-            await caller.charge_cpu(REQUEST_S)
+            await caller.charge_cpu(CPU_S_PER_REQUEST)
             await self._app(scope, throttled_receive, send)
 
     def _identify(self, request: Request) -> Caller:
         key = self._find_key(request)
-        owner = self._sign_in.controls(request)
+        is_owner = self._sign_in.is_owner(request)
         if key:
             name = key.hash[:16].hex()
         else:
             address = request.client.host if request.client else ""
             name = f"@{address}"
         return Caller(
-            name, key, self._quotas, owner=owner, asks=self._daemon.sharing.needs_key(request)
+            name,
+            key,
+            self._quotas,
+            is_owner=is_owner,
+            needs_key=self._daemon.sharing.needs_key(request),
         )
 
     def _find_key(self, request: Request) -> ApiKey | None:

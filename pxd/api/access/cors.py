@@ -5,13 +5,13 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 
 
-def _origins(setting: str) -> list[str]:
+def _parse_origins(setting: str) -> list[str]:
     return [origin.strip() for origin in setting.split(",") if origin.strip()]
 
 
 def cors_middleware(setting: str) -> list[Middleware]:
     """Return the middleware for a comma-separated list of origins, or none for an empty list."""
-    if not (origins := _origins(setting)):
+    if not (origins := _parse_origins(setting)):
         return []
     return [
         Middleware(CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"])
@@ -33,5 +33,5 @@ def is_from_foreign_page(request: Request, setting: str) -> bool:
     default_origin = "" if headers.get("sec-fetch-mode") == "cors" else "null"
     origin = headers.get("origin", default_origin)
     is_page = origin == "null" or origin.startswith(("http:", "https:"))
-    allowed = _origins(setting)
+    allowed = _parse_origins(setting)
     return is_page and origin not in allowed and "*" not in allowed

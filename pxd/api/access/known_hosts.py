@@ -19,21 +19,21 @@ PRIVATE_DOMAINS = (".internal", ".localhost", ".home.arpa")
 """Public DNS has no names below these. Containers call their host `host.docker.internal`."""
 
 
-def known_names(settings: Settings) -> frozenset[str]:
+def collect_known_host_names(settings: Settings) -> frozenset[str]:
     """Return the names of this machine and node, and those given with `--known-hosts`."""
     machine = socket.gethostname()
     listening, _ = parse_endpoint(settings.http or DEFAULT_HTTP)
     node_names = {machine, machine.partition(".")[0], settings.name}
     names = {"localhost", listening, *node_names, *(f"{name}.local" for name in node_names)}
-    return _normalized(names) | given_names(settings)
+    return _normalize_names(names) | configured_host_names(settings)
 
 
-def given_names(settings: Settings) -> frozenset[str]:
+def configured_host_names(settings: Settings) -> frozenset[str]:
     """Return the names in `--known-hosts`."""
-    return _normalized(settings.known_hosts.split(","))
+    return _normalize_names(settings.known_hosts.split(","))
 
 
-def _normalized(names: Iterable[str]) -> frozenset[str]:
+def _normalize_names(names: Iterable[str]) -> frozenset[str]:
     return frozenset(name.strip().lower().rstrip(".") for name in names) - {""}
 
 
@@ -47,11 +47,11 @@ class KnownHosts:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
             request = Request(scope)
-            name = host_name(request)
+            name = parse_host_header(request)
             caller = request.state.caller
             is_keyless = not caller.needs_key and caller.key is None
             # Every browser sends a Host header, so a request without one is safe.
-            if name and is_keyless and not self._knows(name):
+            if name and is_keyless and not self._is_allowed(name):
                 error = forbidden(
                     f"this node does not recognize the host name {name!r}; to allow it, start "
                     "the node with `pxd start --known-hosts NAME`, send an API key, or require "
@@ -61,11 +61,11 @@ class KnownHosts:
                 return
         await self._app(scope, receive, send)
 
-    def _knows(self, name: str) -> bool:
-        return name in self._names or name.endswith(PRIVATE_DOMAINS) or bool(host_address(name))
+    def _is_allowed(self, name: str) -> bool:
+        return name in self._names or name.endswith(PRIVATE_DOMAINS) or bool(parse_ip_address(name))
 
 
-def host_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def parse_ip_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse an IP address, dropping any zone and IPv4 mapping. Return None for other text."""
     try:
         address = ipaddress.ip_address(text.partition("%")[0])
@@ -74,7 +74,7 @@ def host_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | N
     return getattr(address, "ipv4_mapped", None) or address
 
 
-def host_name(request: Request) -> str:
+def parse_host_header(request: Request) -> str:
     """Return the host in the Host header, without port and brackets."""
     header = request.headers.get("host", "").lower()
     if header.startswith("["):

@@ -4,32 +4,32 @@ from collections.abc import Iterable
 
 from starlette.requests import Request
 
-from pxd.api.access.callers import caller_of
+from pxd.api.access.callers import get_caller
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError
 from pxd.models.catalog import match_model_name
 from pxd.views.status_types import ClusterStatus
 
 
-def resolve_permitted_model(request: Request, daemon: Daemon, asked: str | None) -> str | None:
+def resolve_permitted_model(request: Request, daemon: Daemon, requested: str | None) -> str | None:
     """Resolve the requested model name or alias, and check that the caller's key may use it.
 
     If no model is requested, a restricted key gets the first of its models that the cluster has.
     Raises `ApiError` (403) if the key is for other models.
     """
-    if asked:
-        asked = daemon.model_settings.resolve(asked)
-    key = caller_of(request).key
+    if requested:
+        requested = daemon.model_settings.resolve(requested)
+    key = get_caller(request).key
     # A key that lists no models may use all.
     if key is None or not key.models:
-        return asked
-    sources = _sources(daemon.status())
+        return requested
+    sources = _map_names_to_sources(daemon.status())
     allowed = _match_models(key.models, sources)
-    matches = _match_models([asked], sources) if asked else allowed
+    matches = _match_models([requested], sources) if requested else allowed
     model = matches[0] if matches else None
-    if model is None and asked in key.models:
+    if model is None and requested in key.models:
         # The key allows this model, but the cluster lacks it. A later error explains that.
-        return asked
+        return requested
     if model not in allowed:
         raise ApiError(
             403,
@@ -43,8 +43,8 @@ def resolve_permitted_model(request: Request, daemon: Daemon, asked: str | None)
 
 def usable_models(request: Request, status: ClusterStatus) -> set[str]:
     """Return the models, loaded or on disk, that the request's caller can use."""
-    caller = caller_of(request)
-    sources = _sources(status)
+    caller = get_caller(request)
+    sources = _map_names_to_sources(status)
     names = {model.name for model in status.models if model.state != "stopping"}
     if caller.may_load:
         names |= {model.name for model in status.stored if model.complete}
@@ -59,7 +59,7 @@ def _match_models(names: Iterable[str], sources: dict[str, str]) -> list[str]:
     return [model for model in matches if model]
 
 
-def _sources(status: ClusterStatus) -> dict[str, str]:
+def _map_names_to_sources(status: ClusterStatus) -> dict[str, str]:
     """Map the name of each stored or loaded model to its source."""
     stored = {model.name: model.source for model in status.stored}
     return stored | {model.name: model.source for model in status.models}

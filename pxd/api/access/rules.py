@@ -11,15 +11,15 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Message, Receive, Scope, Send
 
-from pxd.api.access.callers import caller_of
+from pxd.api.access.callers import get_caller
 from pxd.api.access.cors import is_from_foreign_page
-from pxd.api.errors import SERVER, ApiError, forbidden
+from pxd.api.errors import SERVER_ERROR, ApiError, forbidden
 from pxd.api.http.request_body import MAX_BODY
 from pxd.serving.requests.generation import Overloaded
 from pxd.wire import MAX_TIMEOUT_S
 
 Endpoint = Callable[[Request], Awaitable[Response]]
-ASKS_FOR_KEY = {"www-authenticate": "Bearer"}
+AUTH_CHALLENGE_HEADERS = {"www-authenticate": "Bearer"}
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,18 +28,20 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     max_body: int
     """In bytes."""
     timeout_s: float
-    costly: bool = False
+    is_cpu_heavy: bool = False
     """Whether a caller's requests run one at a time, and are charged the time that they take."""
-    counted: bool = False
+    counts_toward_usage: bool = False
     """Whether requests to the route count toward their key's total in `pxd key list`."""
 
 
 PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
 READ = Rule(who="clients", max_body=64 << 10, timeout_s=60)
-RENDER = Rule(who="clients", max_body=1 << 20, timeout_s=60, costly=True)
+RENDER = Rule(who="clients", max_body=1 << 20, timeout_s=60, is_cpu_heavy=True)
 # The request's own timeout comes first, and says why the time did not suffice.
-GENERATE = Rule(who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120, counted=True)
-PULL = Rule(who="clients", max_body=64 << 10, timeout_s=MAX_TIMEOUT_S, counted=True)
+GENERATE = Rule(
+    who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120, counts_toward_usage=True
+)
+PULL = Rule(who="clients", max_body=64 << 10, timeout_s=MAX_TIMEOUT_S, counts_toward_usage=True)
 CONTROL = Rule(who="owner", max_body=64 << 10, timeout_s=3600)
 CONFIGURE = Rule(who="owner", max_body=2 << 20, timeout_s=3600)
 
@@ -64,31 +66,35 @@ class RuledRoute(Route):
 
         with trio.move_on_after(self.rule.timeout_s) as timeout:
             async with AsyncExitStack() as stack:
-                caller = caller_of(request)
-                if self.rule.counted and caller.key is not None and request.method == "POST":
+                caller = get_caller(request)
+                if (
+                    self.rule.counts_toward_usage
+                    and caller.key is not None
+                    and request.method == "POST"
+                ):
                     request.app.state.daemon.api_keys.count_request(caller.key)
-                if self.rule.costly:
-                    await stack.enter_async_context(caller.exclusive())
+                if self.rule.is_cpu_heavy:
+                    await stack.enter_async_context(caller.serialize_and_charge())
                 await super().handle(scope, receive, tracked_send)
         if timeout.cancelled_caught and not response_started:
             message = f"The request did not finish within {self.rule.timeout_s:g} s"
-            raise ApiError(504, message, type=SERVER, code="deadline_exceeded")
+            raise ApiError(504, message, type=SERVER_ERROR, code="deadline_exceeded")
 
-    def knows_caller(self, request: Request) -> bool:
+    def is_authenticated(self, request: Request) -> bool:
         """Whether the request has a key, or needs none."""
         # The browser itself asks for the page, without the page's header.
         is_page = request.method == "GET" and (self.path == "/" or self.path.startswith("/page/"))
         sign_in = request.app.state.sign_in
-        return caller_of(request).is_client or (is_page and sign_in.is_signed_in(request))
+        return get_caller(request).is_client or (is_page and sign_in.is_signed_in(request))
 
     def _check_access(self, request: Request) -> None:
         """Enforce who may use the route. Raises `ApiError` (401, 403) or `Overloaded`."""
-        caller = caller_of(request)
+        caller = get_caller(request)
         sign_in = request.app.state.sign_in
         if self.rule.who == "anybody":
             return
-        if not self.knows_caller(request):
-            raise _needs_key()
+        if not self.is_authenticated(request):
+            raise _missing_key_error()
         cors = request.app.state.daemon.settings.cors
         if caller.key is None and is_from_foreign_page(request, cors):
             raise forbidden(
@@ -97,7 +103,7 @@ class RuledRoute(Route):
             )
         # A wrong method never reaches the endpoint: Starlette refuses it with 405.
         if self.rule.who == "owner" and request.method in (self.methods or ()):
-            sign_in.require(request)
+            sign_in.require_owner(request)
         if caller.is_client and not caller.is_admitted:
             raise Overloaded(
                 "you are using your full share of this node's connections; send fewer requests "
@@ -105,11 +111,11 @@ class RuledRoute(Route):
             )
 
 
-def _needs_key() -> ApiError:
+def _missing_key_error() -> ApiError:
     return ApiError(
         401,
         "Send a valid API key, as `Authorization: Bearer KEY` or `x-api-key: KEY`; `pxd key "
         "create NAME` creates one on any machine of the cluster",
         code="invalid_api_key",
-        headers=ASKS_FOR_KEY,
+        headers=AUTH_CHALLENGE_HEADERS,
     )

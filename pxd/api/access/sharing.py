@@ -17,9 +17,9 @@ import msgspec
 import trio
 from starlette.requests import Request
 
-from pxd.api.access.known_hosts import given_names, host_address, host_name
+from pxd.api.access.known_hosts import configured_host_names, parse_host_header, parse_ip_address
 from pxd.api.access.proxies import is_forwarded
-from pxd.api.errors import SERVER, ApiError
+from pxd.api.errors import SERVER_ERROR, ApiError
 from pxd.api.http.server import NetworkListener
 from pxd.identity import write_private
 from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
@@ -32,7 +32,7 @@ log = logging.getLogger("pxd.api")
 BaseUrl = Annotated[str, msgspec.Meta(max_length=256)]
 
 
-class _Saved(msgspec.Struct, frozen=True):
+class _SharingState(msgspec.Struct, frozen=True):
     network: bool = False
     """Whether to listen on all addresses."""
     url: BaseUrl = ""
@@ -54,12 +54,12 @@ class Sharing:
         """Held for a whole change, so that the listener and the saved file agree."""
         self._path = settings.files.sharing
         host, _ = parse_endpoint(settings.http or DEFAULT_HTTP)
-        self._exposed_by_option = not is_loopback(host)
+        self._is_exposed_by_flag = not is_loopback(host)
         """Whether `--http` exposes the API already, so that `pxd share` cannot open or close it."""
-        self._saved = _Saved()
+        self._state = _SharingState()
         try:
             with suppress(FileNotFoundError):
-                self._saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
+                self._state = msgspec.json.decode(self._path.read_bytes(), type=_SharingState)
         except (OSError, *DECODE_ERRORS) as error:
             raise StartupError(
                 f"cannot read {self._path} ({error}); delete it, and run `pxd share` again"
@@ -71,92 +71,94 @@ class Sharing:
         Even on an unshared loopback API, a request that a proxy has marked as forwarded needs one,
         unless the node is open or the request's host is in `--known-hosts`.
         """
-        if self._all_need_key or self._exposed_by_option:
-            return self._all_need_key
+        if self._always_requires_key or self._is_exposed_by_flag:
+            return self._always_requires_key
         endpoint = request.scope.get("server")
-        server = host_address(str(endpoint[0])) if endpoint else None
+        server = parse_ip_address(str(endpoint[0])) if endpoint else None
         if server is not None and not server.is_loopback:
             return True  # This connection was opened while the API was shared.
-        exempt = self._settings.open or host_name(request) in given_names(self._settings)
+        exempt = self._settings.open or parse_host_header(request) in configured_host_names(
+            self._settings
+        )
         return is_forwarded(request) and not exempt
 
     @property
     def has_proxy(self) -> bool:
         """Whether the owner has said that clients come through a proxy or a forwarded port."""
-        return bool(self._saved.url)
+        return bool(self._state.url)
 
     @property
-    def _all_need_key(self) -> bool:
-        if self._exposed_by_option:
+    def _always_requires_key(self) -> bool:
+        if self._is_exposed_by_flag:
             return not self._settings.open
-        return self._saved.network or self.has_proxy
+        return self._state.network or self.has_proxy
 
     def status(self) -> SharingStatus:
-        network = self._exposed_by_option or self.listener.is_open
-        urls = [self._saved.url] if self._saved.url else []
+        network = self._is_exposed_by_flag or self.listener.is_open
+        urls = [self._state.url] if self._state.url else []
         if network or not urls:
-            urls += self._own_urls()
+            urls += self._list_reachable_urls()
         return SharingStatus(
-            shared=network or bool(self._saved.url),
+            shared=network or bool(self._state.url),
             network=network,
-            needs_key=self._all_need_key,
+            needs_key=self._always_requires_key,
             urls=urls,
-            http=(self._settings.http or "") if self._exposed_by_option else "",
+            http=(self._settings.http or "") if self._is_exposed_by_flag else "",
         )
 
     async def restore(self) -> None:
         """Open the API if it was shared before. Call it once the server runs."""
-        if self._saved.network:
+        if self._state.network:
             try:
-                await self._change(self._saved)
+                await self._change_state(self._state)
             except ApiError as error:
                 log.error("%s; `pxd share` tries again", error.message)
 
     async def share(self, url: str = "") -> SharingStatus:
         """Listen for other machines, or record the `url` of a proxy. Raises `ApiError`."""
         if url:
-            await self._change(_Saved(self._saved.network, _base_url(url)))
-        elif not self._exposed_by_option:
-            await self._change(_Saved(network=True, url=self._saved.url))
+            await self._change_state(_SharingState(self._state.network, _parse_base_url(url)))
+        elif not self._is_exposed_by_flag:
+            await self._change_state(_SharingState(network=True, url=self._state.url))
         return self.status()
 
     async def stop(self) -> SharingStatus:
         """Stop sharing, and let running responses finish. Raises `ApiError`."""
-        await self._change(_Saved())
+        await self._change_state(_SharingState())
         return self.status()
 
-    async def _change(self, wanted: _Saved) -> None:
+    async def _change_state(self, new_state: _SharingState) -> None:
         """Apply and save a new state, and roll back if either step fails."""
         async with self._lock:
-            before = self._saved
+            old_state = self._state
             # A client that hangs up must not leave the change half done.
             with trio.CancelScope(shield=True):
                 try:
-                    await self._apply(wanted)
+                    await self._apply(new_state)
                 except OSError as error:
                     message = f"the API cannot listen for other machines: {error.strerror or error}"
-                    self._saved = before
+                    self._state = old_state
                     raise ApiError(409, message, code="in_use") from error
                 try:
-                    if wanted != before:
-                        content = msgspec.json.encode(wanted)
+                    if new_state != old_state:
+                        content = msgspec.json.encode(new_state)
                         await trio.to_thread.run_sync(write_private, self._path, content)
                 except OSError as error:
-                    await self._apply(before)
-                    raise ApiError(500, nothing_changed(error), type=SERVER) from error
+                    await self._apply(old_state)
+                    raise ApiError(500, nothing_changed(error), type=SERVER_ERROR) from error
 
-    async def _apply(self, wanted: _Saved) -> None:
+    async def _apply(self, new_state: _SharingState) -> None:
         """Open or close the port, in such an order that it is never open without needing keys."""
-        if not wanted.network:
+        if not new_state.network:
             await self.listener.close()
-        self._saved = wanted
-        if wanted.network and not self._exposed_by_option:
+        self._state = new_state
+        if new_state.network and not self._is_exposed_by_flag:
             await self.listener.open()
 
-    def _own_urls(self) -> list[str]:
+    def _list_reachable_urls(self) -> list[str]:
         """Return the URLs at which other machines would reach this node, the likeliest first."""
         scheme = "https" if self._settings.tls_cert else "http"
-        listening = self.listener.hosts if self._exposed_by_option else ["0.0.0.0"]
+        listening = self.listener.hosts if self._is_exposed_by_flag else ["0.0.0.0"]
         urls = []
         for host in reachable_hosts(listening, local_addresses()):
             # A link-local address needs a zone, which browsers do not accept.
@@ -167,7 +169,7 @@ class Sharing:
         return urls
 
 
-def _base_url(text: str) -> str:
+def _parse_base_url(text: str) -> str:
     """Validate a URL, and strip a trailing slash or `/v1`. Raises `ApiError` (400)."""
     with suppress(ValueError):
         parts = urlsplit(text)

@@ -20,10 +20,10 @@ from starlette.requests import Request
 
 from pxd.api.access.control_token import (
     CONTROL_HEADER,
-    comes_from_here,
-    is_called_as_here,
-    is_here,
-    require_control,
+    has_local_host_header,
+    is_local_address,
+    is_local_connection,
+    require_control_token,
 )
 from pxd.api.access.proxies import forwarded_clients, is_forwarded, is_forwarded_from_tls
 from pxd.api.errors import ApiError, forbidden
@@ -72,7 +72,7 @@ class SignIn:
         self._sessions = _load_sessions(path)
         self._save_lock = trio.Lock()
 
-    def link(self) -> str:
+    def create_link_code(self) -> str:
         """Create a sign-in link, and return its code."""
         now = self._clock()
         self._link_deadlines = {
@@ -82,7 +82,7 @@ class SignIn:
         self._link_deadlines[code] = now + LINK_S
         return code
 
-    async def enter(self, request: Request, code: str) -> BrowserSecrets:
+    async def redeem_link_code(self, request: Request, code: str) -> BrowserSecrets:
         """Redeem a link's code for a session. Raises `ApiError` (403) if it is used or expired."""
         _require_private(request)
         now = self._clock()
@@ -111,21 +111,21 @@ class SignIn:
         """Whether the request comes from a browser that is signed in."""
         return self._find_session(request) is not None
 
-    def controls(self, request: Request) -> bool:
-        """Whether the request is the owner's, as `require` demands."""
+    def is_owner(self, request: Request) -> bool:
+        """Whether the request is the owner's, as `require_owner` demands."""
         try:
-            self.require(request)
+            self.require_owner(request)
         except ApiError:
             return False
         return True
 
-    def require(self, request: Request) -> None:
+    def require_owner(self, request: Request) -> None:
         """Raise `ApiError` (403) unless the request may control the daemon.
 
         The `pxd` command sends the control token. The page sends both secrets of its session.
         """
         if CONTROL_HEADER in request.headers or PAGE_HEADER not in request.headers:
-            require_control(request, self._token)
+            require_control_token(request, self._token)
             return
         _require_private(request)
         session = self._find_session(request)
@@ -181,7 +181,7 @@ def _hash(secret: str) -> str:
 
 def is_encrypted(request: Request) -> bool:
     """Whether the browser speaks TLS, with this node or with a proxy on this machine."""
-    by_proxy = is_forwarded_from_tls(request) and comes_from_here(request)
+    by_proxy = is_forwarded_from_tls(request) and is_local_connection(request)
     return request.url.scheme == "https" or by_proxy
 
 
@@ -190,10 +190,10 @@ def _require_private(request: Request) -> None:
     clients = forwarded_clients(request)
     proxy_hides_client = is_forwarded(request) and not clients
     is_local = (
-        comes_from_here(request)
-        and is_called_as_here(request)
+        is_local_connection(request)
+        and has_local_host_header(request)
         and not proxy_hides_client
-        and all(is_here(request, client) for client in clients)
+        and all(is_local_address(request, client) for client in clients)
     )
     if not (is_local or is_encrypted(request)):
         raise forbidden(

@@ -69,11 +69,13 @@ class Choice:
         """The prompt's embedding, if it was requested."""
         self.may_reason = True
         """False once it is known that the output is unlikely to begin with reasoning."""
-        self.text = self.reasoning = ""
+        self.text = ""
+        self.reasoning = ""
         self.calls: list[ToolCall] = []
         self.logprobs: list[TokenLogprobs] = []
-        self.tokens = self.reasoning_tokens = 0
-        self.finish = ""
+        self.output_tokens = 0
+        self.reasoning_tokens = 0
+        self.finish_reason = ""
         """The finish reason: `stop`, `length` or `tool_calls`. Empty until the output ends."""
         self.stopped_by = ""
         """The stop string that ended the output, if any."""
@@ -81,13 +83,14 @@ class Choice:
         """Whether the request has recovered from a failure since the previous delta."""
         self.load_s = 0.0
         """How long the request waited for its model to be loaded."""
-        self.first_ns = 0
-        """When the first delta came, by `time.monotonic_ns`; 0 until then."""
+        self.first_token_ns: int | None = None
+        """When the first delta came, by `time.monotonic_ns`."""
         self._recoveries = 0
 
     def add(self, delta: Delta, source: RequestStream) -> None:
         """Add the next delta, except its log probabilities, and what `source` knows by now."""
-        self.first_ns = self.first_ns or time.monotonic_ns()
+        if self.first_token_ns is None:
+            self.first_token_ns = time.monotonic_ns()
         self.cached_tokens = source.cached_tokens
         self.embedding = source.embedding
         self.prompt_logprobs = source.prompt_logprobs
@@ -95,7 +98,7 @@ class Choice:
         self._recoveries = source.recoveries
         self.text += delta.text
         self.reasoning += delta.reasoning
-        self.tokens += delta.tokens
+        self.output_tokens += delta.tokens
         if delta.reasoning:
             self.reasoning_tokens += delta.tokens
         for call in delta.calls:
@@ -108,20 +111,22 @@ class Choice:
                 self.calls[call.index] = msgspec.structs.replace(so_far, arguments=arguments)
         self.stopped_by = delta.stopped_by
         if delta.finish is not None:
-            self.finish = "tool_calls" if self.calls and delta.finish == "stop" else delta.finish
+            self.finish_reason = (
+                "tool_calls" if self.calls and delta.finish == "stop" else delta.finish
+            )
 
 
 class ResponseFormatter(ABC):
     """Formats the choices of one request as a dialect's response.
 
-    A non-streaming response calls only `format_response`. A stream calls `begin`, then
-    `format_delta` for each delta, and finally `end` or `failure`.
+    A non-streaming response calls only `format_response`. A stream calls `format_stream_start`,
+    then `format_delta` for each delta, and finally `format_stream_end` or `format_stream_error`.
     """
 
     media_type = "text/event-stream; charset=utf-8"
-    echoes = False
+    echoes_prompt = False
     """Whether the formatter needs the text of prompts."""
-    returns_ids = False
+    returns_token_ids = False
     """Whether the formatter needs the token ids of prompts and outputs."""
     keeps_logprobs = False
     """Whether a stream keeps log probabilities after it has sent them."""
@@ -130,7 +135,7 @@ class ResponseFormatter(ABC):
     def format_response(self, choices: Sequence[Choice]) -> Any:
         """Return the body of a non-streaming response, ready to be encoded as JSON."""
 
-    def begin(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
+    def format_stream_start(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
         """Return the events that open a stream."""
         return b""
 
@@ -138,24 +143,24 @@ class ResponseFormatter(ABC):
         """Return the events for a delta, which has already been added to the choice."""
         return b""
 
-    def keep_alive(self, choice: Choice, /) -> bytes:  # noqa: ARG002
+    def format_keep_alive(self, choice: Choice, /) -> bytes:  # noqa: ARG002
         """Return an event that adds nothing to an unfinished choice, to break a long silence.
 
         A comment would not do: libraries drop it before their callers' idle timers see it.
         """
         return b""
 
-    def end(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
+    def format_stream_end(self, choices: Sequence[Choice]) -> bytes:  # noqa: ARG002
         """Return the events that close a stream, once all choices are complete."""
         return b""
 
-    def failure(self, error: ApiError) -> bytes:
+    def format_stream_error(self, error: ApiError) -> bytes:
         """Return the event that closes a stream after an error."""
-        return event(error.body())
+        return encode_sse_event(error.body())
 
 
-Parsed = tuple[ApiRequest, ResponseFormatter | Callable[[int], Any]]
-Read = Callable[[bytes], Parsed]
+ParseResult = tuple[ApiRequest, ResponseFormatter | Callable[[int], Any]]
+RequestParser = Callable[[bytes], ParseResult]
 """Parses a request's body. For a request that only counts the prompt's tokens, it returns a
 function that formats the count instead of a `ResponseFormatter`."""
 
@@ -163,17 +168,17 @@ function that formats the count instead of a `ResponseFormatter`."""
 class ApiDialect(msgspec.Struct, frozen=True):
     """The routes and the error format of one client API."""
 
-    routes: dict[str, Read]
+    routes: dict[str, RequestParser]
     """The request parser for each path."""
-    begin: str = ""
+    path_prefix: str = ""
     """The prefix of the paths whose errors `error_body` formats. Other errors have OpenAI's
     shape."""
     error_body: Callable[[ApiError], Any] = ApiError.body
-    private_routes: dict[str, Callable[[bytes, str], Parsed]] = {}
+    stateful_routes: dict[str, Callable[[bytes, str], ParseResult]] = {}
     """Parsers that keep state for each API key. Their second argument is the key's id."""
 
 
-def event(content: object, name: str = "") -> bytes:
+def encode_sse_event(content: object, name: str = "") -> bytes:
     """Encode `content` as the JSON of a server-sent event."""
     head = f"event: {name}\n".encode() if name else b""
     return head + b"data: " + msgspec.json.encode(content) + b"\n\n"

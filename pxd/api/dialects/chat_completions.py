@@ -16,17 +16,22 @@ from pxd.api.dialects.base import (
     ApiRequest,
     Choice,
     ResponseFormatter,
-    event,
+    encode_sse_event,
 )
 from pxd.api.parsing.attachments import refused_attachment
-from pxd.api.parsing.client_tools import CustomFormat, custom_arguments, custom_input, custom_tool
-from pxd.api.parsing.fields import Label, decode_body
+from pxd.api.parsing.client_tools import (
+    CustomFormat,
+    decode_custom_input,
+    encode_custom_input,
+    wrap_custom_tool,
+)
+from pxd.api.parsing.fields import Label, decode_body, first_not_none
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     Content,
-    content_pieces,
-    message_of,
-    unsupported_part,
+    build_message,
+    parse_content,
+    reject_unsupported_part,
 )
 from pxd.api.parsing.response_format import ResponseFormat
 from pxd.api.parsing.sampling_params import ReasoningFields, TokenCount
@@ -37,9 +42,9 @@ from pxd.api.parsing.tool_choice import (
     Function,
     FunctionTool,
     apply_tool_choice,
-    arguments_text,
+    serialize_arguments,
 )
-from pxd.api.parsing.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,
@@ -69,13 +74,13 @@ class ChatCall(msgspec.Struct):
     custom: CustomCall | None = None
     id: str | None = None
 
-    def call(self, index: int, param: str) -> ToolCall:
+    def to_tool_call(self, index: int, param: str) -> ToolCall:
         call_id = self.id or f"call_{index}"
         if self.custom:
-            return ToolCall(call_id, self.custom.name, custom_arguments(self.custom.input))
+            return ToolCall(call_id, self.custom.name, encode_custom_input(self.custom.input))
         if self.function is None:
-            raise _missing(f"{param}.tool_calls[{index}].function")
-        return ToolCall(call_id, self.function.name, arguments_text(self.function.arguments))
+            raise _missing_field_error(f"{param}.tool_calls[{index}].function")
+        return ToolCall(call_id, self.function.name, serialize_arguments(self.function.arguments))
 
 
 class CustomTool(msgspec.Struct):
@@ -89,15 +94,17 @@ class ChatTool(msgspec.Struct):
     function: Function | None = None
     custom: CustomTool | None = None
 
-    def tool(self, param: str) -> Tool:
+    def to_tool(self, param: str) -> Tool:
         if self.type == "function" and self.function:
-            return FunctionTool(self.function).tool()
+            return FunctionTool(self.function).to_tool()
         if self.type == "custom" and self.custom:
-            return custom_tool(self.custom.name, self.custom.description or "", self.custom.format)
-        raise _missing(f"{param}.{self.type}")
+            return wrap_custom_tool(
+                self.custom.name, self.custom.description or "", self.custom.format
+            )
+        raise _missing_field_error(f"{param}.{self.type}")
 
 
-def _missing(param: str) -> InvalidRequest:
+def _missing_field_error(param: str) -> InvalidRequest:
     return InvalidRequest(f"{param}: this field is required", param=param)
 
 
@@ -171,19 +178,19 @@ class ChatRequest(ReasoningFields, kw_only=True):
 
 
 def dialect() -> ApiDialect:
-    return ApiDialect({"/v1/chat/completions": read})
+    return ApiDialect({"/v1/chat/completions": parse_request})
 
 
-def read(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
+def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
     """Parse a chat completion request. Raises `InvalidRequest`."""
     request = decode_body(body, ChatRequest)
     tools, must_call = _parse_tools(request.tools or (), request.tool_choice)
     _check_continuation(request)
     response_format = request.response_format
     stream_options = request.stream_options
-    generation = request.generation(
+    generation = request.to_generation(
         max_tokens=request.max_completion_tokens,
-        constraint=response_format.constraint("response_format") if response_format else None,
+        constraint=response_format.to_constraint("response_format") if response_format else None,
         options=thinking_options(_reasoning_effort(request)),
         reasoning_budget=request.reasoning_budget(
             request.reasoning.max_tokens if request.reasoning else None,
@@ -220,19 +227,23 @@ def _check_continuation(request: ChatRequest) -> None:
     asks_to_continue = request.continue_final_message or request.add_generation_prompt is False
     asks_for_new_turn = request.continue_final_message is False or request.add_generation_prompt
     if asks_to_continue and not ends_with_assistant:
-        raise refused("continue_final_message", "only an assistant message can be continued")
+        raise unsupported_parameter_error(
+            "continue_final_message", "only an assistant message can be continued"
+        )
     if asks_for_new_turn and ends_with_assistant:
-        raise refused("continue_final_message", "a final assistant message is always continued")
+        raise unsupported_parameter_error(
+            "continue_final_message", "a final assistant message is always continued"
+        )
 
 
 def _parse_tools(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
     """Return the request's tools, and whether the model must call one."""
-    functions = [tool.tool(f"tools[{index}]") for index, tool in enumerate(tools)]
+    functions = [tool.to_tool(f"tools[{index}]") for index, tool in enumerate(tools)]
     if not isinstance(choice, ToolChoice):
         return apply_tool_choice(functions, choice)
     if allowed := choice.allowed_tools:
         return apply_tool_choice(
-            functions, allowed.mode, [tool.tool("tool_choice").name for tool in allowed.tools]
+            functions, allowed.mode, [tool.to_tool("tool_choice").name for tool in allowed.tools]
         )
     chosen = choice.function or choice.custom
     return apply_tool_choice(functions, "required", [chosen.name] if chosen else [])
@@ -241,14 +252,14 @@ def _parse_tools(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ..
 def _reasoning_effort(request: ChatRequest) -> str | bool | None:
     """Return the first reasoning setting that is present; every provider has its own field."""
     reasoning = request.reasoning or OpenRouterReasoning()
-    settings = (
+    settings: tuple[str | bool | None, ...] = (
         request.reasoning_effort,
         reasoning.effort,
         reasoning.enabled,
         request.enable_thinking,
         request.thinking.type != "disabled" if request.thinking else None,
     )
-    return next((setting for setting in settings if setting is not None), None)
+    return first_not_none(*settings)
 
 
 def _num_top_logprobs(request: ChatRequest) -> int | None:
@@ -264,15 +275,17 @@ def _num_top_logprobs(request: ChatRequest) -> int | None:
 
 def _parse_message(message: ChatMessage, param: str) -> Message:
     if message.function_call is not None:
-        raise refused(f"{param}.function_call", "it is deprecated; use `tool_calls`")
-    pieces = [*content_pieces(message.content, f"{param}.content"), message.refusal or ""]
+        raise unsupported_parameter_error(
+            f"{param}.function_call", "it is deprecated; use `tool_calls`"
+        )
+    pieces = [*parse_content(message.content, f"{param}.content"), message.refusal or ""]
     if message.audio:
-        pieces.append(unsupported_part("audio", f"{param}.audio"))
+        pieces.append(reject_unsupported_part("audio", f"{param}.audio"))
     if message.images:
         reason = "send images in `content`, as parts of type `image_url`"
         pieces.append(refused_attachment(reason, f"{param}.images"))
-    calls = (call.call(index, param) for index, call in enumerate(message.tool_calls or ()))
-    return message_of(
+    calls = (call.to_tool_call(index, param) for index, call in enumerate(message.tool_calls or ()))
+    return build_message(
         message.role,
         pieces,
         reasoning=message.reasoning_content or message.reasoning or "",
@@ -282,11 +295,11 @@ def _parse_message(message: ChatMessage, param: str) -> Message:
     )
 
 
-def usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
+def format_usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
     """Return OpenAI's `usage` object. Each prompt counts once, although it has `n` choices."""
     # A prompt's choices are adjacent, so `[::n]` takes the first of each.
     prompt_tokens = sum(choice.prompt_tokens for choice in choices[::n])
-    completion_tokens = sum(choice.tokens for choice in choices)
+    completion_tokens = sum(choice.output_tokens for choice in choices)
     return {
         "prompt_tokens": prompt_tokens,
         "completion_tokens": completion_tokens,
@@ -320,36 +333,40 @@ class ChatFormatter(ResponseFormatter):
     def format_response(self, choices: Sequence[Choice]) -> Any:
         return {
             **self._build_envelope(choices, "chat.completion"),
-            "choices": [_choice_json(choice, self._custom_tool_names) for choice in choices],
-            "usage": usage(choices, len(choices)),
+            "choices": [_format_choice(choice, self._custom_tool_names) for choice in choices],
+            "usage": format_usage(choices, len(choices)),
         }
 
-    def begin(self, choices: Sequence[Choice]) -> bytes:
+    def format_stream_start(self, choices: Sequence[Choice]) -> bytes:
         self._envelope = self._build_envelope(choices, "chat.completion.chunk")
         return b""
 
     def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
         # A comment, which clients skip. pxd's own page shows it.
         data = b": recovered\n\n" if choice.recovered else b""
-        data += self._role_chunks(choice)
-        piece: dict[str, Any] = {"reasoning_content": delta.reasoning} if delta.reasoning else {}
-        if delta.text or (delta.logprobs and not piece):
-            piece["content"] = delta.text
+        data += self._start_choices_up_to(choice)
+        delta_json: dict[str, Any] = (
+            {"reasoning_content": delta.reasoning} if delta.reasoning else {}
+        )
+        if delta.text or (delta.logprobs and not delta_json):
+            delta_json["content"] = delta.text
         if delta.calls:
-            piece["tool_calls"] = [
-                {"index": call.index, **_call_json(call, self._custom_tool_names)}
+            delta_json["tool_calls"] = [
+                {"index": call.index, **_format_call(call, self._custom_tool_names)}
                 for call in delta.calls
             ]
-        if piece:
-            data += self._chunk(choice.index, piece, logprobs=delta.logprobs)
-        if choice.finish:
-            data += self._chunk(choice.index, {}, finish=choice.finish)
+        if delta_json:
+            data += self._encode_chunk(choice.index, delta_json, logprobs=delta.logprobs)
+        if choice.finish_reason:
+            data += self._encode_chunk(choice.index, {}, finish=choice.finish_reason)
         return data
 
-    def keep_alive(self, choice: Choice) -> bytes:
-        return self._role_chunks(choice) or self._chunk(choice.index, {"content": ""})
+    def format_keep_alive(self, choice: Choice) -> bytes:
+        return self._start_choices_up_to(choice) or self._encode_chunk(
+            choice.index, {"content": ""}
+        )
 
-    def _role_chunks(self, choice: Choice) -> bytes:
+    def _start_choices_up_to(self, choice: Choice) -> bytes:
         """Return the opening chunk of this choice and of all earlier ones, unless already sent.
 
         OpenAI's library fails if choices begin out of order.
@@ -357,10 +374,10 @@ class ChatFormatter(ResponseFormatter):
         indices = range(self._num_started_choices, choice.index + 1)
         self._num_started_choices += len(indices)
         return b"".join(
-            self._chunk(index, {"role": "assistant", "content": ""}) for index in indices
+            self._encode_chunk(index, {"role": "assistant", "content": ""}) for index in indices
         )
 
-    def _chunk(
+    def _encode_chunk(
         self,
         index: int,
         delta: dict[str, Any],
@@ -370,24 +387,26 @@ class ChatFormatter(ResponseFormatter):
         choice = {
             "index": index,
             "delta": delta,
-            "logprobs": logprobs_object(logprobs) if logprobs else None,
+            "logprobs": format_logprobs(logprobs) if logprobs else None,
             "finish_reason": finish,
         }
         chunk = {**self._envelope, "choices": [choice]}
         if self._include_usage:
             chunk["usage"] = None
-        return event(chunk)
+        return encode_sse_event(chunk)
 
-    def end(self, choices: Sequence[Choice]) -> bytes:
+    def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
         data = b""
         if self._include_usage:
-            data = event({**self._envelope, "choices": [], "usage": usage(choices, len(choices))})
+            data = encode_sse_event(
+                {**self._envelope, "choices": [], "usage": format_usage(choices, len(choices))}
+            )
         return data + b"data: [DONE]\n\n"
 
 
-def _call_json(call: ToolCall | CallDelta, custom_tool_names: Container[str]) -> dict[str, Any]:
+def _format_call(call: ToolCall | CallDelta, custom_tool_names: Container[str]) -> dict[str, Any]:
     if call.name in custom_tool_names:
-        called = {"name": call.name, "input": custom_input(call.arguments)}
+        called = {"name": call.name, "input": decode_custom_input(call.arguments)}
         return {"id": call.id, "type": "custom", "custom": called}
     # In a stream, only a call's first delta has its id and name.
     function = {"name": call.name} if call.name else {}
@@ -397,34 +416,34 @@ def _call_json(call: ToolCall | CallDelta, custom_tool_names: Container[str]) ->
     return {"id": call.id, "type": "function", "function": function}
 
 
-def _choice_json(choice: Choice, custom_tool_names: Container[str]) -> dict[str, Any]:
+def _format_choice(choice: Choice, custom_tool_names: Container[str]) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": choice.text, "refusal": None}
     if choice.reasoning:
         message["reasoning_content"] = choice.reasoning
     if choice.calls:
         message["content"] = choice.text or None
-        message["tool_calls"] = [_call_json(call, custom_tool_names) for call in choice.calls]
+        message["tool_calls"] = [_format_call(call, custom_tool_names) for call in choice.calls]
     return {
         "index": choice.index,
         "message": message,
-        "logprobs": logprobs_object(choice.logprobs) if choice.logprobs else None,
-        "finish_reason": choice.finish,
+        "logprobs": format_logprobs(choice.logprobs) if choice.logprobs else None,
+        "finish_reason": choice.finish_reason,
     }
 
 
-def logprobs_object(tokens: Sequence[TokenLogprobs]) -> dict[str, Any]:
+def format_logprobs(tokens: Sequence[TokenLogprobs]) -> dict[str, Any]:
     """Return a choice's `logprobs`. Its `bytes` identify tokens that are part of a character."""
     content = [
         {
-            **_logprob_json(token.token),
-            "top_logprobs": [_logprob_json(other) for other in token.top],
+            **_format_logprob(token.token),
+            "top_logprobs": [_format_logprob(other) for other in token.top],
         }
         for token in tokens
     ]
     return {"content": content, "refusal": None}
 
 
-def _logprob_json(scored: ScoredPiece) -> dict[str, Any]:
+def _format_logprob(scored: ScoredPiece) -> dict[str, Any]:
     return {
         "token": scored.piece.decode("utf-8", "replace"),
         "logprob": scored.logprob,

@@ -14,12 +14,12 @@ from pxd.api.dialects.base import (
     ApiRequest,
     Choice,
     ResponseFormatter,
-    event,
+    encode_sse_event,
 )
-from pxd.api.dialects.chat_completions import StreamOptions, usage
+from pxd.api.dialects.chat_completions import StreamOptions, format_usage
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.sampling_params import SamplingFields
-from pxd.api.parsing.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
 from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name, TokenId
 
@@ -42,19 +42,21 @@ class CompletionRequest(SamplingFields, kw_only=True):
 
 
 def dialect() -> ApiDialect:
-    return ApiDialect({"/v1/completions": read})
+    return ApiDialect({"/v1/completions": parse_request})
 
 
-def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
+def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a text completion request. Raises `InvalidRequest`."""
     request = decode_body(body, CompletionRequest)
     echo = bool(request.echo)
-    prompts = prompts_of(request.prompt, "prompt")
+    prompts = split_prompts(request.prompt, "prompt")
     if request.suffix and (echo or not all(isinstance(prompt, str) for prompt in prompts)):
-        raise refused("suffix", "it cannot be combined with `echo` or a prompt of token ids")
+        raise unsupported_parameter_error(
+            "suffix", "it cannot be combined with `echo` or a prompt of token ids"
+        )
     # There is no default limit: OpenAI's 16 tokens would truncate outputs.
     limit = request.n_predict if request.max_tokens is None else request.max_tokens
-    generation = request.generation(
+    generation = request.to_generation(
         # A limit of 0 asks only for the echo. One token is generated, and the formatter drops it.
         max_tokens=1 if echo and limit == 0 else limit,
         logprobs=request.logprobs,
@@ -73,13 +75,13 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     )
     usage_wanted = bool(options and options.include_usage)
     formatter = CompletionFormatter(
-        n=parsed.n, echo=echo, only_echo=limit == 0, include_usage=usage_wanted
+        n=parsed.n, echo=echo, is_echo_only=limit == 0, include_usage=usage_wanted
     )
-    formatter.returns_ids = bool(request.return_token_ids)
+    formatter.returns_token_ids = bool(request.return_token_ids)
     return parsed, formatter
 
 
-def prompts_of(texts: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
+def split_prompts(texts: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
     """Split a field into its prompts, each a text or token ids. Raises `InvalidRequest`."""
     if isinstance(texts, str):
         return (texts,)
@@ -92,10 +94,10 @@ def prompts_of(texts: Texts, field: str) -> tuple[str | tuple[int, ...], ...]:
 
 
 class CompletionFormatter(ResponseFormatter):
-    def __init__(self, *, n: int, echo: bool, only_echo: bool, include_usage: bool) -> None:
+    def __init__(self, *, n: int, echo: bool, is_echo_only: bool, include_usage: bool) -> None:
         self._n = n
-        self.echoes = echo
-        self._only_echo = only_echo
+        self.echoes_prompt = echo
+        self._is_echo_only = is_echo_only
         self._include_usage = include_usage
         self._text_offsets: dict[int, int] = {}
         """How many characters were sent so far, by choice index."""
@@ -112,9 +114,9 @@ class CompletionFormatter(ResponseFormatter):
     def format_response(self, choices: Sequence[Choice]) -> Any:
         entries = []
         for index, choice in enumerate(choices):
-            text, logprobs = self._apply_echo(choice, choice.text, choice.logprobs, first=True)
-            ids = self._token_id_fields(choice, choice.token_ids, first=True)
-            entries.append(_choice_json(index, text, logprobs, choice.finish) | ids)
+            text, logprobs = self._apply_echo(choice, choice.text, choice.logprobs, is_first=True)
+            ids = self._token_id_fields(choice, choice.token_ids, is_first=True)
+            entries.append(_format_choice(index, text, logprobs, choice.finish_reason) | ids)
         return {
             **self._build_envelope(choices),
             "choices": entries,
@@ -122,57 +124,64 @@ class CompletionFormatter(ResponseFormatter):
         }
 
     def _apply_echo(
-        self, choice: Choice, text: str, logprobs: Sequence[TokenLogprobs], *, first: bool
+        self, choice: Choice, text: str, logprobs: Sequence[TokenLogprobs], *, is_first: bool
     ) -> tuple[str, Sequence[TokenLogprobs]]:
-        """Prepend the prompt to the `first` piece, and drop the output for a pure echo."""
-        if self._only_echo:
+        """Prepend the prompt to the first piece, and drop the output for a pure echo."""
+        if self._is_echo_only:
             text = ""
             logprobs = ()
-        if self.echoes and first:
+        if self.echoes_prompt and is_first:
             text = choice.prompt + text
             logprobs = [*choice.prompt_logprobs, *logprobs]
         return text, logprobs
 
     def _token_id_fields(
-        self, choice: Choice, tokens: Sequence[int], *, first: bool
+        self, choice: Choice, tokens: Sequence[int], *, is_first: bool
     ) -> dict[str, Any]:
-        if not self.returns_ids:
+        if not self.returns_token_ids:
             return {}
-        prompt = choice.prompt_ids if first else None
-        return {"prompt_token_ids": prompt, "token_ids": () if self._only_echo else tokens}
+        prompt = choice.prompt_ids if is_first else None
+        return {"prompt_token_ids": prompt, "token_ids": () if self._is_echo_only else tokens}
 
     def _usage(self, choices: Sequence[Choice]) -> dict[str, Any]:
-        counts = usage(choices, self._n)
-        if self._only_echo:
+        counts = format_usage(choices, self._n)
+        if self._is_echo_only:
             counts |= {"completion_tokens": 0, "total_tokens": counts["prompt_tokens"]}
         return counts
 
-    def begin(self, choices: Sequence[Choice]) -> bytes:
+    def format_stream_start(self, choices: Sequence[Choice]) -> bytes:
         self._envelope = self._build_envelope(choices)
         return b""
 
     def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
-        first = choice.index not in self._text_offsets
-        text, logprobs = self._apply_echo(choice, delta.text, delta.logprobs, first=first)
+        is_first = choice.index not in self._text_offsets
+        text, logprobs = self._apply_echo(choice, delta.text, delta.logprobs, is_first=is_first)
         text_offset = self._text_offsets.get(choice.index, 0)
         self._text_offsets[choice.index] = text_offset + len(text)
-        ids = self._token_id_fields(choice, delta.token_ids, first=first)
-        if not (text or logprobs or ids or choice.finish):
+        ids = self._token_id_fields(choice, delta.token_ids, is_first=is_first)
+        if not (text or logprobs or ids or choice.finish_reason):
             return b""
-        entry = _choice_json(choice.index, text, logprobs, choice.finish or None, text_offset) | ids
-        return event({**self._envelope, "choices": [entry]})
+        entry = (
+            _format_choice(choice.index, text, logprobs, choice.finish_reason or None, text_offset)
+            | ids
+        )
+        return encode_sse_event({**self._envelope, "choices": [entry]})
 
-    def keep_alive(self, choice: Choice) -> bytes:
-        return event({**self._envelope, "choices": [_choice_json(choice.index, "", (), None)]})
+    def format_keep_alive(self, choice: Choice) -> bytes:
+        return encode_sse_event(
+            {**self._envelope, "choices": [_format_choice(choice.index, "", (), None)]}
+        )
 
-    def end(self, choices: Sequence[Choice]) -> bytes:
+    def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
         data = b""
         if self._include_usage:
-            data = event({**self._envelope, "choices": [], "usage": self._usage(choices)})
+            data = encode_sse_event(
+                {**self._envelope, "choices": [], "usage": self._usage(choices)}
+            )
         return data + b"data: [DONE]\n\n"
 
 
-def _choice_json(
+def _format_choice(
     index: int,
     text: str,
     logprobs: Sequence[TokenLogprobs],
@@ -183,12 +192,12 @@ def _choice_json(
     return {
         "index": index,
         "text": text,
-        "logprobs": _logprobs_json(logprobs, text_offset) if logprobs else None,
+        "logprobs": _format_legacy_logprobs(logprobs, text_offset) if logprobs else None,
         "finish_reason": finish,
     }
 
 
-def _logprobs_json(logprobs: Sequence[TokenLogprobs], text_offset: int) -> dict[str, Any]:
+def _format_legacy_logprobs(logprobs: Sequence[TokenLogprobs], text_offset: int) -> dict[str, Any]:
     """Format log probabilities in OpenAI's legacy shape. A prompt's first token has none."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     # The running sums of these give each token's offset in characters. A character may span tokens.

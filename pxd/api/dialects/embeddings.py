@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter
-from pxd.api.dialects.completions import TextList, Texts, prompts_of
+from pxd.api.dialects.completions import TextList, Texts, split_prompts
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.models.pooling import normalized
@@ -30,7 +30,7 @@ class TruncationFields(KeepAliveFields, kw_only=True):
     truncation_direction: Literal["Right", "right"] | None = None
     truncation_side: Literal["right"] | None = None
 
-    def truncated_to(self, *, default: bool) -> int | None:
+    def get_truncation_length(self, *, default: bool) -> int | None:
         """Return the number of tokens to which texts are truncated.
 
         `MAX_CONTEXT` truncates at the model's limit, 0 refuses longer texts, and None leaves it to
@@ -38,10 +38,10 @@ class TruncationFields(KeepAliveFields, kw_only=True):
         """
         if tokens := self.truncate_prompt_tokens:
             return tokens if tokens > 0 else MAX_CONTEXT
-        asked = self.truncation if self.truncate is None else self.truncate
-        if asked is None:
+        requested = self.truncation if self.truncate is None else self.truncate
+        if requested is None:
             return MAX_CONTEXT if default else None
-        return MAX_CONTEXT if asked in (True, "END") else 0
+        return MAX_CONTEXT if requested in (True, "END") else 0
 
 
 class EmbeddingRequest(TruncationFields, kw_only=True):
@@ -53,7 +53,7 @@ class EmbeddingRequest(TruncationFields, kw_only=True):
     user: Label | None = None
 
 
-class EmbedRequest(TruncationFields, kw_only=True):
+class OllamaEmbedRequest(TruncationFields, kw_only=True):
     """Ollama's request, which truncates by default. Without input, it loads or unloads a model."""
 
     input: str | TextList | None = None
@@ -61,7 +61,7 @@ class EmbedRequest(TruncationFields, kw_only=True):
     dimensions: Dimensions | None = None
 
 
-class OldEmbeddingsRequest(KeepAliveFields, kw_only=True):
+class LegacyOllamaRequest(KeepAliveFields, kw_only=True):
     """What older clients of Ollama send, for one text."""
 
     prompt: str
@@ -70,56 +70,60 @@ class OldEmbeddingsRequest(KeepAliveFields, kw_only=True):
 
 def dialect() -> ApiDialect:
     return ApiDialect(
-        {"/v1/embeddings": read, "/api/embed": read_embed, "/api/embeddings": read_old_embeddings}
+        {
+            "/v1/embeddings": parse_request,
+            "/api/embed": parse_ollama_request,
+            "/api/embeddings": parse_legacy_ollama_request,
+        }
     )
 
 
-def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
+def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse OpenAI's embedding request. Raises `InvalidRequest`."""
     request = decode_body(body, EmbeddingRequest)
-    parsed = _embedding_request(
+    parsed = _build_request(
         request,
         request.input,
         request.user or "",
         dimensions=request.dimensions,
-        truncate=request.truncated_to(default=False),
+        truncate=request.get_truncation_length(default=False),
         prompt_name=request.prompt_name or "",
     )
     return parsed, EmbeddingFormatter(as_base64=request.encoding_format == "base64")
 
 
-def read_embed(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
+def parse_ollama_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a request to Ollama's /api/embed. Raises `InvalidRequest`."""
-    request = decode_body(body, EmbedRequest)
-    truncate = request.truncated_to(default=True)
-    parsed = _embedding_request(
+    request = decode_body(body, OllamaEmbedRequest)
+    truncate = request.get_truncation_length(default=True)
+    parsed = _build_request(
         request, request.input or [], dimensions=request.dimensions, truncate=truncate
     )
-    return parsed, EmbedFormatter(request.model)
+    return parsed, OllamaEmbedFormatter(request.model)
 
 
-def read_old_embeddings(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
+def parse_legacy_ollama_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a request to Ollama's older /api/embeddings. Raises `InvalidRequest`."""
-    request = decode_body(body, OldEmbeddingsRequest)
-    return _embedding_request(request, request.prompt), OldEmbeddingsFormatter()
+    request = decode_body(body, LegacyOllamaRequest)
+    return _build_request(request, request.prompt), LegacyOllamaFormatter()
 
 
-def _embedding_request(
-    request: EmbeddingRequest | EmbedRequest | OldEmbeddingsRequest,
+def _build_request(
+    request: EmbeddingRequest | OllamaEmbedRequest | LegacyOllamaRequest,
     texts: Texts,
     user: str = "",
     **generation_fields: Any,
 ) -> ApiRequest:
     return ApiRequest(
         model=request.model or None,
-        prompts=prompts_of(texts, "input"),
+        prompts=split_prompts(texts, "input"),
         generation=Generation(embeds=True, max_tokens=1, **generation_fields),
         user=user,
         keep_alive=request.keep_alive_s(),
     )
 
 
-def _as_json(embedding: Sequence[float]) -> msgspec.Raw:
+def _encode_as_json(embedding: Sequence[float]) -> msgspec.Raw:
     """Encode one vector at a time: as Python's floats, a batch takes eight times its size."""
     return msgspec.Raw(msgspec.json.encode(list(embedding)))
 
@@ -142,11 +146,11 @@ class EmbeddingFormatter(ResponseFormatter):
 
     def _encode(self, embedding: Sequence[float]) -> str | msgspec.Raw:
         if not self._as_base64:
-            return _as_json(embedding)
+            return _encode_as_json(embedding)
         return base64.b64encode(array("f", embedding).tobytes()).decode()
 
 
-class EmbedFormatter(ResponseFormatter):
+class OllamaEmbedFormatter(ResponseFormatter):
     """Formats /api/embed. Ollama's clients expect unit vectors, whatever the model's files say."""
 
     def __init__(self, model: str) -> None:
@@ -158,14 +162,14 @@ class EmbedFormatter(ResponseFormatter):
             return {"model": self._model, "embeddings": []}
         return {
             "model": choices[0].model,
-            "embeddings": [_as_json(normalized(choice.embedding)) for choice in choices],
+            "embeddings": [_encode_as_json(normalized(choice.embedding)) for choice in choices],
             "total_duration": time.monotonic_ns() - self._started_ns,
             "load_duration": int(choices[0].load_s * 1e9),
             "prompt_eval_count": sum(choice.prompt_tokens for choice in choices),
         }
 
 
-class OldEmbeddingsFormatter(ResponseFormatter):
+class LegacyOllamaFormatter(ResponseFormatter):
     def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
         return {"embedding": list(choice.embedding)}

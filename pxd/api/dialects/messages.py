@@ -6,37 +6,41 @@ blocks. Throughout, `param` is the path of a field, for errors: "messages[2].con
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter, event
-from pxd.api.errors import ApiError
+from pxd.api.dialects.base import (
+    ApiDialect,
+    ApiRequest,
+    RequestParser,
+    ResponseFormatter,
+)
+from pxd.api.dialects.messages_formatter import MessagesFormatter, format_error_body
 from pxd.api.parsing.attachments import (
     Attachment,
     file_attachment,
     image_attachment,
     refused_attachment,
 )
-from pxd.api.parsing.client_tools import ANTHROPIC_TOOLS, predefined_tool, skip_server_tools
+from pxd.api.parsing.client_tools import ANTHROPIC_TOOLS, build_predefined_tool, skip_server_tools
 from pxd.api.parsing.fields import EncodedFile, decode_body
 from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     Piece,
-    joined,
-    message_of,
-    unsupported_part,
+    build_message,
+    join_texts,
+    reject_unsupported_part,
 )
-from pxd.api.parsing.response_format import json_schema
-from pxd.api.parsing.sampling_params import Count, StopString, stop_strings
-from pxd.api.parsing.tool_choice import MAX_TOOLS, apply_tool_choice, arguments_text
+from pxd.api.parsing.response_format import build_json_constraint
+from pxd.api.parsing.sampling_params import Count, StopString, parse_stop_strings
+from pxd.api.parsing.tool_choice import MAX_TOOLS, apply_tool_choice, serialize_arguments
 from pxd.cluster.model_settings import MAX_STOPS, Probability
 from pxd.serving.requests.generation import (
-    Delta,
     Generation,
     InvalidRequest,
     Message,
@@ -47,13 +51,11 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import Name
 
-CHANGING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
+BILLING_HEADER_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """The first line of Claude Code's system prompt, which changes with each request. Left in, it would
 defeat prefix caching, and each turn would prefill the whole conversation.
 """
 
-_MAX_BARE_PINGS = 24
-"""Pings before a content block must open: four minutes. Clients give up after five or ten."""
 _MAX_NESTING = 8
 _NO_THINKING = ("disabled", "between_tools")
 
@@ -112,7 +114,7 @@ class AnthropicTool(msgspec.Struct):
     input_examples: list[Any] | None = None
     strict: bool | None = None
 
-    def tool(self) -> Tool | None:
+    def to_tool(self) -> Tool | None:
         """Convert this tool; None if it does not run at the client. Raises `InvalidRequest`."""
         kind = self.type or "custom"
         predefined = [
@@ -121,13 +123,15 @@ class AnthropicTool(msgspec.Struct):
         if kind == "custom" or self.input_schema is not None:
             tool = Tool(self.name, self.description or "", self.input_schema or {})
         elif predefined:
-            tool = predefined_tool(self.name, predefined[0])
+            tool = build_predefined_tool(self.name, predefined[0])
         else:
             return None
         if not self.name:
             raise InvalidRequest(f"tools: one of type {kind[:64]!r} has no `name`", param="tools")
-        examples = (f"Example: {arguments_text(example)}" for example in self.input_examples or ())
-        description = joined((tool.description, *examples))
+        examples = (
+            f"Example: {serialize_arguments(example)}" for example in self.input_examples or ()
+        )
+        description = join_texts((tool.description, *examples))
         return Tool(tool.name, description, tool.parameters, bool(self.strict))
 
 
@@ -173,11 +177,14 @@ class MessagesRequest(CountRequest, kw_only=True):
 
 
 def dialect() -> ApiDialect:
-    routes: dict[str, Read] = {"/v1/messages": read, "/v1/messages/count_tokens": read_count}
-    return ApiDialect(routes, "/v1/messages", error_body)
+    routes: dict[str, RequestParser] = {
+        "/v1/messages": parse_request,
+        "/v1/messages/count_tokens": parse_count_request,
+    }
+    return ApiDialect(routes, "/v1/messages", format_error_body)
 
 
-def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
+def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a Messages request. Raises `InvalidRequest`."""
     request = decode_body(body, MessagesRequest)
     tool_choice = request.tool_choice
@@ -189,11 +196,11 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         sampling=Sampling(
             temperature=request.temperature, top_p=request.top_p, top_k=request.top_k
         ),
-        stop=stop_strings(request.stop_sequences),
+        stop=parse_stop_strings(request.stop_sequences),
         tools=tools,
         must_call=must_call,
         one_call=bool(tool_choice and tool_choice.disable_parallel_tool_use),
-        constraint=json_schema(output_format.schema) if output_format else None,
+        constraint=build_json_constraint(output_format.schema) if output_format else None,
         template_options=_template_options(request),
         reasoning_budget=request.thinking.budget_tokens if request.thinking else None,
     )
@@ -207,7 +214,7 @@ def read(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     return parsed, MessagesFormatter(generation.stop or (), request.max_tokens)
 
 
-def read_count(body: bytes) -> tuple[ApiRequest, Callable[[int], Any]]:
+def parse_count_request(body: bytes) -> tuple[ApiRequest, Callable[[int], Any]]:
     """Parse a request to count a prompt's tokens. Raises `InvalidRequest`."""
     request = decode_body(body, CountRequest)
     tools, _ = _parse_tools(request)
@@ -228,9 +235,14 @@ def _template_options(request: CountRequest) -> dict[str, Any]:
 
 def _parse_tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
     """Return the request's tools, and whether the model must call one."""
-    offers = [(offer.type or "", offer.tool()) for offer in request.tools or ()]
-    tools = [tool for _, tool in offers if tool]
-    skip_server_tools([kind for kind, tool in offers if not tool], alone=not tools)
+    tools = []
+    server_tool_types = []
+    for definition in request.tools or ():
+        if tool := definition.to_tool():
+            tools.append(tool)
+        else:
+            server_tool_types.append(definition.type or "")
+    skip_server_tools(server_tool_types, are_only_tools=not tools)
     match request.tool_choice:
         case None:
             return apply_tool_choice(tools, None)
@@ -247,10 +259,10 @@ def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
     if isinstance(blocks, str):
         blocks = [ContentBlock(type="text", text=blocks)]
     pieces = [
-        CHANGING_LINE.sub("", piece) if isinstance(piece, str) else piece
+        BILLING_HEADER_LINE.sub("", piece) if isinstance(piece, str) else piece
         for piece in _parse_blocks(blocks, "system")
     ]
-    system = message_of("system", pieces)
+    system = build_message("system", pieces)
     chat = [system] if system.content or system.images else []
     for index, turn in enumerate(request.messages):
         for message in _parse_turn(turn, f"messages[{index}].content"):
@@ -279,14 +291,14 @@ def _parse_turn(turn: Turn, param: str) -> list[Message]:
                 # Another provider's server wrote it, and nobody else can read it.
                 pass
             case "tool_use":
-                calls.append(ToolCall(block.id, block.name, arguments_text(block.input)))
+                calls.append(ToolCall(block.id, block.name, serialize_arguments(block.input)))
             case "tool_result":
                 result = _parse_blocks(block.content, f"{param}[{index}].content")
-                message = message_of("tool", result, tool_call_id=block.tool_use_id)
-                results.append(_as_error(message) if block.is_error else message)
+                message = build_message("tool", result, tool_call_id=block.tool_use_id)
+                results.append(_mark_as_error(message) if block.is_error else message)
             case _:
                 pieces += _parse_blocks([block], param, index)
-    rest = message_of(role, pieces, reasoning=joined(reasonings), calls=tuple(calls))
+    rest = build_message(role, pieces, reasoning=join_texts(reasonings), calls=tuple(calls))
     is_empty = not (rest.content or rest.images or rest.reasoning or calls)
     if results and is_empty:
         return results
@@ -301,7 +313,7 @@ def _is_reminder(message: Message) -> bool:
     return bool(notes) and not rest and all(note.startswith("<system-reminder>") for note in notes)
 
 
-def _as_error(result: Message) -> Message:
+def _mark_as_error(result: Message) -> Message:
     """Prefix a tool's result with "Error: ", and shift its images' offsets to match."""
     label = "Error: "
     images = tuple(replace(image, offset=image.offset + len(label)) for image in result.images)
@@ -345,7 +357,7 @@ def _parse_blocks(
             case "document":
                 pieces.append(file_attachment(None, f"{path}.document"))
             case other:
-                pieces.append(unsupported_part(other, path))
+                pieces.append(reject_unsupported_part(other, path))
     return pieces
 
 
@@ -356,159 +368,3 @@ def _parse_image(
         reason = "`oversized_image` can only be `downsize`: the model's processor resizes images"
         return refused_attachment(reason, param)
     return image_attachment(source.data or source.url, param, source.file_id)
-
-
-class MessagesFormatter(ResponseFormatter):
-    """Formats a message. A stream is a series of content blocks, of which one is open at a time."""
-
-    def __init__(self, stops: Sequence[str], max_tokens: int) -> None:
-        self._stops = stops
-        self._max_tokens = max_tokens
-        self._block_index = 0
-        self._num_pings = 0
-        self._open_block = ""
-        """`text`, `thinking`, the id of a tool call, or empty if no block is open."""
-
-    def format_response(self, choices: Sequence[Choice]) -> Any:
-        [choice] = choices
-        content: list[dict[str, Any]] = []
-        if choice.reasoning:
-            content.append({"type": "thinking", "thinking": choice.reasoning, "signature": ""})
-        if choice.text or not choice.calls:
-            content.append({"type": "text", "text": choice.text})
-        content += [_tool_use(call) for call in choice.calls]
-        return self._message(choice) | {"content": content}
-
-    def _message(self, choice: Choice) -> dict[str, Any]:
-        return {
-            "id": f"msg_{choice.id}",
-            "type": "message",
-            "role": "assistant",
-            "model": choice.model,
-            "content": [],
-            **self._stop_fields(choice),
-            "usage": _usage(choice),
-        }
-
-    def _stop_fields(self, choice: Choice) -> dict[str, str | None]:
-        if choice.stopped_by in self._stops:
-            return {"stop_reason": "stop_sequence", "stop_sequence": choice.stopped_by}
-        if choice.finish == "length" and choice.tokens < self._max_tokens:
-            return {"stop_reason": "model_context_window_exceeded", "stop_sequence": None}
-        return {"stop_reason": _STOP_REASONS.get(choice.finish), "stop_sequence": None}
-
-    def begin(self, choices: Sequence[Choice]) -> bytes:
-        return self._event("message_start", message=self._message(choices[0]))
-
-    def _event(self, kind: str, **fields: Any) -> bytes:
-        return event({"type": kind, **fields}, kind)
-
-    def format_delta(self, _: Choice, delta: Delta, /) -> bytes:
-        data = b""
-        if delta.reasoning:
-            data += self._append_text("thinking", delta.reasoning)
-        if delta.text:
-            data += self._append_text("text", delta.text)
-        for call in delta.calls:
-            if call.id:
-                data += self._switch_block(call.id, _tool_use(ToolCall(call.id, call.name, "{}")))
-            if call.arguments:
-                data += self._block_delta(
-                    {"type": "input_json_delta", "partial_json": call.arguments}
-                )
-        return data
-
-    def keep_alive(self, choice: Choice, /) -> bytes:
-        # Anthropic's libraries drop pings, so the timers of programs above them need a delta, and
-        # that needs an open block. A block of the wrong type stays empty, so choosing it waits
-        # for the model to be loaded, as long as those timers allow.
-        self._num_pings += 1
-        data = self._event("ping")
-        if self._open_block in ("text", "thinking"):
-            return data + self._append_text(self._open_block, "")
-        if self._open_block:  # A tool call.
-            return data + self._block_delta({"type": "input_json_delta", "partial_json": ""})
-        has_started = choice.prompt_tokens > 0
-        if has_started or self._num_pings > _MAX_BARE_PINGS:
-            kind = "thinking" if choice.may_reason else "text"
-            data += self._append_text(kind, "")
-        return data
-
-    def _append_text(self, kind: str, text: str) -> bytes:
-        """Add to a block of `text` or `thinking`."""
-        block = {"type": kind, kind: ""}
-        if kind == "thinking":
-            block["signature"] = ""
-        data = self._switch_block(kind, block)
-        return data + self._block_delta({"type": f"{kind}_delta", kind: text})
-
-    def _switch_block(self, name: str, block: dict[str, Any]) -> bytes:
-        """Close the open content block and start `block`, unless `name` is open already."""
-        if self._open_block == name:
-            return b""
-        data = self._close_block()
-        self._open_block = name
-        return data + self._event(
-            "content_block_start", index=self._block_index, content_block=block
-        )
-
-    def _block_delta(self, delta: dict[str, Any]) -> bytes:
-        return self._event("content_block_delta", index=self._block_index, delta=delta)
-
-    def _close_block(self) -> bytes:
-        if not self._open_block:
-            return b""
-        data = self._event("content_block_stop", index=self._block_index)
-        self._open_block = ""
-        self._block_index += 1
-        return data
-
-    def end(self, choices: Sequence[Choice]) -> bytes:
-        [choice] = choices
-        return (
-            self._close_block()
-            + self._event("message_delta", delta=self._stop_fields(choice), usage=_usage(choice))
-            + self._event("message_stop")
-        )
-
-    def failure(self, error: ApiError) -> bytes:
-        return event(error_body(error), "error")
-
-
-_STOP_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
-
-
-def _usage(choice: Choice) -> dict[str, int]:
-    return {
-        "input_tokens": choice.prompt_tokens - choice.cached_tokens,
-        "cache_read_input_tokens": choice.cached_tokens,
-        "cache_creation_input_tokens": 0,
-        "output_tokens": choice.tokens,
-    }
-
-
-def _tool_use(call: ToolCall) -> dict[str, Any]:
-    arguments = msgspec.Raw(call.arguments.encode())
-    return {"type": "tool_use", "id": call.id, "name": call.name, "input": arguments}
-
-
-_ERROR_TYPES = {
-    401: "authentication_error",
-    403: "permission_error",
-    404: "not_found_error",
-    413: "request_too_large",
-    429: "rate_limit_error",
-    503: "overloaded_error",
-}
-
-
-def error_body(error: ApiError) -> dict[str, Any]:
-    kind = _ERROR_TYPES.get(
-        error.status, "invalid_request_error" if error.status < 500 else "api_error"
-    )
-    message = error.message
-    if overflow := error.overflow:
-        # The prompt must leave room for one output token.
-        sizes = f"{overflow.tokens} tokens > {overflow.context - 1} maximum"
-        message = f"prompt is too long: {sizes}.{overflow.advice}"
-    return {"type": "error", "error": {"type": kind, "message": message}}

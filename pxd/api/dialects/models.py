@@ -62,26 +62,26 @@ class ModelRoutes:
 
     def routes(self) -> list[RuledRoute]:
         return [
-            RuledRoute("/v1/models", self.list, READ),
-            RuledRoute("/v1/models/{id:path}", self.get, READ),
+            RuledRoute("/v1/models", self.list_models, READ),
+            RuledRoute("/v1/models/{id:path}", self.get_model, READ),
             RuledRoute("/api/version", self.version, READ),
             RuledRoute("/api/tags", self.tags, READ),
             RuledRoute("/api/ps", self.ps, READ),
             RuledRoute("/api/show", self.show, RENDER, "POST"),
-            RuledRoute("/api/copy", self.copy, READ, "POST"),
-            RuledRoute("/api/create", self.copy, READ, "POST"),
+            RuledRoute("/api/copy", self.refuse_copy, READ, "POST"),
+            RuledRoute("/api/create", self.refuse_copy, READ, "POST"),
         ]
 
-    def _models(self, request: Request) -> list[_ListedModel]:
+    def _list_usable_models(self, request: Request) -> list[_ListedModel]:
         """Return the caller's usable models. The default comes first, as clients pick that one."""
         status = self._daemon.status()
         planned = [model for model in status.models if model.state != "stopping"]
         by_name = {
-            model.name: _from_plan(model, status.nodes)
+            model.name: _describe_planned_model(model, status.nodes)
             for model in sorted(planned, key=lambda model: model.on_demand)
         }
         for model in status.stored:
-            listed = by_name.get(model.name) or self._from_disk(model)
+            listed = by_name.get(model.name) or self._describe_stored_model(model)
             by_name[model.name] = msgspec.structs.replace(
                 listed, files_digest=model.files_digest, details=model.details
             )
@@ -90,8 +90,8 @@ class ModelRoutes:
         names = sorted(by_name, key=lambda name: (name != status.default_model, name == DEMO_MODEL))
         return [by_name[name] for name in names if name in usable]
 
-    def _with_aliases(self, request: Request) -> list[_ListedModel]:
-        models = self._models(request)
+    def _list_models_and_aliases(self, request: Request) -> list[_ListedModel]:
+        models = self._list_usable_models(request)
         aliases = self._daemon.model_settings.aliases()
         alias_entries = []
         for model in models:
@@ -101,7 +101,7 @@ class ModelRoutes:
                     alias_entries.append(entry)
         return models + alias_entries
 
-    def _from_disk(self, model: StoredModel) -> _ListedModel:
+    def _describe_stored_model(self, model: StoredModel) -> _ListedModel:
         """List a model that is not loaded, with the context that it would get if memory allows."""
         context = self._daemon.model_settings.table.for_model(model.name).options.context
         context = context or model.max_context
@@ -109,25 +109,28 @@ class ModelRoutes:
             model.name, model.source, model.size, model.capabilities, context, "on_disk"
         )
 
-    def _find(self, request: Request, name: str) -> _ListedModel:
-        models = {model.name: model for model in self._models(request)}
+    def _find_model(self, request: Request, name: str) -> _ListedModel:
+        models = {model.name: model for model in self._list_usable_models(request)}
         sources = {model.name: model.source for model in models.values()}
         match = match_model_name(self._daemon.model_settings.resolve(name), sources)
         if match is None:
             raise make_unknown_model_error(name, models)
         return models[match]
 
-    async def list(self, request: Request) -> Response:
-        models = [self._openai_entry(request, model) for model in self._with_aliases(request)]
-        ends = {"first_id": models[0]["id"], "last_id": models[-1]["id"]} if models else {}
-        return json_response({"object": "list", "data": models, "has_more": False, **ends})
+    async def list_models(self, request: Request) -> Response:
+        models = [
+            self._format_for_openai(request, model)
+            for model in self._list_models_and_aliases(request)
+        ]
+        page_bounds = {"first_id": models[0]["id"], "last_id": models[-1]["id"]} if models else {}
+        return json_response({"object": "list", "data": models, "has_more": False, **page_bounds})
 
-    async def get(self, request: Request) -> Response:
+    async def get_model(self, request: Request) -> Response:
         return json_response(
-            self._openai_entry(request, self._find(request, request.path_params["id"]))
+            self._format_for_openai(request, self._find_model(request, request.path_params["id"]))
         )
 
-    def _openai_entry(self, request: Request, model: _ListedModel) -> dict[str, Any]:
+    def _format_for_openai(self, request: Request, model: _ListedModel) -> dict[str, Any]:
         """Describe a model with OpenAI's and Anthropic's fields.
 
         `parent` is vLLM's field for an adapter's base model. The context length appears under every
@@ -162,17 +165,17 @@ class ModelRoutes:
         return json_response({"version": VERSION})
 
     async def tags(self, request: Request) -> Response:
-        models = self._with_aliases(request)
-        return json_response({"models": [self._ollama_entry(model) for model in models]})
+        models = self._list_models_and_aliases(request)
+        return json_response({"models": [self._format_for_ollama(model) for model in models]})
 
     async def ps(self, request: Request) -> Response:
         now = time.time()
         loaded = []
-        for model in self._models(request):
+        for model in self._list_usable_models(request):
             if model.state != "loaded":
                 continue
             expires_in = FOR_EVER_S if model.expires_in is None else model.expires_in
-            entry = self._ollama_entry(model)
+            entry = self._format_for_ollama(model)
             entry["expires_at"] = _format_date(now + expires_in)
             entry["size_vram"] = model.size_vram
             loaded.append(entry)
@@ -182,7 +185,7 @@ class ModelRoutes:
         """Return the Unix time of the model's files, or of the API's start if no node has any."""
         return model.details.modified or self._created
 
-    def _ollama_entry(self, model: _ListedModel) -> dict[str, Any]:
+    def _format_for_ollama(self, model: _ListedModel) -> dict[str, Any]:
         identity = model.files_digest or model.alias_of or model.name
         return {
             "name": model.name,
@@ -201,7 +204,7 @@ class ModelRoutes:
 
     async def show(self, request: Request) -> Response:
         body = decode_body(await read_json_body(request), ShowRequest)
-        model = self._find(request, body.model or body.name)
+        model = self._find_model(request, body.model or body.name)
         view = await self._daemon.model_settings.show(model.name)
         # The user's settings override the defaults from the model's files.
         values = view.files | msgspec.to_builtins(view.settings)
@@ -221,7 +224,7 @@ class ModelRoutes:
             content["template"] = "{{ .Prompt }}{{ .Suffix }}"
         return json_response(content)
 
-    async def copy(self, request: Request) -> Response:
+    async def refuse_copy(self, request: Request) -> Response:
         """Refuse to copy. With an alias, renaming by copy and delete would lose the model."""
         await read_json_body(request)
         raise ApiError(
@@ -288,7 +291,7 @@ def _count_gpu_layers(model: ModelView, nodes: list[NodeView]) -> int:
     return sum(stage.end - stage.start for stage in gpu_stages)
 
 
-def _from_plan(model: ModelView, nodes: list[NodeView]) -> _ListedModel:
+def _describe_planned_model(model: ModelView, nodes: list[NodeView]) -> _ListedModel:
     num_gpu_layers = _count_gpu_layers(model, nodes)
     return _ListedModel(
         model.name,

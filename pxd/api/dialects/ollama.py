@@ -6,7 +6,7 @@ input is empty. Streams are lines of JSON instead of server-sent events.
 
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Annotated, Any, Literal
@@ -14,29 +14,29 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, Read, ResponseFormatter
-from pxd.api.dialects.chat_completions import logprobs_object
+from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, RequestParser, ResponseFormatter
+from pxd.api.dialects.chat_completions import format_logprobs
 from pxd.api.errors import ApiError
 from pxd.api.parsing.attachments import image_attachment
 from pxd.api.parsing.fields import EncodedFile, decode_body
 from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.api.parsing.message_content import MAX_MESSAGES
-from pxd.api.parsing.response_format import ANY_OBJECT, json_schema
+from pxd.api.parsing.response_format import ANY_OBJECT, build_json_constraint
 from pxd.api.parsing.sampling_params import (
     REPEAT_LAST_N,
     Count,
     StopString,
     TokenCount,
-    stop_strings,
+    parse_stop_strings,
 )
 from pxd.api.parsing.tool_choice import (
     MAX_TOOLS,
     Arguments,
     FunctionTool,
     apply_tool_choice,
-    arguments_text,
+    serialize_arguments,
 )
-from pxd.api.parsing.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
 from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
@@ -47,6 +47,8 @@ VERSION = "0.13.5"
 
 _IMAGE_TAG = re.compile(r"\[img(?:-([0-9]{1,9}))?\]")
 _BARE_TEMPLATE = re.compile(r"\{\{ *\.Prompt *\}\}")
+_FormatOutput = Callable[[str, str, Sequence[ToolCall]], dict[str, Any]]
+"""Turns text, reasoning and tool calls into the fields of a response."""
 Images = Annotated[list[EncodedFile], Meta(max_length=MAX_MESSAGES)] | None
 
 
@@ -94,7 +96,7 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
     logprobs: bool | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
 
-    def parsed(self, prompt: Any, **generation_fields: Any) -> ApiRequest:
+    def to_api_request(self, prompt: Any, **generation_fields: Any) -> ApiRequest:
         """Convert the fields that chat and generate share. Raises `InvalidRequest`."""
         options = decode_body(msgspec.json.encode(self.options or {}), OllamaOptions, "options.")
         max_tokens = options.num_predict or None
@@ -102,7 +104,7 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
             max_tokens = MAX_CONTEXT  # -1 means no limit, and -2 until the context is full.
         constraint = None
         if self.format:
-            constraint = ANY_OBJECT if self.format == "json" else json_schema(self.format)
+            constraint = ANY_OBJECT if self.format == "json" else build_json_constraint(self.format)
         has_penalty = (
             options.repeat_penalty or options.presence_penalty or options.frequency_penalty
         )
@@ -121,7 +123,7 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
             ),
             # A negative seed asks for a random one. pxd's seeds have 63 bits.
             seed=None if options.seed is None or options.seed < 0 else options.seed % (1 << 63),
-            stop=stop_strings(options.stop),
+            stop=parse_stop_strings(options.stop),
             logprobs=(self.top_logprobs or 0) if self.logprobs else None,
             constraint=constraint,
             template_options=thinking_options(self.think),
@@ -153,11 +155,14 @@ class OllamaGenerateRequest(OllamaRequest, kw_only=True):
 
 
 def dialect() -> ApiDialect:
-    routes: dict[str, Read] = {"/api/chat": read_chat, "/api/generate": read_generate}
-    return ApiDialect(routes, "/api/", error_body)
+    routes: dict[str, RequestParser] = {
+        "/api/chat": parse_chat_request,
+        "/api/generate": parse_generate_request,
+    }
+    return ApiDialect(routes, "/api/", format_error_body)
 
 
-def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
+def parse_chat_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a request to /api/chat. Raises `InvalidRequest`."""
     request = decode_body(body, OllamaChatRequest)
     chat = []
@@ -165,13 +170,13 @@ def read_chat(body: bytes) -> tuple[ApiRequest, Any]:
     for index, message in enumerate(request.messages or ()):
         text_only = _parse_message(message, index)
         param = f"messages[{index}].images"
-        chat.append(_with_images(text_only, message.images, param, num_images))
+        chat.append(_attach_images(text_only, message.images, param, num_images))
         num_images += len(message.images or ())
     if not chat:
-        return _load_request(request, _chat_fields)
-    tools, _ = apply_tool_choice([tool.tool() for tool in request.tools or ()], None)
-    parsed = request.parsed(tuple(chat), tools=tools, drops_oldest=bool(request.truncate))
-    return parsed, OllamaFormatter(_chat_fields)
+        return _build_load_request(request, _format_chat_output)
+    tools, _ = apply_tool_choice([tool.to_tool() for tool in request.tools or ()], None)
+    parsed = request.to_api_request(tuple(chat), tools=tools, drops_oldest=bool(request.truncate))
+    return parsed, OllamaFormatter(_format_chat_output)
 
 
 def _parse_message(message: OllamaMessage, index: int) -> Message:
@@ -179,7 +184,9 @@ def _parse_message(message: OllamaMessage, index: int) -> Message:
     calls = []
     for call_index, call in enumerate(message.tool_calls or ()):
         call_id = call.id or f"call_{index}_{call_index}"
-        calls.append(ToolCall(call_id, call.function.name, arguments_text(call.function.arguments)))
+        calls.append(
+            ToolCall(call_id, call.function.name, serialize_arguments(call.function.arguments))
+        )
     return Message(
         message.role,
         message.content or "",
@@ -190,34 +197,41 @@ def _parse_message(message: OllamaMessage, index: int) -> Message:
     )
 
 
-def read_generate(body: bytes) -> tuple[ApiRequest, Any]:
+def parse_generate_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a request to /api/generate. Raises `InvalidRequest`."""
     request = decode_body(body, OllamaGenerateRequest)
     if request.template and not _BARE_TEMPLATE.fullmatch(request.template):
         reason = "pxd supports only `{{ .Prompt }}`; write the whole prompt yourself, and set `raw`"
-        raise refused("template", reason)
+        raise unsupported_parameter_error("template", reason)
     # The only template that is left adds nothing to the prompt, just like `raw`.
     raw = bool(request.raw or request.template)
     if request.images and (raw or request.suffix):
         reason = "they need the chat template, which `raw`, `template` and `suffix` leave out"
-        raise refused("images", reason)
+        raise unsupported_parameter_error("images", reason)
     if request.suffix:
         if raw or request.system:
-            raise refused("suffix", "it cannot be combined with `raw`, `template` or `system`")
-        parsed = request.parsed(request.prompt or "", suffix=request.suffix)
-        return parsed, OllamaFormatter(_generate_fields)
+            raise unsupported_parameter_error(
+                "suffix", "it cannot be combined with `raw`, `template` or `system`"
+            )
+        parsed = request.to_api_request(request.prompt or "", suffix=request.suffix)
+        return parsed, OllamaFormatter(_format_generate_output)
     if not request.prompt and not request.images:
-        return _load_request(request, _generate_fields)
+        return _build_load_request(request, _format_generate_output)
     if raw and request.system:
-        raise refused("system", "a raw prompt has no template to put it into; write it there")
+        raise unsupported_parameter_error(
+            "system", "a raw prompt has no template to put it into; write it there"
+        )
     system = (Message("system", request.system),) if request.system else ()
-    chat = (*system, _with_images(Message("user", request.prompt or ""), request.images, "images"))
+    chat = (
+        *system,
+        _attach_images(Message("user", request.prompt or ""), request.images, "images"),
+    )
     is_text = not request.system and not request.images
-    parsed = request.parsed(request.prompt if raw else chat, raw_for_base_model=is_text)
-    return parsed, OllamaFormatter(_generate_fields)
+    parsed = request.to_api_request(request.prompt if raw else chat, raw_for_base_model=is_text)
+    return parsed, OllamaFormatter(_format_generate_output)
 
 
-def _with_images(message: Message, files: Images, param: str, first_number: int = 0) -> Message:
+def _attach_images(message: Message, files: Images, param: str, first_number: int = 0) -> Message:
     """Attach images to a message where its tags say, and remove those tags from the text.
 
     As in Ollama, `[img]` stands for the next image, and `[img-N]` for image N of the whole chat.
@@ -232,23 +246,24 @@ def _with_images(message: Message, files: Images, param: str, first_number: int 
     text = message.content
     pieces = []
     placed = []
-    begin = 0
+    copied_until = 0
     num_removed_chars = 0
     for tag in islice(_IMAGE_TAG.finditer(text), MAX_MESSAGES):
-        # A bare tag takes the first unplaced image. With none left, -1 matches nothing.
-        number = int(tag[1]) if tag[1] else next(iter(unplaced), -1)
+        if not unplaced:
+            break
+        number = int(tag[1]) if tag[1] else min(unplaced)
         if image := unplaced.pop(number, None):
-            pieces.append(text[begin : tag.start()])
+            pieces.append(text[copied_until : tag.start()])
             placed.append(msgspec.structs.replace(image, offset=tag.start() - num_removed_chars))
-            begin = tag.end()
+            copied_until = tag.end()
             num_removed_chars += len(tag[0])
-    content = "".join((*pieces, text[begin:]))
+    content = "".join((*pieces, text[copied_until:]))
     images = (*unplaced.values(), *placed)
     return msgspec.structs.replace(message, content=content, images=images)
 
 
-def _load_request(
-    request: OllamaRequest, format_output: Any
+def _build_load_request(
+    request: OllamaRequest, format_output: _FormatOutput
 ) -> tuple[ApiRequest, ResponseFormatter]:
     """Build the request for an empty prompt, which only loads or unloads the model."""
     seconds = request.keep_alive_s()
@@ -274,7 +289,7 @@ def _now() -> str:
     return datetime.now(UTC).isoformat().replace("+00:00", "Z")
 
 
-def _chat_fields(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[str, Any]:
+def _format_chat_output(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": text}
     if reasoning:
         message["thinking"] = reasoning
@@ -289,7 +304,7 @@ def _chat_fields(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[s
     return {"message": message}
 
 
-def _generate_fields(text: str, reasoning: str, _: Sequence[ToolCall]) -> dict[str, Any]:
+def _format_generate_output(text: str, reasoning: str, _: Sequence[ToolCall]) -> dict[str, Any]:
     fields = {"response": text}
     if reasoning:
         fields["thinking"] = reasoning
@@ -301,58 +316,62 @@ class OllamaFormatter(ResponseFormatter):
 
     media_type = "application/x-ndjson"
 
-    def __init__(self, format_output: Any) -> None:
+    def __init__(self, format_output: _FormatOutput) -> None:
         self._format_output = format_output
         self._started_ns = time.monotonic_ns()
         self._last_delta = Delta("", 0)
 
-    def _line(self, choice: Choice, output: Delta | Choice, *calls: ToolCall) -> dict[str, Any]:
-        line = {"model": choice.model, "created_at": _now(), "done": bool(choice.finish)}
+    def _build_line(
+        self, choice: Choice, output: Delta | Choice, *calls: ToolCall
+    ) -> dict[str, Any]:
+        line = {"model": choice.model, "created_at": _now(), "done": bool(choice.finish_reason)}
         if output.logprobs:
-            line["logprobs"] = logprobs_object(output.logprobs)["content"]
+            line["logprobs"] = format_logprobs(output.logprobs)["content"]
         return {**line, **self._format_output(output.text, output.reasoning, calls)}
 
-    def _statistics(self, choice: Choice) -> dict[str, Any]:
+    def _build_statistics(self, choice: Choice) -> dict[str, Any]:
         """Return the token counts and durations of the last line. Durations are in nanoseconds."""
         now = time.monotonic_ns()
-        first_token_ns = choice.first_ns or now
+        first_token_ns = choice.first_token_ns or now
         load_ns = int(choice.load_s * 1e9)
         return {
-            "done_reason": "length" if choice.finish == "length" else "stop",
+            "done_reason": "length" if choice.finish_reason == "length" else "stop",
             "total_duration": now - self._started_ns,
             "load_duration": load_ns,
             "prompt_eval_count": choice.prompt_tokens,
             "prompt_eval_duration": max(0, first_token_ns - self._started_ns - load_ns),
-            "eval_count": choice.tokens,
+            "eval_count": choice.output_tokens,
             "eval_duration": now - first_token_ns,
         }
 
     def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
-        return self._line(choice, choice, *choice.calls) | self._statistics(choice)
+        return self._build_line(choice, choice, *choice.calls) | self._build_statistics(choice)
 
     def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
-        if choice.finish:
-            # `end` sends it, in the line that has the statistics.
+        if choice.finish_reason:
+            # `format_stream_end` sends it, in the line that has the statistics.
             self._last_delta = delta
-        if choice.finish or not (delta.text or delta.reasoning):
+        if choice.finish_reason or not (delta.text or delta.reasoning):
             return b""
-        return msgspec.json.encode(self._line(choice, delta)) + b"\n"
+        return msgspec.json.encode(self._build_line(choice, delta)) + b"\n"
 
-    def keep_alive(self, choice: Choice) -> bytes:
-        return msgspec.json.encode(self._line(choice, Delta("", 0))) + b"\n"
+    def format_keep_alive(self, choice: Choice) -> bytes:
+        return msgspec.json.encode(self._build_line(choice, Delta("", 0))) + b"\n"
 
-    def end(self, choices: Sequence[Choice]) -> bytes:
+    def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
         [choice] = choices
         # Arguments come whole in this dialect, so calls are in the last line.
-        line = self._line(choice, self._last_delta, *choice.calls) | self._statistics(choice)
+        line = self._build_line(choice, self._last_delta, *choice.calls) | self._build_statistics(
+            choice
+        )
         return msgspec.json.encode(line) + b"\n"
 
-    def failure(self, error: ApiError) -> bytes:
-        return msgspec.json.encode(error_body(error)) + b"\n"
+    def format_stream_error(self, error: ApiError) -> bytes:
+        return msgspec.json.encode(format_error_body(error)) + b"\n"
 
 
-def error_body(error: ApiError) -> dict[str, Any]:
+def format_error_body(error: ApiError) -> dict[str, Any]:
     if overflow := error.overflow:
         text = f"exceeded max context length by {overflow.tokens - overflow.context + 1} tokens"
         return {"error": f"prompt too long; {text}.{overflow.advice}"}

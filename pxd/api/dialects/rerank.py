@@ -13,7 +13,7 @@ from msgspec import Meta
 from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, ApiRequest, Choice, ResponseFormatter
 from pxd.api.dialects.embeddings import TruncationFields
 from pxd.api.parsing.fields import Label, decode_body
-from pxd.api.parsing.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import Generation, InvalidRequest, TextPair
 from pxd.wire import MAX_CONTEXT, Name
 
@@ -47,21 +47,29 @@ class RerankRequest(TruncationFields, kw_only=True):
 def dialect() -> ApiDialect:
     """Return the routes. Like all others below /v1, they also work without that prefix."""
     return ApiDialect(
-        {"/v1/rerank": read, "/v1/reranking": read, "/v2/rerank": partial(read, cohere=True)}
+        {
+            "/v1/rerank": parse_request,
+            "/v1/reranking": parse_request,
+            "/v2/rerank": partial(parse_request, is_cohere_v2=True),
+        }
     )
 
 
-def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseFormatter]:
+def parse_request(
+    body: bytes, *, is_cohere_v2: bool = False
+) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a rerank request. Cohere's v2 truncates by default. Raises `InvalidRequest`."""
     request = decode_body(body, RerankRequest)
-    documents = [_text(document) for document in request.documents or request.texts or ()]
+    documents = [_get_text(document) for document in request.documents or request.texts or ()]
     if request.documents is None and request.texts is None:
         raise InvalidRequest("documents: send a list of texts", param="documents")
     if request.rank_fields not in (None, [], ["text"]):
-        raise refused("rank_fields", "pxd ranks documents only by their `text`")
+        raise unsupported_parameter_error("rank_fields", "pxd ranks documents only by their `text`")
     if request.max_chunks_per_doc not in (None, 1):
-        raise refused("max_chunks_per_doc", "pxd does not split documents; send their parts")
-    query = _text(request.query)
+        raise unsupported_parameter_error(
+            "max_chunks_per_doc", "pxd does not split documents; send their parts"
+        )
+    query = _get_text(request.query)
     max_document_tokens = request.max_tokens_per_doc or 0
     parsed = ApiRequest(
         model=request.model or None,
@@ -69,7 +77,9 @@ def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseForm
         generation=Generation(
             embeds=True,
             max_tokens=1,
-            truncate=request.truncated_to(default=cohere or request.max_chunks_per_doc == 1),
+            truncate=request.get_truncation_length(
+                default=is_cohere_v2 or request.max_chunks_per_doc == 1
+            ),
             raw_score=bool(request.raw_scores),
         ),
         user=request.user or "",
@@ -83,7 +93,7 @@ def read(body: bytes, *, cohere: bool = False) -> tuple[ApiRequest, ResponseForm
     return parsed, RerankFormatter(request.model or "", top_n, echoed, as_list=as_list)
 
 
-def _text(value: str | RerankText) -> str:
+def _get_text(value: str | RerankText) -> str:
     return value if isinstance(value, str) else value.text
 
 

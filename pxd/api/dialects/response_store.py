@@ -15,19 +15,19 @@ ITEM_BYTES = 160
 
 
 class StoredResponse(msgspec.Struct, frozen=True):
-    """A conversation as the JSON of its items. `named` maps ids to the items that have one."""
+    """A conversation as the JSON of its items."""
 
     items: list[bytes]
-    named: dict[str, bytes]
+    items_by_id: dict[str, bytes]
 
     @property
-    def overhead(self) -> int:
+    def overhead_bytes(self) -> int:
         """The bytes that this takes beyond its items' JSON."""
-        return ITEM_BYTES * len(self.items) + sum(map(len, self.named))
+        return ITEM_BYTES * len(self.items) + sum(map(len, self.items_by_id))
 
     @property
-    def fits(self) -> bool:
-        return sum(map(len, self.items)) + self.overhead <= MAX_STORED_BYTES
+    def fits_in_store(self) -> bool:
+        return sum(map(len, self.items)) + self.overhead_bytes <= MAX_STORED_BYTES
 
 
 class _Responses:
@@ -38,27 +38,29 @@ class _Responses:
 
     def __init__(self) -> None:
         self.by_id: OrderedDict[str, StoredResponse] = OrderedDict()
-        self.size = 0
-        self._items: dict[bytes, bytes] = {}
+        self.num_bytes = 0
+        self._interned_items: dict[bytes, bytes] = {}
         """Maps each item to itself, to find the one shared copy of equal bytes."""
         self._ref_counts: Counter[bytes] = Counter()
 
     def add(self, response_id: str, stored: StoredResponse) -> None:
-        new_items = set(stored.items).difference(self._items)
-        self.size += stored.overhead + sum(map(len, new_items))
-        items = [self._items.setdefault(item, item) for item in stored.items]
+        new_items = set(stored.items).difference(self._interned_items)
+        self.num_bytes += stored.overhead_bytes + sum(map(len, new_items))
+        items = [self._interned_items.setdefault(item, item) for item in stored.items]
         self._ref_counts.update(items)
-        named = {name: self._items[item] for name, item in stored.named.items()}
-        self.by_id[response_id] = StoredResponse(items, named)
+        items_by_id = {
+            name: self._interned_items[item] for name, item in stored.items_by_id.items()
+        }
+        self.by_id[response_id] = StoredResponse(items, items_by_id)
 
     def drop_oldest(self) -> None:
         _, stored = self.by_id.popitem(last=False)
-        self.size -= stored.overhead
+        self.num_bytes -= stored.overhead_bytes
         for item in stored.items:
             self._ref_counts[item] -= 1
             if not self._ref_counts[item]:
-                del self._ref_counts[item], self._items[item]
-                self.size -= len(item)
+                del self._ref_counts[item], self._interned_items[item]
+                self.num_bytes -= len(item)
 
 
 class ResponseStore:
@@ -76,8 +78,8 @@ class ResponseStore:
     def add(self, owner: str, response_id: str, stored: StoredResponse) -> None:
         owners = self._owners
         owners[owner].add(response_id, stored)
-        while sum(responses.size for responses in owners.values()) > MAX_STORED_BYTES:
-            largest = max(owners, key=lambda name: owners[name].size)
+        while sum(responses.num_bytes for responses in owners.values()) > MAX_STORED_BYTES:
+            largest = max(owners, key=lambda name: owners[name].num_bytes)
             owners[largest].drop_oldest()
             if not owners[largest].by_id:
                 del owners[largest]

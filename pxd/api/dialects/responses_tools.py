@@ -18,13 +18,13 @@ from pxd.api.parsing.client_tools import (
     CustomFormat,
     LocalShell,
     Shell,
-    custom_input,
-    custom_tool,
-    predefined_tool,
+    build_predefined_tool,
+    decode_custom_input,
     skip_server_tools,
+    wrap_custom_tool,
 )
 from pxd.api.parsing.tool_choice import MAX_TOOL_NAME, MAX_TOOLS, apply_tool_choice
-from pxd.api.parsing.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
 _PREDEFINED: dict[str, type[msgspec.Struct]] = {
@@ -39,7 +39,7 @@ class Environment(msgspec.Struct):
     skills: list[Any] | None = None
 
 
-class FlatTool(msgspec.Struct, omit_defaults=True):
+class ResponsesTool(msgspec.Struct, omit_defaults=True):
     """A tool of any type. Unlike in Chat Completions, its fields are not nested in `function`."""
 
     type: str
@@ -50,21 +50,21 @@ class FlatTool(msgspec.Struct, omit_defaults=True):
     format: CustomFormat | None = None
     execution: str | None = None
     environment: Environment | None = None
-    tools: "list[FlatTool] | None" = None
+    tools: "list[ResponsesTool] | None" = None
     """The members, if this is a namespace."""
 
 
-class FlatChoice(msgspec.Struct, omit_defaults=True):
+class ResponsesToolChoice(msgspec.Struct, omit_defaults=True):
     """A `tool_choice` that names one tool, or lists the allowed `tools`."""
 
     type: str
     name: str | None = None
     namespace: str | None = None
     mode: Literal["auto", "required"] | None = None
-    tools: "Annotated[list[FlatChoice], Meta(max_length=MAX_TOOLS)] | None" = None
+    tools: "Annotated[list[ResponsesToolChoice], Meta(max_length=MAX_TOOLS)] | None" = None
 
 
-def function_name(namespace: str | None, name: str) -> str:
+def qualify_name(namespace: str | None, name: str) -> str:
     """Return the name by which the model knows a tool. `functions` is the default namespace."""
     if not namespace or namespace == "functions":
         return name
@@ -82,14 +82,14 @@ class ToolOrigin(msgspec.Struct, frozen=True):
 class ClientTools:
     """The tools of one request."""
 
-    def __init__(self, tools: Iterable[FlatTool]) -> None:
+    def __init__(self, tools: Iterable[ResponsesTool]) -> None:
         """Translate the tools to functions. Raises `InvalidRequest`, e.g. if two names collide."""
         self._functions: dict[str, Tool] = {}
         self._origins: dict[str, ToolOrigin] = {}
         server_tool_types = []
         for namespace, tool in _flatten(tools):
             origin = ToolOrigin(tool.type, tool.name or tool.type, namespace)
-            name = function_name(namespace, origin.name)
+            name = qualify_name(namespace, origin.name)
             function = _to_function(name, tool)
             if function is None:
                 server_tool_types.append(tool.type)
@@ -97,10 +97,12 @@ class ClientTools:
             elif self._origins.setdefault(name, origin) == origin:
                 self._functions[name] = function
             else:
-                raise refused("tools", f"two of them would both be named {name!r}; rename one")
+                raise unsupported_parameter_error(
+                    "tools", f"two of them would both be named {name!r}; rename one"
+                )
             if len(self._functions) > MAX_TOOLS:
                 raise InvalidRequest(f"tools: send {MAX_TOOLS} at most, in all namespaces", "tools")
-        skip_server_tools(server_tool_types, alone=not self._functions)
+        skip_server_tools(server_tool_types, are_only_tools=not self._functions)
         self._by_name = defaultdict(list)
         self._by_namespace = defaultdict(list)
         for name, origin in self._origins.items():
@@ -109,32 +111,36 @@ class ClientTools:
 
     def apply_choice(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
         """Apply `tool_choice`. Return all functions, and whether the model must call one."""
-        if not isinstance(choice, FlatChoice):
+        if not isinstance(choice, ResponsesToolChoice):
             return apply_tool_choice(self._functions.values(), choice)
         listed = [choice] if choice.tools is None else choice.tools
         distinct = {(entry.type, entry.namespace, entry.name): entry for entry in listed}
         names = (name for entry in distinct.values() for name in self._resolve_names(entry))
         return apply_tool_choice(self._functions.values(), choice.mode or "required", names)
 
-    def _resolve_names(self, choice: FlatChoice) -> list[str]:
+    def _resolve_names(self, choice: ResponsesToolChoice) -> list[str]:
         """Return the functions that a choice means. Models and clients may omit the namespace."""
-        name = function_name(choice.namespace, choice.name or choice.type)
+        name = qualify_name(choice.namespace, choice.name or choice.type)
         if name in self._origins and choice.type != "namespace":
             return [name]
         index = self._by_namespace if choice.type == "namespace" else self._by_name
         # An unknown name is passed on, for the caller to handle.
         return index.get(name, [name])
 
-    def item(self, function: str, arguments: str) -> dict[str, Any]:
+    def build_call_item(self, function: str, arguments: str) -> dict[str, Any]:
         """Return the output item for a call, without ids and status."""
-        name, *ambiguous = self._resolve_names(FlatChoice("function", function))
+        name, *ambiguous = self._resolve_names(ResponsesToolChoice("function", function))
         unknown = ToolOrigin("function", function)
         origin = unknown if ambiguous else self._origins.get(name, unknown)
         name_fields = {"name": origin.name}
         if origin.namespace:
             name_fields["namespace"] = origin.namespace
         if origin.type == "custom":
-            return {"type": "custom_tool_call", **name_fields, "input": custom_input(arguments)}
+            return {
+                "type": "custom_tool_call",
+                **name_fields,
+                "input": decode_custom_input(arguments),
+            }
         if origin.type == "tool_search":
             query = msgspec.json.decode(arguments)
             return {"type": "tool_search_call", "execution": "client", "arguments": query}
@@ -157,7 +163,7 @@ def _action_fields(action: msgspec.Struct) -> dict[str, Any]:
     return {"operation": fields}
 
 
-def _flatten(tools: Iterable[FlatTool]) -> Iterator[tuple[str | None, FlatTool]]:
+def _flatten(tools: Iterable[ResponsesTool]) -> Iterator[tuple[str | None, ResponsesTool]]:
     """Yield each tool with its namespace, whose description is added to its first tool's."""
     for tool in tools:
         if tool.type in ("function", "custom", "namespace") and not tool.name:
@@ -167,21 +173,21 @@ def _flatten(tools: Iterable[FlatTool]) -> Iterator[tuple[str | None, FlatTool]]
             continue
         namespace_note = None
         if tool.description:
-            namespace_note = f"All {function_name(tool.name, '*')}: {tool.description}"
+            namespace_note = f"All {qualify_name(tool.name, '*')}: {tool.description}"
         for member in tool.tools or ():
             description = "\n\n".join(filter(None, (member.description, namespace_note)))
             yield tool.name, msgspec.structs.replace(member, description=description)
             namespace_note = None
 
 
-def _to_function(name: str, tool: FlatTool) -> Tool | None:
+def _to_function(name: str, tool: ResponsesTool) -> Tool | None:
     """Describe a tool as a function, or return None if it does not run at the client."""
     description = tool.description or ""
     environment = tool.environment or Environment("local")
     if tool.type == "custom":
-        return custom_tool(name, description, tool.format)
+        return wrap_custom_tool(name, description, tool.format)
     if tool.type in _PREDEFINED and environment.type == "local":
-        function = predefined_tool(name, _PREDEFINED[tool.type])
+        function = build_predefined_tool(name, _PREDEFINED[tool.type])
         skills = ""
         if environment.skills:
             skills = f" Skills: {msgspec.json.encode(environment.skills).decode()}"
@@ -192,6 +198,6 @@ def _to_function(name: str, tool: FlatTool) -> Tool | None:
     return None
 
 
-def names_of(tools: Iterable[FlatTool]) -> list[str]:
+def list_function_names(tools: Iterable[ResponsesTool]) -> list[str]:
     """Return the names by which the model knows these tools."""
-    return [function_name(namespace, tool.name or tool.type) for namespace, tool in _flatten(tools)]
+    return [qualify_name(namespace, tool.name or tool.type) for namespace, tool in _flatten(tools)]

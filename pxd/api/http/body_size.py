@@ -1,132 +1,82 @@
-"""Estimates and bounds the memory that a JSON body takes once it is decoded.
+"""Rejects JSON request bodies that would take too much memory once they are parsed.
 
-Text and structure can grow manyfold, and have tight bounds. Files in base64 cannot, and may fill
-the rest of a body.
+A limit on the raw size is not enough: `[[],[],[],...]` grows twentyfold as Python objects, and one
+emoji makes every character of a Python string take four bytes. Base64 images do not grow, so they
+are exempt from the limits here.
 
-The estimate must not parse the body, since parsing is what could exhaust memory. So it scans bytes:
-it sets long ASCII strings aside as possible files, and counts the characters and values of the
-rest. Once the body is decoded and the real files are known, `check_text` is called again.
+A body is checked twice:
+
+1. Before parsing, `estimate_decoded_bytes` assumes that every long ASCII string is an image.
+2. After parsing, when the real images are known, `check_text_size` checks all the rest.
 """
 
-import numpy as np
-
 from pxd.api.errors import ApiError
+from pxd.api.http.json_scan import (
+    JsonCounts,
+    count_json_syntax,
+    max_bytes_per_character,
+    strip_long_ascii_strings,
+)
 
-MAX_TEXT = 16 << 20
-"""The maximum bytes of a body, not counting its files."""
-MAX_DECODED = 24 << 20
-"""The maximum bytes of a body as Python objects, not counting its files."""
-VALUE_BYTES = 64
-"""The overhead of one decoded JSON value."""
-# Numbers that are slow to parse are charged extra: `1e-320` takes as long as a KiB of text.
-EXPONENT_BYTES = 1024
-DIGIT_BYTES = 8
-FREE_DIGITS = 20
-"""Digits are charged only beyond this many per value, on average."""
-_LONG_STRING = 4096
+MAX_TEXT_BYTES = 16 << 20
+"""The maximum raw size of a body, not counting images."""
+MAX_DECODED_BYTES = 24 << 20
+"""The maximum size of a body as Python objects, not counting images."""
+
+BYTES_PER_VALUE = 64
+EXTRA_VALUES_PER_DICT = 3
+"""A dict is large, so it counts as this many more values."""
+
+# A caller's CPU quota is charged by the estimated size too, so numbers that are slow to parse get a
+# penalty. For example, `1e-320` takes as long as a KiB of text.
+PENALTY_BYTES_PER_EXPONENT = 1024
+PENALTY_BYTES_PER_DIGIT = 8
+FREE_DIGITS_PER_VALUE = 20
 
 
-def decoded_size(body: bytes) -> int:
-    """Estimate the bytes that a JSON text takes as Python objects, without making them.
+def estimate_decoded_bytes(body: bytes) -> int:
+    """Estimate the size of a JSON body as Python objects, without parsing it.
 
-    Raises `ApiError` (413) if that is too much even if all its long ASCII strings are files.
+    Raises:
+        ApiError: The body is too large even if all its long ASCII strings are images (413).
     """
-    rest = _without_long_strings(body)
-    check_text(rest, len(rest))
-    width = _bytes_per_character(rest)
-    size = width * len(rest) + _values_size(rest)
-    if size > MAX_DECODED:
-        raise _too_large(MAX_DECODED, " once it is decoded")
-    long_string_bytes = len(body) - len(rest)
-    # Long strings that are not files may be joined with wide text, as far as `check_text` allows.
-    return size + long_string_bytes + (width - 1) * min(long_string_bytes, MAX_DECODED // width)
+    stripped = strip_long_ascii_strings(body)
+    check_text_size(stripped, len(stripped))
+    bytes_per_char = max_bytes_per_character(stripped)
+    overhead_bytes = _estimate_overhead_bytes(count_json_syntax(stripped))
+    decoded_bytes = bytes_per_char * len(stripped) + overhead_bytes
+    if decoded_bytes > MAX_DECODED_BYTES:
+        raise _too_large_error(MAX_DECODED_BYTES, " once it is decoded")
+
+    # A long string may turn out to be prompt text, and then widens when it is joined with the other
+    # text. Assume that for as many characters as the second check would let through.
+    num_long_chars = len(body) - len(stripped)
+    num_text_chars = min(num_long_chars, MAX_DECODED_BYTES // bytes_per_char)
+    num_image_chars = num_long_chars - num_text_chars
+    return decoded_bytes + bytes_per_char * num_text_chars + num_image_chars
 
 
-def check_text(body: bytes, length: int) -> None:
-    """Raise `ApiError` (413) if the body has too much text: `length` bytes outside its files."""
-    if length > MAX_TEXT:
-        raise _too_large(MAX_TEXT)
-    # A character takes at most 4 bytes, so the first test spares small bodies the scan.
-    if 4 * length > MAX_DECODED and _bytes_per_character(body) * length > MAX_DECODED:
-        raise _too_large(MAX_DECODED, " once it is decoded")
+def check_text_size(body: bytes, num_text_bytes: int) -> None:
+    """Raise `ApiError` (413) if the `num_text_bytes` of `body` outside its images are too many."""
+    if num_text_bytes > MAX_TEXT_BYTES:
+        raise _too_large_error(MAX_TEXT_BYTES)
+    if 4 * num_text_bytes <= MAX_DECODED_BYTES:
+        return  # It fits even at four bytes per character, so skip the scan.
+    if max_bytes_per_character(body) * num_text_bytes > MAX_DECODED_BYTES:
+        raise _too_large_error(MAX_DECODED_BYTES, " once it is decoded")
 
 
-def _too_large(limit: int, when: str = "") -> ApiError:
-    message = f"Without its images, the request body takes more than {limit >> 20} MiB{when}"
-    return ApiError(413, message, code="request_too_large")
-
-
-def _bytes_per_character(body: bytes) -> int:
-    """Return the widest character size: one emoji makes a whole Python string four bytes wide."""
-    # These begin a character above U+FFFF, in UTF-8 or as an escaped surrogate pair.
-    if any(
-        prefix in body for prefix in (b"\xf0", b"\xf1", b"\xf2", b"\xf3", b"\xf4", b"\\ud", b"\\uD")
-    ):
-        return 4
-    if body.isascii() and b"\\u" not in body:
-        return 1
-    return 2
-
-
-def _values_size(body: bytes) -> int:
-    """Estimate the bytes that values take beyond their characters: `[[],[],…]` grows twentyfold.
-
-    CPU time is charged by this size too, so exponents and very long numbers count extra.
-    """
-    # Without escaped backslashes and quotes, every quote opens or closes a string.
-    text = body.replace(b"\\\\", b"").replace(b'\\"', b"")
-    starts_in_string = False
-    byte_counts = np.zeros(256, np.int64)
-    num_exponents = 0
-    # One MiB at a time, to keep the temporary arrays small.
-    for begin in range(0, len(text), 1 << 20):
-        part = np.frombuffer(text, np.uint8)[begin : begin + (1 << 20)]
-        # A byte is inside a string if an odd number of quotes lead up to it.
-        in_string = np.logical_xor.accumulate(part == ord('"')) ^ starts_in_string
-        unquoted = part[~in_string]
-        starts_in_string = in_string[-1]
-        byte_counts += np.bincount(unquoted, minlength=256)
-        # `true` and `false` have an "e", too, but not after a digit.
-        is_e = (unquoted[1:] | 32) == ord("e")  # Setting this bit makes a letter lowercase.
-        follows_digit = unquoted[:-1] <= ord("9")
-        num_exponents += int(np.count_nonzero(is_e & follows_digit))
-
-    def count(characters: bytes) -> int:
-        return int(byte_counts[list(characters)].sum())
-
-    # Each of `,:[` precedes a value or key. An object counts as three more, as a dict is large.
-    num_values = count(b",:[") + 3 * count(b"{")
-    num_excess_digits = max(0, count(b"0123456789") - FREE_DIGITS * num_values)
+def _estimate_overhead_bytes(counts: JsonCounts) -> int:
+    """Estimate what the parsed values cost in addition to their characters."""
+    num_values = counts.num_values + EXTRA_VALUES_PER_DICT * counts.num_objects
+    num_excess_digits = max(0, counts.num_digits - FREE_DIGITS_PER_VALUE * num_values)
     return (
-        VALUE_BYTES * num_values + EXPONENT_BYTES * num_exponents + DIGIT_BYTES * num_excess_digits
+        BYTES_PER_VALUE * num_values
+        + PENALTY_BYTES_PER_EXPONENT * counts.num_exponents
+        + PENALTY_BYTES_PER_DIGIT * num_excess_digits
     )
 
 
-def _without_long_strings(body: bytes) -> bytes:
-    """Empty the long strings that take one byte for each character, as base64 does."""
-    kept = []
-    begin = 0
-    probe = _LONG_STRING
-    # Probing every `_LONG_STRING` bytes hits each long string, and skips most short ones.
-    while (closing := body.find(b'"', probe)) >= 0:
-        opening = body.rfind(b'"', 0, probe)
-        if opening > 0 and closing - opening > _LONG_STRING and _is_narrow(body, opening, closing):
-            kept.append(body[begin : opening + 1])
-            begin = closing
-        probe = closing + _LONG_STRING
-    return b"".join((*kept, body[begin:]))
-
-
-def _is_narrow(body: bytes, opening: int, closing: int) -> bool:
-    """Whether two consecutive quotes enclose a whole string, with one byte for each character."""
-    run = body[opening + 1 : closing]
-    # These follow a closing quote, so the run may lie between two strings and not inside one.
-    may_be_between_strings = run[:1] in b",:]} \t\r\n"
-    may_be_escaped = b"\\" in (body[opening - 1 : opening], run[-1:])
-    if may_be_between_strings or may_be_escaped:
-        return False
-    if b"\\" not in run:
-        return run.isascii()
-    # .NET writes base64's "+" as \u002B. More escapes than base64 needs would be slow to parse.
-    is_sparse = run.count(b"\\") < len(run) // 16
-    return is_sparse and run.isascii() and run.count(b"\\u") == run.count(b"\\u00")
+def _too_large_error(limit: int, suffix: str = "") -> ApiError:
+    message = f"Without its images, the request body takes more than {limit >> 20} MiB{suffix}"
+    return ApiError(413, message, code="request_too_large")

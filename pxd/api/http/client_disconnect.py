@@ -11,24 +11,24 @@ from pxd.serving.requests.generation import (
 )
 
 
-async def while_connected(
+async def run_while_connected(
     clients: ActiveRequests,
     receive: Receive,
     work: Callable[[], Awaitable[None]],
-    writing: trio.Lock | None = None,
+    write_lock: trio.Lock | None = None,
 ) -> bool:
     """Run `work` until it ends or the client disconnects. Return whether `work` ended.
 
     Args:
         receive: Is watched for the disconnect, so the request's body must have been read.
-        writing: A lock that `work` holds while a shutdown must not interrupt it.
+        write_lock: A lock that `work` holds while a shutdown must not interrupt it.
 
     Raises:
         RequestError: `work` raised it, or this node is leaving the cluster.
     """
-    writing = writing or trio.Lock()
+    write_lock = write_lock or trio.Lock()
     failure: RequestError | None = None
-    ended = False
+    has_finished = False
     with clients.request():
         async with trio.open_nursery() as nursery:
 
@@ -40,7 +40,7 @@ async def while_connected(
             async def cancel_on_shutdown() -> None:
                 nonlocal failure
                 shutdown_error = await clients.wait_for_abort()
-                async with writing:
+                async with write_lock:
                     failure = shutdown_error
                     nursery.cancel_scope.cancel()
 
@@ -51,8 +51,8 @@ async def while_connected(
             except RequestError as error:
                 # Raised below, because the nursery would wrap it in an exception group.
                 failure = error
-            ended = True
+            has_finished = True
             nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure
-    return ended
+    return has_finished

@@ -20,7 +20,7 @@ MAX_CONNECTIONS = 3072
 because programs such as Open WebUI send all chunks of a document at once, and retry none.
 """
 SEND_TIMEOUT_S = 30.0
-PIECE_BYTES = 64 << 10
+SEND_CHUNK_BYTES = 64 << 10
 RECEIVE_BYTES = 8 << 10
 
 
@@ -39,7 +39,9 @@ class _Http11(H11Protocol):
         """Always use HTTP/1.1, whatever the client proposes: none of our clients needs HTTP/2."""
 
 
-def _over_tls(stream: trio.SocketStream, tls: ssl.SSLContext) -> trio.SSLStream[trio.SocketStream]:
+def _wrap_in_tls(
+    stream: trio.SocketStream, tls: ssl.SSLContext
+) -> trio.SSLStream[trio.SocketStream]:
     # Browsers close connections without TLS's close_notify.
     return trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
 
@@ -57,14 +59,14 @@ class HttpConnection(TCPServer):
         stream: trio.SocketStream,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        transport = stream if tls is None else _over_tls(stream, tls)
+        transport = stream if tls is None else _wrap_in_tls(stream, tls)
         self.usage = ConnectionUsage()
         self.cancel_scope = trio.CancelScope()
         state = ConnectionState({"usage": self.usage})
         super().__init__(app, config, context, state, transport)  # type: ignore[arg-type]
         self._tcp = stream
         self._is_tls = tls is not None
-        self.waits_since = trio.current_time()
+        self.idle_since = trio.current_time()
         """When the connection was opened or last became idle. The oldest is evicted first."""
         self._http: _Http11 | None = None
 
@@ -117,15 +119,15 @@ class HttpConnection(TCPServer):
         hypercorn would wait forever, and shields that wait from the daemon's own shutdown.
         """
         if isinstance(event, Updated) and event.idle:
-            self.waits_since = trio.current_time()
+            self.idle_since = trio.current_time()
         if not isinstance(event, RawData):
             await super().protocol_send(event)
             return
         async with self.send_lock:
             try:
-                for begin in range(0, len(event.data), PIECE_BYTES):
+                for begin in range(0, len(event.data), SEND_CHUNK_BYTES):
                     with trio.fail_after(SEND_TIMEOUT_S):
-                        await self.stream.send_all(event.data[begin : begin + PIECE_BYTES])
+                        await self.stream.send_all(event.data[begin : begin + SEND_CHUNK_BYTES])
             except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
                 await trio.aclose_forcefully(self.stream)
                 await self.protocol.handle(Closed())

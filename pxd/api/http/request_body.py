@@ -4,9 +4,9 @@ import trio
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from pxd.api.access.callers import BYTE_S, caller_of
+from pxd.api.access.callers import CPU_S_PER_BYTE, get_caller
 from pxd.api.errors import ApiError
-from pxd.api.http.body_size import decoded_size
+from pxd.api.http.body_size import estimate_decoded_bytes
 
 MAX_BODY = 64 << 20
 """The maximum bytes of a body, including images. `body_size` has tighter limits for text."""
@@ -16,16 +16,16 @@ LINGER_S = 3.0
 LINGER_BYTES = 2 * MAX_BODY
 
 
-def _too_large(max_body: int) -> ApiError:
+def _too_large_error(max_body: int) -> ApiError:
     size = f"{max_body >> 20} MiB" if max_body >= 1 << 20 else f"{max_body >> 10} KiB"
     return ApiError(413, f"The request body is larger than {size}", code="request_too_large")
 
 
-def _announced_length(request: Request) -> int:
+def _check_headers(request: Request) -> int:
     """Check the headers and return the Content-Length, or 0. Raises `ApiError` (413, 415)."""
-    # A browser sends JSON to another site only after asking for permission, which pxd gives only to
+    # A browser sends JSON to another site only after a CORS preflight, which pxd passes only for
     # the origins in `--cors`, so no other web page can make this cluster compute. Forms and plain
-    # text need no permission. A request without an Origin comes from a program such as curl, which
+    # text need no preflight. A request without an Origin comes from a program such as curl, which
     # need not name the type.
     content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if content_type != "application/json" and "origin" in request.headers:
@@ -36,7 +36,7 @@ def _announced_length(request: Request) -> int:
         )
     length = request.headers.get("content-length", "")
     if length.isdecimal() and int(length) > request.state.max_body:
-        raise _too_large(request.state.max_body)
+        raise _too_large_error(request.state.max_body)
     return int(length) if length.isdecimal() else 0
 
 
@@ -47,27 +47,27 @@ async def read_json_body(request: Request) -> bytes:
 
     Raises `ApiError` (408, 413, 415), `Overloaded`, and `ClientDisconnect` when the client leaves.
     """
-    caller = caller_of(request)
+    caller = get_caller(request)
     received = bytearray()
-    announced = _announced_length(request)
+    content_length = _check_headers(request)
     # Reserve it all up front: large bodies that grew side by side would all be refused halfway.
-    caller.charge_memory(announced)
+    caller.charge_memory(content_length)
     try:
         with trio.fail_after(BODY_TIMEOUT_S):
             async for chunk in request.stream():
                 if len(received) + len(chunk) > request.state.max_body:
-                    raise _too_large(request.state.max_body)
+                    raise _too_large_error(request.state.max_body)
                 received += chunk
                 # Charge only what exceeds the announced length. A negative size charges nothing.
-                caller.charge_memory(min(len(chunk), len(received) - announced))
+                caller.charge_memory(min(len(chunk), len(received) - content_length))
     except trio.TooSlowError:
         message = f"The request body did not arrive within {BODY_TIMEOUT_S:g} s"
         raise ApiError(408, message, code="request_timeout") from None
     body = bytes(received)
     del received
-    decoding_bytes = decoded_size(body) - len(body)
+    decoding_bytes = estimate_decoded_bytes(body) - len(body)
     caller.charge_memory(decoding_bytes)
-    await caller.charge_cpu(decoding_bytes * BYTE_S)
+    await caller.charge_cpu(decoding_bytes * CPU_S_PER_BYTE)
     return body
 
 
@@ -86,28 +86,30 @@ class DiscardUnreadBody:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        complete = False
+        is_body_read = False
 
         async def tracked_receive() -> Message:
-            nonlocal complete
+            nonlocal is_body_read
             message = await receive()
-            complete = not message.get("more_body", False)
+            is_body_read = not message.get("more_body", False)
             return message
 
         async def tracked_send(message: Message) -> None:
-            last = message["type"] == "http.response.body" and not message.get("more_body", False)
-            if complete or not last:
+            ends_response = message["type"] == "http.response.body" and not message.get(
+                "more_body", False
+            )
+            if is_body_read or not ends_response:
                 await send(message)
                 return
             # Send the content now, but keep the response open until the body is discarded.
             await send({**message, "more_body": True})
-            await _linger(tracked_receive)
+            await _discard_body(tracked_receive)
             await _send_while_draining(receive, send)
 
         await self._app(scope, tracked_receive, tracked_send)
 
 
-async def _linger(receive: Receive) -> None:
+async def _discard_body(receive: Receive) -> None:
     """Discard what the client sends until it is done or its time is up."""
     discarded_bytes = 0
     with trio.move_on_after(LINGER_S):

@@ -54,7 +54,7 @@ async def _bind(host: str, port: int) -> list[trio.SocketListener]:
     return [listeners[0]]
 
 
-def _url(listener: trio.SocketListener, scheme: str) -> str:
+def _format_local_url(listener: trio.SocketListener, scheme: str) -> str:
     """Return the URL at which this machine reaches a listener."""
     host, port = listener.socket.getsockname()[:2]
     address = ipaddress.ip_address(host.partition("%")[0])
@@ -63,7 +63,7 @@ def _url(listener: trio.SocketListener, scheme: str) -> str:
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
-def _config() -> Config:
+def _build_config() -> Config:
     config = Config()
     config.accesslog = None
     config.errorlog = log
@@ -79,12 +79,12 @@ class _Server:
     def __init__(self, app: ASGIApp, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]
-        self._config = _config()
+        self._hypercorn_config = _build_config()
         self._connections: set[HttpConnection] = set()
 
     async def handle(self, context: WorkerContext, stream: trio.SocketStream) -> None:
         """Serve one connection. Its errors must not reach the others or the daemon."""
-        connection = HttpConnection(self._app, self._config, context, stream, self._tls)
+        connection = HttpConnection(self._app, self._hypercorn_config, context, stream, self._tls)
         self._connections.add(connection)
         if len(self._connections) > scale_connection_limit(MAX_CONNECTIONS):
             victim = _choose_victim(self._connections)
@@ -109,9 +109,12 @@ def _choose_victim(connections: Iterable[HttpConnection]) -> HttpConnection:
     for connection in connections:
         if connection.is_evictable:
             by_key[connection.usage.key].append(connection)
-    key = max(by_key, key=lambda key: len(by_key[key]) * (1 if key else KEYLESS_WEIGHT))
+    weights = {}
+    for key, evictable in by_key.items():
+        weights[key] = len(evictable) if key else len(evictable) * KEYLESS_WEIGHT
+    heaviest_key = max(weights, key=lambda key: weights[key])
     # An honest client sends its request at once, and reconnects when it has another.
-    return min(by_key[key], key=lambda connection: connection.waits_since)
+    return min(by_key[heaviest_key], key=lambda connection: connection.idle_since)
 
 
 Accept = Callable[[list[trio.SocketListener], WorkerContext], Awaitable[None]]
@@ -209,7 +212,7 @@ async def serve(
             accepting.start_soon(accept, listeners, main_context)
             if network is not None:
                 network.attach(listeners, accept, accepting)
-            task_status.started(_url(listeners[0], "https" if tls else "http"))
+            task_status.started(_format_local_url(listeners[0], "https" if tls else "http"))
             await shutdown.wait()
             accepting.cancel_scope.cancel()
         # hypercorn now closes idle connections. Busy ones get until the deadline.

@@ -30,7 +30,7 @@ FetchImage = Callable[[str], Awaitable[bytes]]
 _DATA_URL = re.compile(r"\s{0,16}data:([^,]{0,256}),", re.IGNORECASE)
 _SCHEME = re.compile(r"\s{0,16}([a-z][a-z0-9+.-]{0,15}):", re.IGNORECASE)
 _URL_SAFE = bytes.maketrans(b"-_", b"+/")
-_AS_BASE64 = "send the file itself, in base64"
+_BASE64_HINT = "send the file itself, in base64"
 
 
 class UnusableAttachment(Exception):
@@ -56,7 +56,7 @@ def image_attachment(source: EncodedFile | None, field: str, file_id: object = N
         reason = "pxd does not store files, so `file_id` is not supported"
     else:
         reason = "this image has no data"
-    return refused_attachment(f"{reason}; {_AS_BASE64}", field)
+    return refused_attachment(f"{reason}; {_BASE64_HINT}", field)
 
 
 def file_attachment(source: EncodedFile | None, field: str) -> Attachment:
@@ -93,7 +93,7 @@ async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
         assert image.source is not None
         await trio.lowlevel.checkpoint()
         try:
-            files[image.field] = await _load(image.source.take(), fetch)
+            files[image.field] = await _load_source(image.source.take(), fetch)
         except UnusableAttachment as error:
             reasons[image.field] = str(error)
             if image.field in new_fields:
@@ -108,28 +108,28 @@ async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
     return tuple(messages)
 
 
-async def _load(source: str, fetch: FetchImage) -> bytes:
+async def _load_source(source: str, fetch: FetchImage) -> bytes:
     if data_url := _DATA_URL.match(source):
         if not data_url[1].lower().rstrip().endswith("base64"):
             raise UnusableAttachment("write the data URL as data:image/png;base64,…")
-        return _decode(source[data_url.end() :])
+        return _decode_base64(source[data_url.end() :])
     scheme = _SCHEME.match(source)
     if not scheme:
-        return _decode(source)
+        return _decode_base64(source)
     if scheme[1].lower() not in ("http", "https"):
         raise UnusableAttachment(
-            f"pxd does not open URLs that begin with {scheme[1]}:; {_AS_BASE64}"
+            f"pxd does not open URLs that begin with {scheme[1]}:; {_BASE64_HINT}"
         )
     return await fetch(source.strip())
 
 
-def _decode(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     """Decode base64 strictly, but allow whitespace, missing padding and the URL-safe alphabet."""
     try:
         data = text.encode("ascii").translate(_URL_SAFE, b" \t\r\n")
         file = binascii.a2b_base64(data + b"=" * (-len(data) % 4), strict_mode=True)
     except ValueError:
-        raise UnusableAttachment(f"this image is not valid base64; {_AS_BASE64}") from None
+        raise UnusableAttachment(f"this image is not valid base64; {_BASE64_HINT}") from None
     if not file:
-        raise UnusableAttachment(f"this image has no data; {_AS_BASE64}")
+        raise UnusableAttachment(f"this image has no data; {_BASE64_HINT}")
     return file

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from pxd.api.parsing.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import Tool
 
 log = logging.getLogger("pxd.api")
@@ -29,15 +29,15 @@ class CustomFormat(Grammar):
     grammar: Grammar | None = None
 
 
-def custom_tool(name: str, description: str, form: CustomFormat | None) -> Tool:
+def wrap_custom_tool(name: str, description: str, input_format: CustomFormat | None) -> Tool:
     """Return a function that stands in for a tool with free text as its input.
 
     A regular expression is enforced. A Lark grammar is only shown to the model, as it cannot be
     applied within a JSON string.
     """
     grammar = None
-    if form and form.type == "grammar":
-        grammar = form.grammar or form
+    if input_format and input_format.type == "grammar":
+        grammar = input_format.grammar or input_format
     input_schema: dict[str, Any] = {"type": "string", "description": "The tool's whole input."}
     if grammar and grammar.syntax == "regex":
         input_schema["pattern"] = f"^(?:{grammar.definition})$"
@@ -52,13 +52,13 @@ def custom_tool(name: str, description: str, form: CustomFormat | None) -> Tool:
     return Tool(name, description.strip(), schema, strict="pattern" in input_schema)
 
 
-def custom_arguments(text: str) -> str:
-    """Return the JSON arguments that call a `custom_tool` with `text` as its input."""
+def encode_custom_input(text: str) -> str:
+    """Return the JSON arguments that call a `wrap_custom_tool` with `text` as its input."""
     return msgspec.json.encode({"input": text}).decode()
 
 
-def custom_input(arguments: str) -> str:
-    """Extract the input from the JSON arguments of a `custom_tool`, whatever its key.
+def decode_custom_input(arguments: str) -> str:
+    """Extract the input from the JSON arguments of a `wrap_custom_tool`, whatever its key.
 
     Anything but a single string is returned unchanged, so that the client can tell the model what
     is wrong.
@@ -69,7 +69,7 @@ def custom_input(arguments: str) -> str:
     return arguments
 
 
-def predefined_tool(name: str, arguments: type[msgspec.Struct]) -> Tool:
+def build_predefined_tool(name: str, arguments: type[msgspec.Struct]) -> Tool:
     """Build a tool from the fields and the docstring of one of this module's structs."""
     schema = dict(_schema(arguments))
     del schema["title"]
@@ -82,26 +82,28 @@ def _schema(arguments: type[msgspec.Struct]) -> dict[str, Any]:
     return dict(schemas[arguments.__name__])
 
 
-_OPTIONAL = ("advisor", "image_generation", "tool_search", "web_fetch", "web_search")
+_OPTIONAL_SERVER_TOOLS = ("advisor", "image_generation", "tool_search", "web_fetch", "web_search")
 """Server tools that agents offer unasked. Their models work without them."""
 
 
-def skip_server_tools(types: Sequence[str], *, alone: bool) -> None:
+def skip_server_tools(types: Sequence[str], *, are_only_tools: bool) -> None:
     """Check that server tools of these types, which pxd cannot run, may be left out.
 
-    Raises `InvalidRequest` if one is not optional, or if they come `alone`: then the request is
-    about them, and the model would make up their results.
+    Raises `InvalidRequest` if one is not optional, or if the request has no other tools: then it
+    depends on them, and the model would make up their results.
     """
     for kind in types:
-        if alone or not kind.startswith(_OPTIONAL):
-            raise refused(
+        if are_only_tools or not kind.startswith(_OPTIONAL_SERVER_TOOLS):
+            raise unsupported_parameter_error(
                 "tools",
                 f"pxd cannot offer tools of type {kind[:64]!r}: it does not run tools itself; "
                 "offer a function instead",
             )
     if types:
         # Only known names: the rest of a type is the client's text.
-        known = (name for name in _OPTIONAL if any(kind.startswith(name) for kind in types))
+        known = (
+            name for name in _OPTIONAL_SERVER_TOOLS if any(kind.startswith(name) for kind in types)
+        )
         log.info("leaving out server tools: %s", ", ".join(known))
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta
 
-from pxd.api.http.body_size import check_text
+from pxd.api.http.body_size import check_text_size
 from pxd.api.parsing.unsupported_fields import refuse_unsupported
 from pxd.serving.requests.generation import InvalidRequest
 
@@ -22,6 +22,7 @@ Label = Annotated[str, Meta(max_length=MAX_LABEL)]
 """The name of a user or a session, which is hashed for every choice."""
 
 BodyT = TypeVar("BodyT")
+ValueT = TypeVar("ValueT")
 
 
 class EncodedFile:
@@ -54,32 +55,34 @@ def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
         return files[-1]
 
     decoded = msgspec.json.decode(text, type=kind, dec_hook=as_file)
-    check_text(text, len(text) - sum(len(file.text) for file in files))
+    check_text_size(text, len(text) - sum(len(file.text) for file in files))
     return decoded
 
 
-def decode_body(body: bytes, kind: type[BodyT], within: str = "") -> BodyT:
+def decode_body(body: bytes, kind: type[BodyT], param_prefix: str = "") -> BodyT:
     """Decode a request's body as `kind`, and refuse the fields that pxd does not support.
 
     Args:
-        within: A prefix for field names in errors, such as "options.".
+        param_prefix: A prefix for field names in errors, such as "options.".
 
     Raises:
         InvalidRequest: The body is invalid. `param` names the field, if there is one.
         ApiError: The body has too much text (413).
     """
     try:
-        refuse_unsupported(msgspec.json.decode(body, type=dict[str, msgspec.Raw]), kind, within)
+        refuse_unsupported(
+            msgspec.json.decode(body, type=dict[str, msgspec.Raw]), kind, param_prefix
+        )
         return decode_json(body, kind)
     except msgspec.ValidationError as error:
-        raise _to_invalid_request(error, within) from error
+        raise _to_invalid_request(error, param_prefix) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidRequest(f"The request body is not valid JSON: {error}") from error
     except RecursionError as error:
         raise InvalidRequest("The request body is nested too deeply") from error
 
 
-def _to_invalid_request(error: msgspec.ValidationError, within: str) -> InvalidRequest:
+def _to_invalid_request(error: msgspec.ValidationError, param_prefix: str) -> InvalidRequest:
     """Convert msgspec's error. The path in its message becomes the `param`."""
     text = str(error)
     match = _ERROR_PATH.search(text)
@@ -88,5 +91,13 @@ def _to_invalid_request(error: msgspec.ValidationError, within: str) -> InvalidR
     text = _ERROR_PATH.sub("", text)[:_MAX_ERROR]
     if missing := _MISSING.search(text):
         path = f"{path}.{missing['field']}" if path else missing["field"]
-    path = within + path if path else within.rstrip(".")
+    path = param_prefix + path if path else param_prefix.rstrip(".")
     return InvalidRequest(f"{path}: {text}" if path else text, param=path or None)
+
+
+def first_not_none(*values: ValueT | None) -> ValueT | None:
+    """Return the first value that is set, for a setting that has several names."""
+    for value in values:
+        if value is not None:
+            return value
+    return None

@@ -25,14 +25,14 @@ MAX_DOWNLOADED = 48 << 20
 """The maximum bytes of all downloads of one request."""
 DOWNLOAD_TIMEOUT_S = 30.0
 """The time limit for all downloads of one request."""
-_URL_S = 15.0
+_PER_URL_LIMIT_S = 15.0
 """The time limit for one URL, which leaves time for the others."""
-_CONNECT_S = 5.0
+_CONNECT_LIMIT_S = 5.0
 """The time limit for connecting to one address, which leaves time for the host's next one."""
 
 _NAT64 = IPv6Network("64:ff9b::/96")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
-_SPECIAL = tuple(
+_RESERVED_NETWORKS = tuple(
     map(ip_network, ("192.0.0.0/24", "192.88.99.0/24", "2001::/23", "2002::/16", "3fff::/20"))
 )
 """Teredo, 6to4 and other ranges of IANA's that some releases of Python take for global."""
@@ -50,7 +50,7 @@ def is_public(
 
     The second test is needed because with IPv6, the devices in a home have global addresses.
     """
-    if any(address in network for network in (*local_networks, *_SPECIAL)):
+    if any(address in network for network in (*local_networks, *_RESERVED_NETWORKS)):
         return False
     if address in _NAT64:
         # A NAT64 gateway forwards to the IPv4 address in the last four bytes.
@@ -60,36 +60,36 @@ def is_public(
     return address.is_global and not address.is_multicast
 
 
-def own_networks() -> list[IPv4Network | IPv6Network]:
+def list_local_networks() -> list[IPv4Network | IPv6Network]:
     """Return the networks of this machine's interfaces."""
     networks = []
     for addresses in psutil.net_if_addrs().values():
         for entry in addresses:
             if entry.family in (socket.AF_INET, socket.AF_INET6):
                 address = ip_address(entry.address.partition("%")[0])
-                bits = int(ip_address(entry.netmask)).bit_count() if entry.netmask else 128
+                prefix_length = int(ip_address(entry.netmask)).bit_count() if entry.netmask else 128
                 # DHCPv6 gives single addresses, but their neighbors share 64 bits.
-                bits = min(bits, 64 if address.version == 6 else 32)
-                networks.append(ip_network((address, bits), strict=False))
+                prefix_length = min(prefix_length, 64 if address.version == 6 else 32)
+                networks.append(ip_network((address, prefix_length), strict=False))
     return networks
 
 
 class ImageFetcher:
     """Downloads the images of one request.
 
-    `hold` is called with the size of each chunk, and may raise to end the download.
+    `charge_memory` is called with the size of each chunk, and may raise to end the download.
     """
 
-    def __init__(self, hold: Callable[[int], None], *, allowed: bool) -> None:
-        self._hold = hold
-        self._allowed = allowed
+    def __init__(self, charge_memory: Callable[[int], None], *, is_enabled: bool) -> None:
+        self._charge_memory = charge_memory
+        self._is_enabled = is_enabled
         self._deadline = trio.current_time() + DOWNLOAD_TIMEOUT_S
         self._files: dict[str, bytes] = {}
         self._num_urls = self._num_bytes = 0
 
     async def fetch(self, url: str) -> bytes:
         """Download a URL, or return the earlier download of it. Raises `UnusableAttachment`."""
-        if not self._allowed:
+        if not self._is_enabled:
             raise UnusableAttachment(
                 "this node does not fetch URLs; send the image in base64, or start the node with "
                 "`pxd start --fetch-images`"
@@ -97,16 +97,16 @@ class ImageFetcher:
         if url not in self._files:
             self._num_urls += 1
             if self._num_urls > MAX_URLS:
-                raise _failed(f"a request can have at most {MAX_URLS} URLs")
+                raise _fetch_error(f"a request can have at most {MAX_URLS} URLs")
             try:
-                with trio.fail_at(min(self._deadline, trio.current_time() + _URL_S)):
+                with trio.fail_at(min(self._deadline, trio.current_time() + _PER_URL_LIMIT_S)):
                     self._files[url] = await self._download(url)
             except trio.TooSlowError:
-                raise _failed("it took too long") from None
+                raise _fetch_error("it took too long") from None
             except (httpx.InvalidURL, UnicodeError):
-                raise _failed("the URL is not valid") from None
+                raise _fetch_error("the URL is not valid") from None
             except httpx.HTTPError:
-                raise _failed("its server sent an invalid response") from None
+                raise _fetch_error("its server sent an invalid response") from None
         return self._files[url]
 
     async def _download(self, text: str) -> bytes:
@@ -114,35 +114,37 @@ class ImageFetcher:
         for _ in range(1 + MAX_REDIRECTS):
             # Unlike a client, a transport has no proxies, cookies, credentials or log of URLs.
             async with (
-                httpx.AsyncHTTPTransport(verify=await trio.to_thread.run_sync(_tls)) as transport,
+                httpx.AsyncHTTPTransport(
+                    verify=await trio.to_thread.run_sync(_get_ssl_context)
+                ) as transport,
                 aclosing(await _get(transport, url)) as response,
             ):
                 if not response.has_redirect_location:
                     return await self._read(response)
                 url = url.join(response.headers["location"])
-        raise _failed(f"it has more than {MAX_REDIRECTS} redirects")
+        raise _fetch_error(f"it has more than {MAX_REDIRECTS} redirects")
 
     async def _read(self, response: httpx.Response) -> bytes:
         if response.status_code != 200:
-            raise _failed(f"its server responded with status {response.status_code}")
+            raise _fetch_error(f"its server responded with status {response.status_code}")
         if response.headers.get("content-encoding", "identity").lower() != "identity":
-            raise _failed("its server sent a compressed response")
+            raise _fetch_error("its server sent a compressed response")
         file = bytearray()
-        async for piece in response.aiter_raw():
-            self._num_bytes += len(piece)
+        async for chunk in response.aiter_raw():
+            self._num_bytes += len(chunk)
             if self._num_bytes > MAX_DOWNLOADED:
-                raise _failed(f"a request can download {MAX_DOWNLOADED >> 20} MiB at most")
-            self._hold(len(piece))
-            file += piece
+                raise _fetch_error(f"a request can download {MAX_DOWNLOADED >> 20} MiB at most")
+            self._charge_memory(len(chunk))
+            file += chunk
         return bytes(file)
 
 
-def _failed(why: str) -> UnusableAttachment:
+def _fetch_error(why: str) -> UnusableAttachment:
     return UnusableAttachment(f"the image could not be fetched: {why}")
 
 
 @cache
-def _tls() -> ssl.SSLContext:
+def _get_ssl_context() -> ssl.SSLContext:
     return httpx.create_ssl_context()
 
 
@@ -152,26 +154,26 @@ async def _get(transport: httpx.AsyncHTTPTransport, url: httpx.URL) -> httpx.Res
     Raises `UnusableAttachment` and `httpx.HTTPError`.
     """
     if url.scheme not in ("http", "https") or not url.raw_host or url.userinfo:
-        raise _failed("a URL needs http or https and a host, and must not contain a password")
+        raise _fetch_error("a URL needs http or https and a host, and must not contain a password")
     if len(str(url)) > MAX_URL_LENGTH or not 0 <= (url.port or 0) < 1 << 16:
-        raise _failed("the URL is not valid")
+        raise _fetch_error("the URL is not valid")
     host = url.raw_host.decode()
-    for address in await _public_addresses(host):
+    for address in await _resolve_public_addresses(host):
         request = httpx.Request(
             "GET",
             url.copy_with(host=address),
             headers=_HEADERS | {"host": url.netloc.decode()},
             # The certificate is checked against this name, too.
-            extensions={"sni_hostname": host, "timeout": {"connect": _CONNECT_S}},
+            extensions={"sni_hostname": host, "timeout": {"connect": _CONNECT_LIMIT_S}},
         )
         try:
             return await transport.handle_async_request(request)
         except (httpx.ConnectError, httpx.ConnectTimeout):
             continue
-    raise _failed("its server cannot be reached, or has no valid certificate")
+    raise _fetch_error("its server cannot be reached, or has no valid certificate")
 
 
-async def _public_addresses(host: str) -> list[str]:
+async def _resolve_public_addresses(host: str) -> list[str]:
     """Resolve a host. Raises `UnusableAttachment` unless all its addresses are public.
 
     Unknown and private hosts get the same message, which hides which private names exist.
@@ -181,8 +183,8 @@ async def _public_addresses(host: str) -> list[str]:
     except OSError:
         address_infos = []
     addresses = [str(sockaddr[0]) for _, _, _, _, sockaddr in address_infos]
-    local_networks = own_networks()
+    local_networks = list_local_networks()
     all_public = all(is_public(ip_address(address), local_networks) for address in addresses)
     if not addresses or not all_public:
-        raise _failed("its host is unknown, or is not a public address")
+        raise _fetch_error("its host is unknown, or is not a public address")
     return addresses

@@ -40,12 +40,12 @@ class ContentPart(msgspec.Struct):
 Content = str | Annotated[list[ContentPart], Meta(max_length=MAX_MESSAGES)] | None
 
 
-def joined(parts: Iterable[str]) -> str:
+def join_texts(parts: Iterable[str]) -> str:
     """Join the text parts of a message with newlines, as llama.cpp and vLLM do."""
     return "\n".join(filter(None, parts))
 
 
-def message_of(role: Any, pieces: Iterable[Piece], **message_fields: Any) -> Message:
+def build_message(role: Any, pieces: Iterable[Piece], **message_fields: Any) -> Message:
     """Build a message from texts and attachments, and record each attachment's offset in the text.
 
     Consecutive texts are joined with newlines. As in transformers, no separator is put next to an
@@ -69,7 +69,7 @@ def message_of(role: Any, pieces: Iterable[Piece], **message_fields: Any) -> Mes
     return Message(role, "".join(texts), images=tuple(attachments), **message_fields)
 
 
-def content_pieces(content: str | Sequence[ContentPart] | None, param: str) -> list[Piece]:
+def parse_content(content: str | Sequence[ContentPart] | None, param: str) -> list[Piece]:
     """Read a string, or a list of OpenAI's parts. Raises `InvalidRequest`."""
     if content is None or isinstance(content, str):
         return [content or ""]
@@ -82,14 +82,14 @@ def _parse_part(part: ContentPart, param: str) -> Piece:
     if part.type in ("file", "input_file"):
         return file_attachment(part.file or part.file_data, param)
     if part.type not in _TEXT_TYPES:
-        return unsupported_part(part.type, param)
+        return reject_unsupported_part(part.type, param)
     text = part.refusal if part.type == "refusal" else part.text
     if text is None:
         raise InvalidRequest(f"{param}.text: this part has no text", param=f"{param}.text")
     return text
 
 
-def unsupported_part(kind: str, param: str) -> Attachment:
+def reject_unsupported_part(kind: str, param: str) -> Attachment:
     """Return a refused attachment for audio or video.
 
     Any other kind of part raises `InvalidRequest`: it may be anything, so it cannot be omitted.

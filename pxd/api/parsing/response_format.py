@@ -24,7 +24,7 @@ class StructuredOutputs(msgspec.Struct, kw_only=True):
     disable_additional_properties: Any = None
 
 
-def bounded_constraint(kind: Literal["json_schema", "regex", "gbnf"], text: str) -> Constraint:
+def build_constraint(kind: Literal["json_schema", "regex", "gbnf"], text: str) -> Constraint:
     if len(text) > MAX_CONSTRAINT:
         raise InvalidRequest(
             f"response_format: it has {len(text)} characters, and {MAX_CONSTRAINT} are allowed",
@@ -37,17 +37,17 @@ _ENVELOPE = {"description", "name", "schema", "strict"}
 """The keys of OpenAI's `json_schema`."""
 
 
-def json_schema(schema: str | dict[str, Any]) -> Constraint:
+def build_json_constraint(schema: str | dict[str, Any]) -> Constraint:
     """Build a constraint from a schema, or from OpenAI's envelope of one: clients mix them up."""
     if isinstance(schema, dict) and isinstance(schema.get("schema"), dict):
         schema = schema["schema"]
     elif isinstance(schema, dict) and schema.get("schema") is not None:
         raise InvalidRequest("json_schema.schema: it must be an object", param="json_schema.schema")
     text = schema if isinstance(schema, str) else msgspec.json.encode(schema).decode()
-    return bounded_constraint("json_schema", text)
+    return build_constraint("json_schema", text)
 
 
-ANY_OBJECT = json_schema({"type": "object"})
+ANY_OBJECT = build_json_constraint({"type": "object"})
 
 
 class ResponseFormat(msgspec.Struct):
@@ -58,23 +58,23 @@ class ResponseFormat(msgspec.Struct):
     schema: dict[str, Any] | None = None
     name: str = "answer"
 
-    def constraint(self, param: str) -> Constraint | None:
+    def to_constraint(self, param: str) -> Constraint | None:
         """Return the constraint, or None for plain text. An `InvalidRequest` names `param`."""
         if self.type == "text":
             return None
         envelope = self.json_schema or {}
         # Keys that OpenAI's envelope lacks mean that the client has put the bare schema here.
         if envelope.get("schema") is not None or envelope.keys() - _ENVELOPE:
-            return json_schema(envelope)
+            return build_json_constraint(envelope)
         if self.schema is not None:
-            return json_schema(self.schema)
+            return build_json_constraint(self.schema)
         if self.type == "json_schema" and self.json_schema is None:
             raise InvalidRequest(f"{param}: the type is json_schema, but no schema is given", param)
         return ANY_OBJECT
 
 
-def one_of(texts: list[str]) -> Constraint:
+def build_choice_constraint(texts: list[str]) -> Constraint:
     """Build a constraint that allows exactly one of the `texts`."""
     # Check the length before escaping, which is slow.
-    bounded_constraint("regex", "|".join(texts))
+    build_constraint("regex", "|".join(texts))
     return Constraint("regex", "|".join(re.escape(text) for text in texts))

@@ -6,15 +6,16 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from pxd.api.parsing.fields import first_not_none
 from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.api.parsing.response_format import (
     ANY_OBJECT,
     StructuredOutputs,
-    bounded_constraint,
-    json_schema,
-    one_of,
+    build_choice_constraint,
+    build_constraint,
+    build_json_constraint,
 )
-from pxd.api.parsing.unsupported_fields import refused
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.cluster.model_settings import (
     MAX_STOP_LENGTH,
     MAX_STOPS,
@@ -79,7 +80,7 @@ class SamplingFields(KeepAliveFields, kw_only=True):
     ebnf: str | None = None
     grammar: str | None = None
 
-    def generation(
+    def to_generation(
         self,
         *,
         max_tokens: int | None = None,
@@ -95,12 +96,9 @@ class SamplingFields(KeepAliveFields, kw_only=True):
             options: Chat template options. `chat_template_kwargs` overrides them.
             generation_fields: Passed on to `Generation`.
         """
-        limits = (max_tokens, self.max_tokens, self.n_predict)
-        limit = next((limit for limit in limits if limit is not None), None)
+        limit = first_not_none(max_tokens, self.max_tokens, self.n_predict)
         if limit == 0:
-            # Name the field that the client has sent. The first two exist only in subclasses.
-            names = ("max_completion_tokens", "max_output_tokens", "n_predict")
-            name = next((name for name in names if getattr(self, name, None) == 0), "max_tokens")
+            name = self._find_zero_limit_field()
             raise InvalidRequest(f"{name}: it must be at least 1", param=name)
         min_tokens = self.min_tokens or 0
         if limit is not None and 0 < limit < min_tokens:
@@ -124,10 +122,10 @@ class SamplingFields(KeepAliveFields, kw_only=True):
                 default_repeat_last_n=REPEAT_LAST_N if self.repeat_penalty else None,
                 presence_penalty=self.presence_penalty,
                 frequency_penalty=self.frequency_penalty,
-                logit_bias=_logit_bias(self.logit_bias or {}),
+                logit_bias=_parse_logit_bias(self.logit_bias or {}),
             ),
             min_tokens=min_tokens,
-            stop=stop_strings(self.stop),
+            stop=parse_stop_strings(self.stop),
             stop_token_ids=tuple(self.stop_token_ids or ()),
             ignore_eos=bool(self.ignore_eos),
             # OpenAI's seeds are signed and pxd's are not. Any fixed mapping will do.
@@ -136,28 +134,38 @@ class SamplingFields(KeepAliveFields, kw_only=True):
             timeout=self.timeout,
             cache_salt=self.cache_salt or "",
             template_options={**(options or {}), **(self.chat_template_kwargs or {})},
-            constraint=self._constraint(constraint),
+            constraint=self._resolve_constraint(constraint),
             **generation_fields,
         )
 
-    def _constraint(self, from_dialect: Constraint | None) -> Constraint | None:
+    def _find_zero_limit_field(self) -> str:
+        """Return the name under which the client has sent a token limit of 0."""
+        # The first two fields exist only in subclasses.
+        for name in ("max_completion_tokens", "max_output_tokens", "n_predict"):
+            if getattr(self, name, None) == 0:
+                return name
+        return "max_tokens"
+
+    def _resolve_constraint(self, from_dialect: Constraint | None) -> Constraint | None:
         """Return the request's constraint, if any. Raises `InvalidRequest` if it has several."""
         structured = self.structured_outputs or StructuredOutputs()
         for name in ("structural_tag", "whitespace_pattern", "disable_additional_properties"):
             if getattr(structured, name):
-                raise refused(f"structured_outputs.{name}", "pxd does not support it")
+                raise unsupported_parameter_error(
+                    f"structured_outputs.{name}", "pxd does not support it"
+                )
         schemas = (self.guided_json, self.json_schema, structured.json)
         grammars = (self.guided_grammar, self.ebnf, self.grammar, structured.grammar)
         regexes = (self.guided_regex, self.regex, structured.regex)
         choices = (self.guided_choice, structured.choice)
 
         constraints = [from_dialect] if from_dialect else []
-        constraints += [json_schema(schema) for schema in schemas if schema is not None]
+        constraints += [build_json_constraint(schema) for schema in schemas if schema is not None]
         if structured.json_object:
             constraints.append(ANY_OBJECT)
-        constraints += [bounded_constraint("regex", regex) for regex in regexes if regex]
-        constraints += [one_of(texts) for texts in choices if texts]
-        constraints += [bounded_constraint("gbnf", grammar) for grammar in grammars if grammar]
+        constraints += [build_constraint("regex", regex) for regex in regexes if regex]
+        constraints += [build_choice_constraint(texts) for texts in choices if texts]
+        constraints += [build_constraint("gbnf", grammar) for grammar in grammars if grammar]
         if len(constraints) > 1:
             raise InvalidRequest("Specify structured output in only one way")
         return constraints[0] if constraints else None
@@ -184,14 +192,14 @@ class ReasoningFields(SamplingFields, kw_only=True):
         return min(limits, default=None)
 
 
-def stop_strings(stop: str | list[str] | None) -> tuple[str, ...] | None:
+def parse_stop_strings(stop: str | list[str] | None) -> tuple[str, ...] | None:
     if stop is None:
         return None
     texts = [stop] if isinstance(stop, str) else stop
     return tuple(text for text in texts if text)
 
 
-def _logit_bias(biases: dict[str, float]) -> tuple[tuple[int, float], ...]:
+def _parse_logit_bias(biases: dict[str, float]) -> tuple[tuple[int, float], ...]:
     for key in biases:
         if not _TOKEN_ID.fullmatch(key):
             raise InvalidRequest(

@@ -56,7 +56,7 @@ class FunctionTool(msgspec.Struct):
     function: Function
     type: Literal["function"] = "function"
 
-    def tool(self) -> Tool:
+    def to_tool(self) -> Tool:
         function = self.function
         return Tool(
             function.name,
@@ -70,7 +70,7 @@ Arguments = str | dict[str, Any] | None
 """The arguments of a tool call in the history."""
 
 
-def arguments_text(arguments: Arguments) -> str:
+def serialize_arguments(arguments: Arguments) -> str:
     """Return a tool call's arguments as JSON text."""
     if isinstance(arguments, str):
         return arguments

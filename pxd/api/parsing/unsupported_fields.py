@@ -7,7 +7,7 @@ import msgspec
 
 from pxd.serving.requests.generation import InvalidRequest
 
-UNLESS_OFF = frozenset(
+UNSUPPORTED_IF_SET = frozenset(
     (
         *("audio", "background", "conversation", "echo", "functions", "prompt", "suffix"),
         *("mcp_servers", "response_format", "tools"),
@@ -30,7 +30,7 @@ UNLESS_OFF = frozenset(
 )
 """Fields that would change the output, unless they are false, 0 or empty."""
 
-UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
+HARMLESS_VALUES: dict[str, tuple[Any, ...]] = {
     "best_of": (1,),
     "function_call": ("auto", "none"),
     "include_reasoning": (True,),
@@ -55,15 +55,19 @@ UNLESS_DEFAULT: dict[str, tuple[Any, ...]] = {
 """Fields that would change the output, unless they have one of these values."""
 
 
-def refuse_unsupported(fields: Mapping[str, msgspec.Raw], kind: type[Any], within: str) -> None:
-    """Raises `InvalidRequest` for a field that would change the output and that `kind` lacks."""
-    unsupported = (UNLESS_OFF | UNLESS_DEFAULT.keys()) - set(kind.__struct_fields__)
+def refuse_unsupported(
+    fields: Mapping[str, msgspec.Raw], request_type: type[Any], param_prefix: str
+) -> None:
+    """Raise `InvalidRequest` for a listed field that is set, unless `request_type` supports it."""
+    unsupported = (UNSUPPORTED_IF_SET | HARMLESS_VALUES.keys()) - set(
+        request_type.__struct_fields__
+    )
     for name in fields.keys() & unsupported:
         value = msgspec.json.decode(fields[name])
-        is_off = not value if name in UNLESS_OFF else value in UNLESS_DEFAULT[name]
+        is_off = not value if name in UNSUPPORTED_IF_SET else value in HARMLESS_VALUES[name]
         if value is not None and not is_off:
-            raise refused(within + name, "pxd does not support this")
+            raise unsupported_parameter_error(param_prefix + name, "pxd does not support this")
 
 
-def refused(param: str, why: str) -> InvalidRequest:
+def unsupported_parameter_error(param: str, why: str) -> InvalidRequest:
     return InvalidRequest(f"{param}: {why}", param=param, code="unsupported_parameter")

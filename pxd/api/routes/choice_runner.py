@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import msgspec
 import trio
 
-from pxd.api.access.callers import REQUEST_S, Caller
+from pxd.api.access.callers import CPU_S_PER_REQUEST, Caller
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter
 from pxd.serving.requests.generation import (
@@ -28,7 +28,7 @@ from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import RequestStream
 
-REQUEST_ID = "x-request-id"
+REQUEST_ID_HEADER = "x-request-id"
 """The response header with the id of the first choice in the daemon's log."""
 # The memory that a log probability, and an embedding element or token id, hold until they are sent.
 LOGPROB_BYTES = 160
@@ -42,14 +42,14 @@ class ChoiceRunner:
         self,
         daemon: Daemon,
         caller: Caller,
-        parsed: ApiRequest,
+        request: ApiRequest,
         formatter: ResponseFormatter,
-        client: str,
+        client_id: str,
     ) -> None:
         self.formatter = formatter
         self.clients = daemon.clients
         self.choices = [
-            Choice(index, parsed.model or "") for index in range(len(parsed.prompts) * parsed.n)
+            Choice(index, request.model or "") for index in range(len(request.prompts) * request.n)
         ]
         self.request_id = ""
         """The first choice's id in the daemon's log."""
@@ -58,12 +58,10 @@ class ChoiceRunner:
         self.notice = WaitNotice()
         self._daemon = daemon
         self._caller = caller
-        self._parsed = parsed
-        self._client = client
-        self._slots = caller.sequences()
-        self._deadline = trio.current_time() + (parsed.generation.timeout or math.inf)
-        # A placeholder until `run` has the model.
-        self._lease = ModelLease(parsed.model or "")
+        self._request = request
+        self._client_id = client_id
+        self._sequence_semaphores = caller.get_sequence_semaphores()
+        self._deadline = trio.current_time() + (request.generation.timeout or math.inf)
         self._may_send_deltas = trio.Event()
         self._failure: RequestError | None = None
 
@@ -73,19 +71,17 @@ class ChoiceRunner:
         `on_delta` is not called until all choices that may run at once are accepted, so that a bad
         prompt among them is still an HTTP error.
         """
-        parsed = self._parsed
+        request = self._request
         loader = self._daemon.loader
-        tasks = (
-            get_requested_task(prompt, parsed.generation) or "completion"
-            for prompt in parsed.prompts
-        )
-        # All prompts need the same capability. It is empty if the request only loads the model.
-        capability = next(tasks, "")
+        capability = ""  # A request without prompts only loads the model, and needs none.
+        if request.prompts:
+            # All prompts of a request need the same capability.
+            capability = get_requested_task(request.prompts[0], request.generation) or "completion"
         may_load = self._caller.may_load
         async with AsyncExitStack() as stack:
             stack.enter_context(self._daemon.api_keys.until_revoked(self._caller.key))
             name = await loader.find(
-                parsed.model, capability, may_load=may_load, deadline=self._deadline
+                request.model, capability, may_load=may_load, deadline=self._deadline
             )
             # A stream may begin while the model is being loaded, and names it only once.
             for choice in self.choices:
@@ -94,27 +90,31 @@ class ChoiceRunner:
                 name,
                 self.notice,
                 capability=capability,
-                keep_alive=parsed.keep_alive,
+                keep_alive=request.keep_alive,
                 may_load=may_load,
                 deadline=self._deadline,
             )
-            async with self._acquired(self._caller.load_waiters(parsed.model)):
-                self._lease = await stack.enter_async_context(model_use)
-            await self._run_all(on_delta)
+            async with self._acquire_all(self._caller.get_load_semaphore(request.model)):
+                lease = await stack.enter_async_context(model_use)
+            await self._run_all(lease, on_delta)
 
-    async def _run_all(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
+    async def _run_all(
+        self, lease: ModelLease, on_delta: Callable[[Choice, Delta], Awaitable[None]]
+    ) -> None:
         try:
             async with trio.open_nursery() as nursery:
                 for choice in self.choices:
-                    has_free_slot = all(slots.value for slots in self._slots)
+                    has_free_slot = all(semaphore.value for semaphore in self._sequence_semaphores)
                     if choice.index > 0 and not has_free_slot:
                         # Earlier choices have to finish before this one can start.
                         self._may_send_deltas.set()
-                    await nursery.start(self._run_choice, choice, on_delta, nursery.cancel_scope)
+                    await nursery.start(
+                        self._run_choice, choice, lease, on_delta, nursery.cancel_scope
+                    )
                 self._may_send_deltas.set()
         finally:
             if self._caller.key is not None:
-                tokens = sum(choice.prompt_tokens + choice.tokens for choice in self.choices)
+                tokens = sum(choice.prompt_tokens + choice.output_tokens for choice in self.choices)
                 self._daemon.api_keys.spend(self._caller.key, tokens)
         if self._failure is not None:
             raise self._failure
@@ -122,48 +122,52 @@ class ChoiceRunner:
     async def _run_choice(
         self,
         choice: Choice,
+        lease: ModelLease,
         on_delta: Callable[[Choice, Delta], Awaitable[None]],
         all_choices: trio.CancelScope,
         *,
         task_status: "trio.TaskStatus[None]",
     ) -> None:
         try:
-            async with self._acquired(*self._slots), await self._start(choice) as stream:
-                self._record_start(choice, stream)
+            async with (
+                self._acquire_all(*self._sequence_semaphores),
+                await self._submit(choice, lease) as stream,
+            ):
+                self._record_start(choice, lease, stream)
                 task_status.started()
                 await self._may_send_deltas.wait()
                 async for delta in stream:
                     self._record_delta(choice, delta, stream)
                     await on_delta(choice, delta)
-            if not choice.finish:
+            if not choice.finish_reason:
                 raise GenerationFailed("the output ended unexpectedly")
         except RequestError as error:
-            if isinstance(error, ContextExceeded) and len(self._parsed.prompts) > 1:
-                error = error.at_index(choice.index // self._parsed.n)
+            if isinstance(error, ContextExceeded) and len(self._request.prompts) > 1:
+                error = error.at_index(choice.index // self._request.n)
             self._failure = self._failure or error
             all_choices.cancel()
             # End by cancellation: trio forbids returning before `task_status.started()`.
             await trio.lowlevel.checkpoint()
 
     @asynccontextmanager
-    async def _acquired(self, *semaphores: trio.Semaphore) -> AsyncIterator[None]:
+    async def _acquire_all(self, *semaphores: trio.Semaphore) -> AsyncIterator[None]:
         """Hold all `semaphores`. Raises `DeadlineExceeded` if the request times out first."""
-        async with AsyncExitStack() as held:
+        async with AsyncExitStack() as stack:
             with trio.move_on_at(self._deadline) as waiting:
                 for semaphore in semaphores:
-                    await held.enter_async_context(semaphore)
+                    await stack.enter_async_context(semaphore)
             if waiting.cancelled_caught:
                 raise DeadlineExceeded(
                     "the request timed out while queued behind your other requests"
                 )
             yield
 
-    async def _start(self, choice: Choice) -> RequestStream:
+    async def _submit(self, choice: Choice, lease: ModelLease) -> RequestStream:
         # The first choice was charged when the request arrived.
-        await self._caller.charge_cpu(REQUEST_S if choice.index else 0)
-        parsed = self._parsed
-        prompt_index, sample_index = divmod(choice.index, parsed.n)
-        generation = _with_choice_seed(parsed.generation, sample_index)
+        await self._caller.charge_cpu(CPU_S_PER_REQUEST if choice.index else 0)
+        request = self._request
+        prompt_index, sample_index = divmod(choice.index, request.n)
+        generation = _offset_seed(request.generation, sample_index)
         remaining_s = self._deadline - trio.current_time()
         if generation.timeout is not None and remaining_s > 0:
             # The time spent waiting so far counts toward the timeout.
@@ -172,48 +176,48 @@ class ChoiceRunner:
             )
         tenant = self._caller.tenant(generation.cache_salt)
         return await self._daemon.ingress.generate(
-            self._lease.model,
-            parsed.prompts[prompt_index],
+            lease.model,
+            request.prompts[prompt_index],
             generation,
-            self._client,
-            parsed.session,
+            self._client_id,
+            request.session,
             tenant,
             self.notice,
         )
 
-    def _record_start(self, choice: Choice, stream: RequestStream) -> None:
+    def _record_start(self, choice: Choice, lease: ModelLease, stream: RequestStream) -> None:
         self.request_id = self.request_id or stream.id
         if not self.ids_are_sent:
             choice.id = stream.id
         choice.model = stream.model
         choice.prompt_tokens = stream.prompt_tokens
         choice.may_reason = stream.may_reason
-        choice.load_s = self._lease.waited_s
-        if self.formatter.echoes:
+        choice.load_s = lease.waited_s
+        if self.formatter.echoes_prompt:
             choice.prompt = stream.prompt
             self._caller.charge_memory(len(choice.prompt))
-        if self.formatter.returns_ids:
+        if self.formatter.returns_token_ids:
             choice.prompt_ids = stream.prompt_ids
             self._caller.charge_memory(ELEMENT_BYTES * choice.prompt_tokens)
-        if self._parsed.generation.score_prompt:
-            self._hold_logprobs(choice.prompt_tokens)
+        if self._request.generation.score_prompt:
+            self._charge_for_logprobs(choice.prompt_tokens)
 
     def _record_delta(self, choice: Choice, delta: Delta, stream: RequestStream) -> None:
         self._caller.charge_memory(ELEMENT_BYTES * (len(stream.embedding) - len(choice.embedding)))
         choice.add(delta, stream)
-        if self.formatter.returns_ids and not self._parsed.stream:
+        if self.formatter.returns_token_ids and not self._request.stream:
             self._caller.charge_memory(ELEMENT_BYTES * delta.tokens)
             choice.token_ids += delta.token_ids
-        if delta.logprobs and (self.formatter.keeps_logprobs or not self._parsed.stream):
-            self._hold_logprobs(len(delta.logprobs))
+        if delta.logprobs and (self.formatter.keeps_logprobs or not self._request.stream):
+            self._charge_for_logprobs(len(delta.logprobs))
             choice.logprobs += delta.logprobs
 
-    def _hold_logprobs(self, num_tokens: int) -> None:
-        logprobs_per_token = 1 + (self._parsed.generation.logprobs or 0)
+    def _charge_for_logprobs(self, num_tokens: int) -> None:
+        logprobs_per_token = 1 + (self._request.generation.logprobs or 0)
         self._caller.charge_memory(num_tokens * logprobs_per_token * LOGPROB_BYTES)
 
 
-def _with_choice_seed(generation: Generation, sample_index: int) -> Generation:
+def _offset_seed(generation: Generation, sample_index: int) -> Generation:
     """Give each choice of a prompt its own seed, so that they differ."""
     if generation.seed is None or sample_index == 0:
         return generation

@@ -15,7 +15,7 @@ from pxd.api.access.rules import CONFIGURE, CONTROL, Rule, RuledRoute
 from pxd.api.access.sharing import BaseUrl
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
-from pxd.api.errors import NOT_STORED, ApiError, json_response
+from pxd.api.errors import NO_STORE_HEADERS, ApiError, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.model_settings import MAX_ALIASES
@@ -127,64 +127,94 @@ class LogsBody(NodeBody):
 
 
 def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
-    """Build the routes. The table at the end maps each path to its handler."""
+    """Build the routes. Their paths are relative to /cluster/."""
+    handlers = _Handlers(daemon, sign_in)
+    return [
+        _get("doctor", lambda: daemon.doctor()),
+        _get("ticket", handlers.get_ticket),
+        _get("started", lambda: daemon.started()),
+        _get("recommendations", lambda: daemon.recommendations()),
+        _get("models/local", lambda: daemon.local_models()),
+        _get("invited", handlers.get_invitation),
+        _post("invite", EmptyBody, handlers.invite),
+        _post("join", JoinBody, handlers.join),
+        _get("bans", handlers.list_bans),
+        _post("sign-in", EmptyBody, handlers.create_sign_in_link),
+        _post("stop", StopBody, handlers.stop_node, status=202),
+        _post("restart", RestartBody, handlers.restart_node, status=202),
+        _post("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
+        _post("key/rotate", RotateBody, lambda body: daemon.access.rotate(body.grace)),
+        _get("api-keys", lambda: daemon.api_keys.views()),
+        _post("api-keys/create", CreateKeyBody, handlers.create_key),
+        _post("api-keys/revoke", KeyBody, lambda body: daemon.api_keys.revoke(body.name)),
+        _post("api-keys/launch", EmptyBody, handlers.get_launch_key),
+        _get("sharing", handlers.get_sharing_status),
+        _post("sharing/on", ShareBody, lambda body: daemon.sharing.share(body.url)),
+        _post("sharing/off", EmptyBody, lambda _: daemon.sharing.stop()),
+        _post("kick", KickBody, lambda body: daemon.access.kick(body.node, rotate=body.rotate)),
+        _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
+        _post("pardon", NodeBody, lambda body: daemon.access.unban(body.node)),
+        _post("drain", DrainBody, handlers.drain),
+        _post(
+            "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
+        ),
+        _post("models/use", UseBody, handlers.pin_model),
+        _post("models/unpin", ModelBody, handlers.unpin_model),
+        _post("models/stop", ModelBody, handlers.stop_model),
+        _post(
+            "models/show",
+            ModelBody,
+            lambda body: daemon.model_settings.show_with_split_note(body.model),
+        ),
+        _post("models/set", SettingsBody, handlers.configure_model, rule=CONFIGURE),
+        _post("models/add", NamedBody, handlers.add_model),
+        _post(
+            "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
+        ),
+        _post("models/remove", ModelBody, handlers.remove_model),
+    ]
 
-    def read(path: str, handler: Callable[[], Awaitable[object]]) -> RuledRoute:
-        """Make a GET route that responds with the handler's result as JSON."""
 
-        async def respond(_: Request) -> Response:
-            return json_response(await handler(), headers=NOT_STORED)
+class _Handlers:
+    """The handlers that do more than forward a call. Each returns its response's JSON content."""
 
-        return RuledRoute(f"/cluster/{path}", respond, CONTROL)
+    def __init__(self, daemon: Daemon, sign_in: SignIn) -> None:
+        self._daemon = daemon
+        self._sign_in = sign_in
 
-    def change(
-        path: str,
-        kind: type[BodyT],
-        handler: Callable[[BodyT], Awaitable[object]],
-        status: int = 200,
-        rule: Rule = CONTROL,
-    ) -> RuledRoute:
-        """Make a POST route that decodes its body as `kind` and passes it to the handler."""
+    def _resolve_alias(self, model: str) -> str:
+        return self._daemon.model_settings.resolve(model)
 
-        async def respond(request: Request) -> Response:
-            body = parse_body(await read_json_body(request) or b"{}", kind)
-            return json_response(await handler(body), status, NOT_STORED)
+    async def get_ticket(self) -> object:
+        return {"ticket": self._daemon.ticket()}
 
-        return RuledRoute(f"/cluster/{path}", respond, rule, "POST")
+    async def create_sign_in_link(self, _: EmptyBody) -> object:
+        return {"path": f"/page/enter?code={self._sign_in.create_link_code()}"}
 
-    def resolve(model: str) -> str:
-        return daemon.model_settings.resolve(model)
+    async def invite(self, _: EmptyBody) -> object:
+        return self._daemon.invite()
 
-    async def ticket() -> object:
-        return {"ticket": daemon.ticket()}
-
-    async def link(_: EmptyBody) -> object:
-        return {"path": f"/page/enter?code={sign_in.link()}"}
-
-    async def invite(_: EmptyBody) -> object:
-        return daemon.invite()
-
-    async def invited() -> object:
-        if (latest := daemon.invited()) is None:
+    async def get_invitation(self) -> object:
+        if (latest := self._daemon.invited()) is None:
             raise ApiError(404, "This node has no open invitation", code="not_found")
         return latest
 
-    async def join(body: JoinBody) -> object:
+    async def join(self, body: JoinBody) -> object:
         try:
             ticket = Ticket.parse(body.ticket)
         except IdentityError as error:
             raise ApiError(400, str(error), code="bad_request") from error
-        await daemon.join(ticket)
+        await self._daemon.join(ticket)
         return {}
 
-    async def bans() -> object:
-        banned = daemon.access.banned()
+    async def list_bans(self) -> object:
+        banned = self._daemon.access.banned()
         return {"bans": [{"id": ban.peer, "name": ban.name, "by": ban.by} for ban in banned]}
 
-    async def create_key(body: CreateKeyBody) -> object:
+    async def create_key(self, body: CreateKeyBody) -> object:
         # A key keeps its models when an alias moves to another one.
-        models = tuple(map(resolve, body.models))
-        created = await daemon.api_keys.create(
+        models = tuple(map(self._resolve_alias, body.models))
+        created = await self._daemon.api_keys.create(
             body.name,
             body.expires_in,
             models,
@@ -192,107 +222,91 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             shares_cache=body.shares_cache,
             no_load=body.no_load,
         )
-        return with_address(created, daemon.sharing.status())
+        return with_address(created, self._daemon.sharing.status())
 
-    async def launch_key(_: EmptyBody) -> object:
-        return {"key": await daemon.api_keys.launch_key(daemon.settings.files.launch_key)}
+    async def get_launch_key(self, _: EmptyBody) -> object:
+        return {
+            "key": await self._daemon.api_keys.launch_key(self._daemon.settings.files.launch_key)
+        }
 
-    async def sharing() -> object:
-        return daemon.sharing.status()
+    async def get_sharing_status(self) -> object:
+        return self._daemon.sharing.status()
 
-    async def use(body: UseBody) -> object:
-        return await daemon.operations.served_models.pin(
-            resolve(body.model),
+    async def pin_model(self, body: UseBody) -> object:
+        return await self._daemon.operations.served_models.pin(
+            self._resolve_alias(body.model),
             only=body.only,
             trust_code=body.trust_remote_code,
         )
 
-    async def add(body: NamedBody) -> object:
-        return await daemon.downloads.add(resolve(body.model), body.name)
+    async def add_model(self, body: NamedBody) -> object:
+        return await self._daemon.downloads.add(self._resolve_alias(body.model), body.name)
 
-    async def remove_pin(name: str) -> ModelChoiceResult:
-        if daemon.operations.served_models.is_pinned(name):
-            return await daemon.operations.served_models.stop(name)
-        pinned = [model.name for model in daemon.status().models if not model.on_demand]
+    async def _remove_pin(self, name: str) -> ModelChoiceResult:
+        if self._daemon.operations.served_models.is_pinned(name):
+            return await self._daemon.operations.served_models.stop(name)
+        pinned = [model.name for model in self._daemon.status().models if not model.on_demand]
         return ModelChoiceResult(name, pinned, [], changed=False, on_demand=True)
 
-    async def unpin(body: ModelBody) -> object:
+    async def unpin_model(self, body: ModelBody) -> object:
         """Remove a model's pin, but leave it loaded as if a request had asked for it."""
-        name = await daemon.loader.find(resolve(body.model))
-        if daemon.operations.served_models.is_pinned(name):
-            daemon.loader.renew_keep_alive(name)
-        return await remove_pin(name)
+        name = await self._daemon.loader.find(self._resolve_alias(body.model))
+        if self._daemon.operations.served_models.is_pinned(name):
+            self._daemon.loader.renew_keep_alive(name)
+        return await self._remove_pin(name)
 
-    async def stop_model(body: ModelBody) -> object:
+    async def stop_model(self, body: ModelBody) -> object:
         """Remove a model's pin, if it has one, and unload it."""
-        name = await daemon.loader.find(resolve(body.model))
-        was_loaded = any(model.name == name for model in daemon.status().models)
-        result = await remove_pin(name)
-        daemon.loader.stop(name)
+        name = await self._daemon.loader.find(self._resolve_alias(body.model))
+        was_loaded = any(model.name == name for model in self._daemon.status().models)
+        result = await self._remove_pin(name)
+        self._daemon.loader.stop(name)
         return msgspec.structs.replace(result, changed=result.changed or was_loaded)
 
-    async def configure(body: SettingsBody) -> object:
-        return await daemon.model_settings.change(
+    async def configure_model(self, body: SettingsBody) -> object:
+        return await self._daemon.model_settings.change(
             body.model, body.settings, body.add_aliases, body.remove_aliases
         )
 
-    async def drain(body: DrainBody) -> object:
-        return await daemon.operations.drains.set(body.node, Drain(True, body.force, body.seconds))
+    async def drain(self, body: DrainBody) -> object:
+        return await self._daemon.operations.drains.set(
+            body.node, Drain(True, body.force, body.seconds)
+        )
 
-    async def remove(body: ModelBody) -> object:
-        removed = await daemon.operations.remover.remove(body.model)
+    async def remove_model(self, body: ModelBody) -> object:
+        removed = await self._daemon.operations.remover.remove(body.model)
         return msgspec.structs.asdict(removed) | {"message": " ".join(removal_sentences(removed))}
 
-    async def stop(body: StopBody) -> object:
-        return Leaving(daemon.stop(now=body.now))
+    async def stop_node(self, body: StopBody) -> object:
+        return Leaving(self._daemon.stop(now=body.now))
 
-    async def restart(body: RestartBody) -> object:
-        return await daemon.operations.restarter.restart(body.node, now=body.now)
+    async def restart_node(self, body: RestartBody) -> object:
+        return await self._daemon.operations.restarter.restart(body.node, now=body.now)
 
-    return [
-        read("doctor", lambda: daemon.doctor()),
-        read("ticket", ticket),
-        read("started", lambda: daemon.started()),
-        read("recommendations", lambda: daemon.recommendations()),
-        read("models/local", lambda: daemon.local_models()),
-        read("invited", invited),
-        change("invite", EmptyBody, invite),
-        change("join", JoinBody, join),
-        read("bans", bans),
-        change("sign-in", EmptyBody, link),
-        change("stop", StopBody, stop, status=202),
-        change("restart", RestartBody, restart, status=202),
-        change("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
-        change("key/rotate", RotateBody, lambda body: daemon.access.rotate(body.grace)),
-        read("api-keys", lambda: daemon.api_keys.views()),
-        change("api-keys/create", CreateKeyBody, create_key),
-        change("api-keys/revoke", KeyBody, lambda body: daemon.api_keys.revoke(body.name)),
-        change("api-keys/launch", EmptyBody, launch_key),
-        read("sharing", sharing),
-        change("sharing/on", ShareBody, lambda body: daemon.sharing.share(body.url)),
-        change("sharing/off", EmptyBody, lambda _: daemon.sharing.stop()),
-        change("kick", KickBody, lambda body: daemon.access.kick(body.node, rotate=body.rotate)),
-        change("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
-        change("pardon", NodeBody, lambda body: daemon.access.unban(body.node)),
-        change("drain", DrainBody, drain),
-        change(
-            "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
-        ),
-        change("models/use", UseBody, use),
-        change("models/unpin", ModelBody, unpin),
-        change("models/stop", ModelBody, stop_model),
-        change(
-            "models/show",
-            ModelBody,
-            lambda body: daemon.model_settings.show_with_split_note(body.model),
-        ),
-        change("models/set", SettingsBody, configure, rule=CONFIGURE),
-        change("models/add", NamedBody, add),
-        change(
-            "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
-        ),
-        change("models/remove", ModelBody, remove),
-    ]
+
+def _get(path: str, handler: Callable[[], Awaitable[object]]) -> RuledRoute:
+    """Make a GET route that responds with the handler's result as JSON."""
+
+    async def respond(_: Request) -> Response:
+        return json_response(await handler(), headers=NO_STORE_HEADERS)
+
+    return RuledRoute(f"/cluster/{path}", respond, CONTROL)
+
+
+def _post(
+    path: str,
+    kind: type[BodyT],
+    handler: Callable[[BodyT], Awaitable[object]],
+    status: int = 200,
+    rule: Rule = CONTROL,
+) -> RuledRoute:
+    """Make a POST route that decodes its body as `kind` and passes it to the handler."""
+
+    async def respond(request: Request) -> Response:
+        body = parse_body(await read_json_body(request) or b"{}", kind)
+        return json_response(await handler(body), status, NO_STORE_HEADERS)
+
+    return RuledRoute(f"/cluster/{path}", respond, rule, "POST")
 
 
 def parse_body(data: bytes, kind: type[BodyT]) -> BodyT:

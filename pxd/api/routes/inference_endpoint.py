@@ -8,16 +8,22 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from pxd.api.access.callers import BYTE_S, Caller, caller_of
+from pxd.api.access.callers import CPU_S_PER_BYTE, Caller, get_caller
 from pxd.api.access.model_permissions import resolve_permitted_model, usable_models
 from pxd.api.daemon import Daemon
-from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, ApiRequest, Parsed, ResponseFormatter
+from pxd.api.dialects.base import (
+    MAX_CHOICES,
+    ApiDialect,
+    ApiRequest,
+    ParseResult,
+    ResponseFormatter,
+)
 from pxd.api.errors import json_response
-from pxd.api.http.client_disconnect import while_connected
+from pxd.api.http.client_disconnect import run_while_connected
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.attachments import load_images, omit_refused
 from pxd.api.parsing.image_urls import ImageFetcher
-from pxd.api.routes.choice_runner import REQUEST_ID, ChoiceRunner
+from pxd.api.routes.choice_runner import REQUEST_ID_HEADER, ChoiceRunner
 from pxd.api.routes.streaming import EventStreamResponse
 from pxd.api.routes.vision_advice import vision_advice
 from pxd.serving.requests.generation import (
@@ -53,10 +59,10 @@ class BufferedResponse(Response):
 
         runner = self._runner
         # Send only afterwards: the server reports the end of a response as a disconnect too.
-        if await while_connected(runner.clients, receive, partial(runner.run, ignore_delta)):
+        if await run_while_connected(runner.clients, receive, partial(runner.run, ignore_delta)):
             response = json_response(
                 runner.formatter.format_response(runner.choices),
-                headers={REQUEST_ID: runner.request_id},
+                headers={REQUEST_ID_HEADER: runner.request_id},
             )
             # While the client reads, the encoded bytes take far less memory than the choices.
             runner.choices.clear()
@@ -73,16 +79,16 @@ class InferenceEndpoint:
         self._salt = salt
 
     async def __call__(self, request: Request) -> Response:
-        caller = caller_of(request)
+        caller = get_caller(request)
         body = await read_json_body(request)
         parsed, formatter = self._parse(body, caller)
         del body  # Frees up to 64 MiB before the request waits.
         caller.charge_memory(parsed.referenced_bytes)
-        await caller.charge_cpu(parsed.referenced_bytes * BYTE_S)
+        await caller.charge_cpu(parsed.referenced_bytes * CPU_S_PER_BYTE)
         model = resolve_permitted_model(request, self._daemon, parsed.model)
         chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
         if list_images(chat):
-            chat = await self._with_images(request, model, chat)
+            chat = await self._load_attachments(request, model, chat)
             parsed = msgspec.structs.replace(parsed, prompts=(chat,))
         if not isinstance(formatter, ResponseFormatter):
             # This route only counts the prompt's tokens.
@@ -100,7 +106,7 @@ class InferenceEndpoint:
         self, request: Request, model: str | None, parsed: ApiRequest, formatter: ResponseFormatter
     ) -> Response:
         """Return a response that generates the request's choices once the server sends it."""
-        caller = caller_of(request)
+        caller = get_caller(request)
         num_choices = len(parsed.prompts) * parsed.n
         if num_choices > MAX_CHOICES:
             what = "embeddings" if parsed.generation.embeds else "choices"
@@ -109,8 +115,7 @@ class InferenceEndpoint:
             )
         caller.charge_memory(num_choices * CHOICE_BYTES)
         # The requests of a session go to one pipeline, which has their prefix in its cache.
-        headers = (request.headers.get(name, "") for name in _SESSION_HEADERS)
-        session = next(filter(None, headers), "") or parsed.session or parsed.user
+        session = _get_session_header(request) or parsed.session or parsed.user
         parsed = msgspec.structs.replace(
             parsed,
             model=model,
@@ -118,7 +123,11 @@ class InferenceEndpoint:
             keep_alive=self._limit_keep_alive(caller, parsed.keep_alive),
         )
         runner = ChoiceRunner(
-            self._daemon, caller, parsed, formatter, self._client_id(request, parsed.user)
+            self._daemon,
+            caller,
+            parsed,
+            formatter,
+            self._hash_client_identity(request, parsed.user),
         )
         return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
 
@@ -131,21 +140,21 @@ class InferenceEndpoint:
         limit = max(MAX_KEY_KEEP_ALIVE_S, self._daemon.settings.keep_alive_s)
         return min(seconds, limit)
 
-    async def _with_images(self, request: Request, model: str | None, chat: Chat) -> Chat:
+    async def _load_attachments(self, request: Request, model: str | None, chat: Chat) -> Chat:
         """Replace each attachment by its image, or by a note that it was omitted.
 
         This runs once for all choices, and before a model without image support is loaded in vain.
         Raises `InvalidRequest`.
         """
         daemon = self._daemon
-        caller = caller_of(request)
+        caller = get_caller(request)
         chat = omit_refused(chat)
         if refusal := daemon.ingress.image_refusal(model, may_load=caller.may_load):
             if list_new_images(chat):
                 status = daemon.status()
                 refusal += f". {vision_advice(status, usable_models(request, status))}"
             return omit_all_images(chat, refusal)
-        fetcher = ImageFetcher(caller.charge_memory, allowed=daemon.settings.fetch_images)
+        fetcher = ImageFetcher(caller.charge_memory, is_enabled=daemon.settings.fetch_images)
         return await load_images(chat, fetcher.fetch)
 
     async def _count_tokens(self, model: str | None, parsed: ApiRequest, caller: Caller) -> int:
@@ -156,14 +165,21 @@ class InferenceEndpoint:
                 lease.model, prompt, parsed.generation, caller.tenant()
             )
 
-    def _parse(self, body: bytes, caller: Caller) -> Parsed:
-        if parse := self._dialect.private_routes.get(self._path):
+    def _parse(self, body: bytes, caller: Caller) -> ParseResult:
+        if parse := self._dialect.stateful_routes.get(self._path):
             return parse(body, caller.tenant().id)
         return self._dialect.routes[self._path](body)
 
-    def _client_id(self, request: Request, user: str) -> str:
+    def _hash_client_identity(self, request: Request, user: str) -> str:
         """Return an opaque id for fair scheduling, which tells other nodes nothing else."""
         address = request.client.host if request.client else ""
         key = request.headers.get("authorization", "") or request.headers.get("x-api-key", "")
         identity = "\0".join((address, key, user))
         return hashlib.blake2b(identity.encode(), digest_size=8, key=self._salt).hexdigest()
+
+
+def _get_session_header(request: Request) -> str | None:
+    for name in _SESSION_HEADERS:
+        if session := request.headers.get(name):
+            return session
+    return None

@@ -15,11 +15,11 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Send
 
-from pxd.api.access.callers import caller_of
-from pxd.api.access.control_token import require_here
+from pxd.api.access.callers import get_caller
+from pxd.api.access.control_token import require_local_client
 from pxd.api.access.model_permissions import resolve_permitted_model
 from pxd.api.daemon import Daemon
-from pxd.api.errors import SERVER, ApiError, forbidden, json_response
+from pxd.api.errors import SERVER_ERROR, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_choice import ChoiceError
@@ -50,29 +50,29 @@ class PullAndDelete:
         body = await self._authorize_and_parse(request)
         name = normalize_model_name(self._daemon.model_settings.resolve(body.model or body.name))
         resolve_permitted_model(request, self._daemon, name)
-        hub_only = not caller_of(request).is_owner
+        hub_only = not get_caller(request).is_owner
         if hub_only:
             name = self._resolve_public_name(name)
         pull = _Pull(self._daemon, name, hub_only=hub_only)
         if body.stream is False:
             await pull.run()
             return json_response({"status": "success"})
-        return _JsonLinesResponse(partial(_stream, pull))
+        return _JsonLinesResponse(partial(_run_with_progress, pull))
 
     async def delete(self, request: Request) -> Response:
         body = await self._authorize_and_parse(request)
-        key = caller_of(request).key
+        key = get_caller(request).key
         if key is not None and key.models:
             raise forbidden(f"the API key {key.name} is restricted, so it may not delete models")
         removed = await self._daemon.operations.remover.remove(body.model or body.name)
         if any(copy.error for copy in removed.copies):
-            raise ApiError(500, " ".join(removal_sentences(removed)), type=SERVER)
+            raise ApiError(500, " ".join(removal_sentences(removed)), type=SERVER_ERROR)
         return json_response({"status": "success"})
 
     async def _authorize_and_parse(self, request: Request) -> PullRequest:
         """Read the body. Raises `ApiError` (403) if the caller may not add or remove models."""
-        caller = caller_of(request)
-        require_here(request)
+        caller = get_caller(request)
+        require_local_client(request)
         if "origin" in request.headers:
             raise forbidden("a web page may not pull or remove models")
         if self._daemon.sharing.has_proxy and not caller.is_owner:
@@ -106,67 +106,71 @@ class PullAndDelete:
 class _Pull:
     """One download, with its progress in Ollama's format."""
 
-    def __init__(self, daemon: Daemon, asked: str, *, hub_only: bool) -> None:
+    def __init__(self, daemon: Daemon, requested_name: str, *, hub_only: bool) -> None:
         self._daemon = daemon
-        self._asked = asked
+        self._requested_name = requested_name
         self._hub_only = hub_only
-        self._name = ""
+        self._resolved_name = ""
         """The model's name; empty until it is described, which may take its whole download."""
-        self.total = 0
+        self.total_bytes = 0
         """The download's size in bytes; 0 until a transfer has been reported."""
 
     async def run(self) -> None:
         """Return when all files are here. Raises `ChoiceError`."""
         downloads = self._daemon.downloads
-        self._name = (await downloads.add(self._asked, hub_only=self._hub_only)).name
-        await downloads.wait_until_complete(self._name)
+        self._resolved_name = (
+            await downloads.add(self._requested_name, hub_only=self._hub_only)
+        ).name
+        await downloads.wait_until_complete(self._resolved_name)
 
-    def progress(self, status: ClusterStatus) -> Line:
+    def poll_progress(self, status: ClusterStatus) -> Line:
         """Return a line about the download from the hub, or else about the copy from peers."""
-        repositories = {repository.lower() for repository in candidate_repositories(self._asked)}
+        repositories = {
+            repository.lower() for repository in candidate_repositories(self._requested_name)
+        }
         repositories |= {repository.partition(":")[0] for repository in repositories}
         for download in status.downloads:
             if download.node != status.self_id:
                 continue
-            if download.model == self._name or download.repository.lower() in repositories:
-                return self.transferred(download.done, download.total)
-        added = next((entry for entry in status.added if entry.name == self._name), None)
-        model = next((entry for entry in status.stored if entry.name == self._name), None)
+            if download.model == self._resolved_name or download.repository.lower() in repositories:
+                return self.record_progress(download.done, download.total)
+        added = next((entry for entry in status.added if entry.name == self._resolved_name), None)
+        model = next((entry for entry in status.stored if entry.name == self._resolved_name), None)
         if added and added.progress and model and model.size:
             # A download from the hub has sizes of its own, which may come a moment later.
             is_on_peers = any(copy.node != status.self_id for copy in model.copies)
             if is_on_peers:
-                return self.transferred(round(added.progress * model.size), model.size)
-        return {"status": "checking the model" if self.total else "pulling manifest"}
+                return self.record_progress(round(added.progress * model.size), model.size)
+        return {"status": "checking the model" if self.total_bytes else "pulling manifest"}
 
-    def transferred(self, done: int, total: int) -> Line:
+    def record_progress(self, done: int, total: int) -> Line:
         """Return a progress line for `done` of `total` bytes, and remember the total."""
         # Clients draw one bar for each digest, and none without.
-        digest = hashlib.sha256(self._asked.encode()).hexdigest()
-        self.total = total
+        digest = hashlib.sha256(self._requested_name.encode()).hexdigest()
+        self.total_bytes = total
         sizes = {"total": total, "completed": done}
         return {"status": f"pulling {digest[:12]}", "digest": f"sha256:{digest}", **sizes}
 
-    async def report(self, send: Callable[[Line], Awaitable[None]]) -> None:
+    async def report_periodically(self, send: Callable[[Line], Awaitable[None]]) -> None:
         while True:
             await trio.sleep(POLL_S)
-            await send(self.progress(self._daemon.status()))
+            await send(self.poll_progress(self._daemon.status()))
 
 
-async def _stream(pull: _Pull, send: Callable[[Line], Awaitable[None]]) -> None:
+async def _run_with_progress(pull: _Pull, send: Callable[[Line], Awaitable[None]]) -> None:
     await send({"status": "pulling manifest"})
-    last: Line = {"status": "success"}
+    final_line: Line = {"status": "success"}
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(pull.report, send)
+        nursery.start_soon(pull.report_periodically, send)
         try:
             await pull.run()
         except ChoiceError as error:
-            last = {"error": str(error)}
+            final_line = {"error": str(error)}
         nursery.cancel_scope.cancel()
-    if pull.total and "error" not in last:
+    if pull.total_bytes and "error" not in final_line:
         # Fill the client's bar, which the last poll has left short of 100%.
-        await send(pull.transferred(pull.total, pull.total))
-    await send(last)
+        await send(pull.record_progress(pull.total_bytes, pull.total_bytes))
+    await send(final_line)
 
 
 class _JsonLinesResponse(StreamingResponse):
@@ -177,7 +181,7 @@ class _JsonLinesResponse(StreamingResponse):
     ) -> None:
         self._produce = produce
         self._sender, receiver = trio.open_memory_channel[Line](0)
-        super().__init__(_encoded(receiver), media_type="application/x-ndjson")
+        super().__init__(_encode_lines(receiver), media_type="application/x-ndjson")
 
     async def stream_response(self, send: Send) -> None:
         async with trio.open_nursery() as nursery, self._sender:
@@ -185,6 +189,6 @@ class _JsonLinesResponse(StreamingResponse):
             await self._produce(self._sender.send)
 
 
-async def _encoded(lines: trio.MemoryReceiveChannel[Line]) -> AsyncIterator[bytes]:
+async def _encode_lines(lines: trio.MemoryReceiveChannel[Line]) -> AsyncIterator[bytes]:
     async for line in lines:
         yield msgspec.json.encode(line) + b"\n"

@@ -5,7 +5,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from pxd.api.daemon import Daemon
-from pxd.api.errors import NOT_STORED, SERVER, ApiError, json_response
+from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_response
 from pxd.views.status_text import model_sentence_with_reason
 
 RETRY_AFTER_S = 5
@@ -47,10 +47,10 @@ class StatusRoutes:
 
     async def status(self, _: Request) -> Response:
         status = await self._daemon.status_with_speeds()
-        return json_response(status, headers=NOT_STORED)
+        return json_response(status, headers=NO_STORE_HEADERS)
 
     async def events(self, _: Request) -> Response:
-        return json_response({"events": self._daemon.events.current()}, headers=NOT_STORED)
+        return json_response({"events": self._daemon.events.current()}, headers=NO_STORE_HEADERS)
 
     async def planning(self, _: Request) -> Response:
         """Respond with the planner's current inputs, for `pxd plan`."""
@@ -59,11 +59,11 @@ class StatusRoutes:
             raise ApiError(
                 503,
                 "there is no plan yet; the cluster is still forming",
-                type=SERVER,
+                type=SERVER_ERROR,
                 code="no_plan",
                 headers={"retry-after": str(RETRY_AFTER_S)},
             )
-        return json_response(planning, headers=NOT_STORED)
+        return json_response(planning, headers=NO_STORE_HEADERS)
 
 
 def _not_ready(reason: str) -> Response:

@@ -9,7 +9,7 @@ response only if the request has the header `X-Pxd-Notices`, as those of `pxd ru
 These get `: progress: JSON` instead while there is a bar to show; each comment replaces the last.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
@@ -19,8 +19,8 @@ from starlette.types import Receive, Scope, Send
 
 from pxd.api.dialects.base import Choice
 from pxd.api.errors import from_request_error
-from pxd.api.http.client_disconnect import while_connected
-from pxd.api.routes.choice_runner import REQUEST_ID, ChoiceRunner
+from pxd.api.http.client_disconnect import run_while_connected
+from pxd.api.routes.choice_runner import REQUEST_ID_HEADER, ChoiceRunner
 from pxd.serving.requests.generation import (
     Delta,
     RequestError,
@@ -28,11 +28,11 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.notice import WaitNotice
 
 KEEP_ALIVE_S = 10.0
-BEGIN_S = 40.0
+FIRST_KEEP_ALIVE_S = 40.0
 """How long to wait before a keep-alive event starts the response. Until then, a failure is still an
 HTTP error. This does not apply if the request is known to wait, e.g. for its model to load.
 """
-NOTICES = b"x-pxd-notices"
+NOTICES_HEADER = b"x-pxd-notices"
 
 
 class EventStreamResponse(Response):
@@ -44,24 +44,38 @@ class EventStreamResponse(Response):
         self._formatter = runner.formatter
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        body = _BodyWriter(send, self._formatter.media_type, self._runner.notice)
-        wants_notices = any(name == NOTICES for name, _ in scope["headers"])
-        relay = partial(
-            body.run_with_keep_alives,
-            partial(self._keep_alive_event, body),
-            partial(self._send_notices, body, wants_notices=wants_notices),
-            partial(self._relay, body),
-        )
+        writer = _BodyWriter(send, self._formatter.media_type, self._runner.notice)
+        wants_notices = any(name == NOTICES_HEADER for name, _ in scope["headers"])
+        stream = partial(self._stream, writer, wants_notices=wants_notices)
         try:
-            if not await while_connected(self._runner.clients, receive, relay, body.lock):
+            if not await run_while_connected(self._runner.clients, receive, stream, writer.lock):
                 return
         except RequestError as error:
-            if not body.began:
+            if not writer.has_started:
                 raise
-            await body.write(self._formatter.failure(from_request_error(error)))
-        await body.end()
+            await writer.write(self._formatter.format_stream_error(from_request_error(error)))
+        await writer.end()
 
-    def _take_preamble(self, body: "_BodyWriter") -> bytes:
+    async def _stream(self, writer: "_BodyWriter", *, wants_notices: bool) -> None:
+        """Send the model's output, with keep-alive events and notices in the background."""
+        failure: RequestError | None = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                writer.send_keep_alives, partial(self._build_keep_alive_event, writer)
+            )
+            nursery.start_soon(partial(self._send_notices, writer, wants_notices=wants_notices))
+            try:
+                await self._send_deltas(writer)
+            except RequestError as error:
+                # Raised below, because the nursery would wrap it in an exception group.
+                failure = error
+            # Take the lock, so that no keep-alive event is cut off while it is being written.
+            async with writer.lock:
+                nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+
+    def _take_preamble(self, writer: "_BodyWriter") -> bytes:
         """Return the stream's opening events, or nothing if they were sent already.
 
         They wait for the first delta or keep-alive event. Until then a failure can still be an HTTP
@@ -71,42 +85,42 @@ class EventStreamResponse(Response):
             return b""
         self._runner.ids_are_sent = True
         if self._runner.request_id:
-            body.headers[REQUEST_ID] = self._runner.request_id
-        return self._formatter.begin(self._runner.choices)
+            writer.headers[REQUEST_ID_HEADER] = self._runner.request_id
+        return self._formatter.format_stream_start(self._runner.choices)
 
-    def _keep_alive_event(self, body: "_BodyWriter") -> bytes:
-        choice = next((choice for choice in self._runner.choices if not choice.finish), None)
-        if choice is None:
-            return b""
-        return self._take_preamble(body) + self._formatter.keep_alive(choice)
+    def _build_keep_alive_event(self, writer: "_BodyWriter") -> bytes:
+        for choice in self._runner.choices:
+            if not choice.finish_reason:
+                return self._take_preamble(writer) + self._formatter.format_keep_alive(choice)
+        return b""
 
-    async def _send_notices(self, body: "_BodyWriter", *, wants_notices: bool) -> None:
+    async def _send_notices(self, writer: "_BodyWriter", *, wants_notices: bool) -> None:
         """Send a comment whenever the reason for waiting changes, until cancelled."""
         if not self._formatter.media_type.startswith("text/event-stream"):
             return
         if not wants_notices:
-            await body.started.wait()
+            await writer.started.wait()
         notice = self._runner.notice
-        sent = ": waiting:"
+        last_sent = ": waiting:"
         while True:
             # Take the event first, so that a change during the write is not missed.
             changed = notice.changed.event
             line = f": waiting: {notice.text}".rstrip()
             if wants_notices and notice.progress:
                 line = f": progress: {msgspec.json.encode(notice.progress).decode()}"
-            if line != sent:
-                sent = line
-                await body.write(f"{line}\n\n".encode(errors="replace"), is_event=False)
+            if line != last_sent:
+                last_sent = line
+                await writer.write(f"{line}\n\n".encode(errors="replace"), is_event=False)
             await changed.wait()
 
-    async def _relay(self, body: "_BodyWriter") -> None:
+    async def _send_deltas(self, writer: "_BodyWriter") -> None:
         async def send_delta(choice: Choice, delta: Delta) -> None:
-            await body.write(
-                self._take_preamble(body) + self._formatter.format_delta(choice, delta)
+            await writer.write(
+                self._take_preamble(writer) + self._formatter.format_delta(choice, delta)
             )
 
         await self._runner.run(send_delta)
-        await body.write(self._formatter.end(self._runner.choices))
+        await writer.write(self._formatter.format_stream_end(self._runner.choices))
 
 
 class _BodyWriter:
@@ -127,7 +141,7 @@ class _BodyWriter:
         self._last_event_at = trio.current_time()
 
     @property
-    def began(self) -> bool:
+    def has_started(self) -> bool:
         return self.started.is_set()
 
     async def write(self, data: bytes, *, is_event: bool = True) -> None:
@@ -145,7 +159,7 @@ class _BodyWriter:
         try:
             # A cancellation after this point would break the connection.
             await trio.lowlevel.checkpoint_if_cancelled()
-            if not self.began:
+            if not self.has_started:
                 self.started.set()
                 headers = [(name.encode(), text.encode()) for name, text in self.headers.items()]
                 await self._send({"type": "http.response.start", "status": 200, "headers": headers})
@@ -155,30 +169,12 @@ class _BodyWriter:
         finally:
             self.lock.release()
 
-    async def run_with_keep_alives(
-        self,
-        keep_alive_event: Callable[[], bytes],
-        send_notices: Callable[[], Awaitable[None]],
-        work: Callable[[], Awaitable[None]],
-    ) -> None:
-        """Run `work` and `send_notices`, and write `keep_alive_event()` after long silences."""
-        failure: RequestError | None = None
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._send_keep_alives, keep_alive_event)
-            nursery.start_soon(send_notices)
-            try:
-                await work()
-            except RequestError as error:
-                failure = error
-            # A keep-alive event that is being written is never cut off.
-            async with self.lock:
-                nursery.cancel_scope.cancel()
-        if failure is not None:
-            raise failure
-
-    async def _send_keep_alives(self, keep_alive_event: Callable[[], bytes]) -> None:
+    async def send_keep_alives(self, keep_alive_event: Callable[[], bytes]) -> None:
+        """Write `keep_alive_event()` after each long silence, until cancelled."""
         while True:
-            max_silence_s = KEEP_ALIVE_S if self.began or self._notice.text else BEGIN_S
+            max_silence_s = (
+                KEEP_ALIVE_S if self.has_started or self._notice.text else FIRST_KEEP_ALIVE_S
+            )
             due = self._last_event_at + max_silence_s
             if trio.current_time() >= due:
                 self._last_event_at = trio.current_time()

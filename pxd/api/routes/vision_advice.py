@@ -14,5 +14,6 @@ def vision_advice(status: ClusterStatus, usable: Collection[str]) -> str:
     if with_vision := [name for name in vision_models(status) if name in usable]:
         return f"Choose a vision model: {' or '.join(with_vision[:_MAX_SUGGESTIONS])}"
     candidates = (entry for entry in catalog() if entry.cost_with_vision(entry.repositories[0]))
-    *_, smallest = (entry.name for entry in candidates if "tools" in entry.good_at)
+    with_tools = [entry.name for entry in candidates if "tools" in entry.good_at]
+    smallest = with_tools[-1]
     return f"Try the vision model {smallest}; `pxd pull {smallest}` downloads it"

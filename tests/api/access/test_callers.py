@@ -13,7 +13,7 @@ import trio
 
 from pxd.api.access import callers
 from pxd.api.app import create_app
-from pxd.api.http.body_size import decoded_size
+from pxd.api.http.body_size import estimate_decoded_bytes
 from pxd.process import open_files
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 from pxd.serving.requests.model_hold import ModelLease
@@ -144,7 +144,7 @@ async def test_a_flood_slows_down_only_its_sender(autojump_clock: trio.testing.M
                 await client.get("http://localhost/nowhere", headers={"x-api-key": key})
             return trio.current_time() - began
 
-        burst = round(callers.CPU_BURST_S / callers.REQUEST_S)
+        burst = round(callers.CPU_BURST_S / callers.CPU_S_PER_REQUEST)
         assert await seconds(guest, burst + 100) == pytest.approx(1, abs=0.1)
         assert await seconds(laura, 10) == 0
 
@@ -171,7 +171,7 @@ def test_the_decoded_size_is_what_python_takes(value: object, ensure_ascii: bool
         taken, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.9 * taken < decoded_size(body) < 3 * taken
+    assert 0.9 * taken < estimate_decoded_bytes(body) < 3 * taken
 
 
 def test_a_small_body_that_would_grow_too_much_is_not_decoded(server: LiveServer) -> None:
@@ -189,7 +189,7 @@ def test_numbers_that_are_slow_to_convert_count_for_more(server: LiveServer) -> 
 
 async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.MockClock) -> None:
     async def pieces() -> AsyncIterator[bytes]:
-        for _ in range(round(1.2 * callers.CPU_BURST_S / callers.PIECE_S)):
+        for _ in range(round(1.2 * callers.CPU_BURST_S / callers.MIN_CPU_S_PER_CHUNK)):
             yield b" "
 
     async with httpx.AsyncClient(transport=httpx.ASGITransport(create_app(FakeDaemon()))) as client:

@@ -124,11 +124,11 @@ async def test_links_and_sign_ins_end(
 ) -> None:
     sign_in = SignIn(TOKEN, tmp_path / "sessions", trio.current_time)
     here = asks("192.0.2.1", "http")
-    old = sign_in.link()
+    old = sign_in.create_link_code()
     await trio.sleep(LINK_S + 1)
     with pytest.raises(ApiError, match="has expired"):
-        await sign_in.enter(here, old)
-    session = await sign_in.enter(here, sign_in.link())
+        await sign_in.redeem_link_code(here, old)
+    session = await sign_in.redeem_link_code(here, sign_in.create_link_code())
     here._cookies = {"pxd-8470": session.cookie}
     await trio.sleep(SESSION_S - 1)
     assert sign_in.is_signed_in(here)
@@ -141,21 +141,21 @@ async def test_signing_in_and_out_survives_restarts(tmp_path: Path) -> None:
     path.write_text("corrupt")
     sign_in = SignIn(TOKEN, path)
     here = asks("192.0.2.1", "http")
-    code = sign_in.link()
-    session = await sign_in.enter(here, code)
+    code = sign_in.create_link_code()
+    session = await sign_in.redeem_link_code(here, code)
     here._cookies = {"pxd-8470": session.cookie}
     assert not any(secret in path.read_text() for secret in session)
 
     restarted = SignIn("another token", path)
     assert restarted.is_signed_in(here)
     with pytest.raises(ApiError, match="already used"):
-        await restarted.enter(here, code)
+        await restarted.redeem_link_code(here, code)
     assert not SignIn(TOKEN, path).is_signed_in(here)
 
 
 async def test_from_other_machines_only_with_tls(tmp_path: Path) -> None:
     sign_in = SignIn(TOKEN, tmp_path / "sessions")
-    code = sign_in.link()
+    code = sign_in.create_link_code()
     with pytest.raises(ApiError, match="--tls-cert"):
-        await sign_in.enter(asks("192.0.2.9", "http"), code)
-    assert (await sign_in.enter(asks("192.0.2.9", "https"), code)).key
+        await sign_in.redeem_link_code(asks("192.0.2.9", "http"), code)
+    assert (await sign_in.redeem_link_code(asks("192.0.2.9", "https"), code)).key

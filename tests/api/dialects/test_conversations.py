@@ -143,10 +143,10 @@ def as_ollama(talk: Conversation, order: Order) -> dict[str, Any]:
 
 
 DIALECTS = (
-    (as_chat, chat_completions.read),
-    (as_responses, responses.ResponsesParser().read),
-    (as_messages, messages.read),
-    (as_ollama, ollama.read_chat),
+    (as_chat, chat_completions.parse_request),
+    (as_responses, responses.ResponsesParser().parse_request),
+    (as_messages, messages.parse_request),
+    (as_ollama, ollama.parse_chat_request),
 )
 
 

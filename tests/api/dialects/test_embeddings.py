@@ -6,7 +6,7 @@ import openai
 import pytest
 
 from pxd.api.dialects.base import Choice
-from pxd.api.dialects.embeddings import EmbedFormatter
+from pxd.api.dialects.embeddings import OllamaEmbedFormatter
 from pxd.serving.requests.generation import ContextExceeded
 from tests.api.fakes import LiveServer
 
@@ -45,7 +45,10 @@ def test_ollamas_endpoints(server: LiveServer) -> None:
 def test_api_embed_gives_length_one_whatever_the_model_gives() -> None:
     choice = Choice(0, "demo")
     choice.embedding = (0.0, -8.0)
-    assert bytes(EmbedFormatter("demo").format_response([choice])["embeddings"][0]) == b"[0.0,-1.0]"
+    assert (
+        bytes(OllamaEmbedFormatter("demo").format_response([choice])["embeddings"][0])
+        == b"[0.0,-1.0]"
+    )
 
 
 def test_an_error_says_which_text_is_too_long(server: LiveServer) -> None:

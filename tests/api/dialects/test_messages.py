@@ -105,7 +105,7 @@ def test_tokens_are_counted(claude: anthropic.Anthropic) -> None:
 def test_a_reminder_behind_a_result_is_no_turn_of_the_user(text: str, roles: list[str]) -> None:
     result = {"type": "tool_result", "tool_use_id": "a", "content": "42"}
     turn = {"role": "user", "content": [result, {"type": "text", "text": text}]}
-    request, _ = messages.read(json.dumps({"max_tokens": 1, "messages": [turn]}).encode())
+    request, _ = messages.parse_request(json.dumps({"max_tokens": 1, "messages": [turn]}).encode())
     [chat] = request.prompts
     assert [message.role for message in chat] == roles
     assert chat[0].content.startswith("42")

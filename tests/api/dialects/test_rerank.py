@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from pxd.api.dialects.base import Choice
-from pxd.api.dialects.rerank import read
+from pxd.api.dialects.rerank import parse_request
 from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.generation import InvalidRequest, TextPair
 from pxd.serving.requests.inputs.sampling_defaults import apply_model_settings
@@ -16,7 +16,7 @@ from tests.api.fakes import LiveServer
 
 def answer(**body: Any) -> Any:
     """The response if each document's score is its length."""
-    parsed, formatter = read(json.dumps({"query": "q", **body}).encode())
+    parsed, formatter = parse_request(json.dumps({"query": "q", **body}).encode())
     choices = [Choice(index, "m") for index in range(len(parsed.prompts))]
     for choice, pair in zip(choices, parsed.prompts, strict=True):
         assert isinstance(pair, TextPair)

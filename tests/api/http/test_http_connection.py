@@ -8,7 +8,7 @@ from hypercorn.events import Closed, Event, RawData
 from hypercorn.trio.worker_context import WorkerContext
 from trio.testing import MockClock
 
-from pxd.api.http.http_connection import PIECE_BYTES, SEND_TIMEOUT_S, HttpConnection
+from pxd.api.http.http_connection import SEND_CHUNK_BYTES, SEND_TIMEOUT_S, HttpConnection
 
 
 class _Client:
@@ -48,14 +48,14 @@ async def sent(client: _Client, data: bytes) -> list[Event]:
 
 
 async def test_a_large_response_may_take_its_time(autojump_clock: MockClock) -> None:
-    answer = bytes(range(256)) * (10 * PIECE_BYTES // 256)
-    client = _Client(speed=PIECE_BYTES / (SEND_TIMEOUT_S - 1))
+    answer = bytes(range(256)) * (10 * SEND_CHUNK_BYTES // 256)
+    client = _Client(speed=SEND_CHUNK_BYTES / (SEND_TIMEOUT_S - 1))
     assert await sent(client, answer) == []
     assert client.taken == answer
     assert trio.current_time() > 5 * SEND_TIMEOUT_S
 
 
-@pytest.mark.parametrize("most", [0, 3 * PIECE_BYTES])
+@pytest.mark.parametrize("most", [0, 3 * SEND_CHUNK_BYTES])
 async def test_who_takes_nothing_more_is_dropped(most: int, autojump_clock: MockClock) -> None:
-    [end] = await sent(_Client(speed=1e9, most=most), bytes(10 * PIECE_BYTES))
+    [end] = await sent(_Client(speed=1e9, most=most), bytes(10 * SEND_CHUNK_BYTES))
     assert isinstance(end, Closed)

@@ -200,8 +200,8 @@ async def test_stored_responses_share_their_images(
 async def test_only_files_may_exceed_the_bounds_of_text(
     api: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pxd.api.http.body_size.MAX_TEXT", 40_000)
-    monkeypatch.setattr("pxd.api.http.body_size.MAX_DECODED", 60_000)
+    monkeypatch.setattr("pxd.api.http.body_size.MAX_TEXT_BYTES", 40_000)
+    monkeypatch.setattr("pxd.api.http.body_size.MAX_DECODED_BYTES", 60_000)
     large = "x" * 50_000
     document = {"type": "document", "source": {"type": "text", "data": large}}
     for parts, status in (

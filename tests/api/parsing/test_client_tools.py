@@ -115,7 +115,7 @@ def generation(read: Any, **body: Any) -> Any:
 def test_anthropics_tools_take_what_its_library_expects() -> None:
     kinds = ("bash_20250124", "text_editor_20250728", "memory_20250818", "web_search_20250305")
     offers = [{"type": kind, "name": kind[:4]} for kind in kinds]
-    bash, editor, memory = generation(messages.read, tools=offers).tools
+    bash, editor, memory = generation(messages.parse_request, tools=offers).tools
     jsonschema.validate({"restart": True}, bash.parameters)
     assert set(editor.parameters["required"]) == {"command", "path"}
     for command in ("View", "Create", "StrReplace", "Insert", "Delete", "Rename"):
@@ -123,7 +123,7 @@ def test_anthropics_tools_take_what_its_library_expects() -> None:
         assert fields.model_fields.keys() <= memory.parameters["properties"].keys()
 
 
-READ_RESPONSES = responses.ResponsesParser().read
+READ_RESPONSES = responses.ResponsesParser().parse_request
 
 
 @pytest.mark.parametrize(
@@ -134,9 +134,9 @@ READ_RESPONSES = responses.ResponsesParser().read
         (READ_RESPONSES, {"tools": [CALENDAR, EVENTS | {"name": "cal__events"}]}, "cal__events"),
         (READ_RESPONSES, {"input": [ASKED, {"type": "compaction"}]}, "'compaction'"),
         (READ_RESPONSES, {"text": {"format": {"type": "json_schema"}}}, "no schema"),
-        (messages.read, {"tools": [{"type": "web_search_20250305"}]}, "web_search"),
-        (messages.read, {"system": [{"type": "hologram"}]}, r"system\[0\]"),
-        (messages.read, {"mcp_servers": [{}]}, "mcp_servers"),
+        (messages.parse_request, {"tools": [{"type": "web_search_20250305"}]}, "web_search"),
+        (messages.parse_request, {"system": [{"type": "hologram"}]}, r"system\[0\]"),
+        (messages.parse_request, {"mcp_servers": [{}]}, "mcp_servers"),
     ],
 )
 def test_what_cannot_reach_the_model_is_refused_by_name(
@@ -156,7 +156,7 @@ SCHEMA = {"type": "object", "required": ["name"]}
 def test_a_schema_is_found_wherever_clients_put_it(form: dict[str, Any]) -> None:
     form = {"type": "json_schema", **form}
     for found in (
-        generation(chat_completions.read, response_format=form),
+        generation(chat_completions.parse_request, response_format=form),
         generation(READ_RESPONSES, text={"format": form}),
     ):
         assert json.loads(found.constraint.text) == SCHEMA
@@ -167,7 +167,7 @@ def test_arguments_may_be_an_object() -> None:
     for read, body in (
         (READ_RESPONSES, {"input": [{"type": "function_call", **called}]}),
         (
-            chat_completions.read,
+            chat_completions.parse_request,
             {"messages": [{"role": "assistant", "tool_calls": [{"function": called}]}]},
         ),
     ):
@@ -185,5 +185,5 @@ def test_what_one_of_codexs_agents_tells_another() -> None:
 
 def test_the_log_has_no_text_of_the_client(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "pxd.api"):
-        skip_server_tools([f"web_search\n{number}" for number in range(9)], alone=False)
+        skip_server_tools([f"web_search\n{number}" for number in range(9)], are_only_tools=False)
     assert caplog.messages == ["leaving out server tools: web_search"]

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.api.dialects.base import ApiRequest
-from pxd.api.dialects.chat_completions import ChatRequest, read
+from pxd.api.dialects.chat_completions import ChatRequest, parse_request
 from pxd.api.parsing.response_format import ANY_OBJECT
 from pxd.serving.requests.generation import Delta, InvalidRequest
 from tests.api.fakes import LiveServer
@@ -20,7 +20,7 @@ UNKNOWN = {"type": "hologram"}
 
 
 def chat(body: bytes) -> ApiRequest:
-    return read(body)[0]
+    return parse_request(body)[0]
 
 
 def refused(fields: dict[str, Any]) -> InvalidRequest:

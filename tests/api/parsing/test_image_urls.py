@@ -9,7 +9,7 @@ import trio
 
 from pxd.api.parsing import image_urls
 from pxd.api.parsing.attachments import UnusableAttachment
-from pxd.api.parsing.image_urls import ImageFetcher, is_public, own_networks
+from pxd.api.parsing.image_urls import ImageFetcher, is_public, list_local_networks
 
 PRIVATE = """0.0.0.0 10.0.0.1 100.64.0.1 127.0.0.1 169.254.169.254 172.16.0.1 192.0.0.192
 192.168.1.1 198.18.0.1 224.0.0.1 240.0.0.1 255.255.255.255 :: ::1 ::10.0.0.1 ::ffff:127.0.0.1
@@ -22,7 +22,7 @@ def test_which_addresses_are_public() -> None:
     for address in ("8.8.8.8", "64:ff9b::8.8.8.8", "2a00:1450::1"):
         assert is_public(ip_address(address))
     assert not is_public(ip_address("2a00:1450::1"), [ip_network("2a00:1450::/64")])
-    assert ip_network("127.0.0.0/8") in own_networks()
+    assert ip_network("127.0.0.0/8") in list_local_networks()
 
 
 class Site:
@@ -57,7 +57,7 @@ async def site(nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Site:
 async def test_an_image_is_fetched_once_from_the_address_that_was_checked(site: Site) -> None:
     held: list[int] = []
     fetcher, direct = (
-        ImageFetcher(held.append, allowed=True),
+        ImageFetcher(held.append, is_enabled=True),
         site.url.replace("images.example", "127.0.0.1"),
     )
     site.answers += [f"302 Found\r\nlocation: {direct}\r\n\r\n".encode(), b"200 OK\r\n\r\nfile"]
@@ -86,11 +86,11 @@ async def test_hostile_servers(
     monkeypatch.setattr(image_urls, "MAX_DOWNLOADED", 100)
     site.answers.append(answer)
     with pytest.raises(UnusableAttachment, match=words):
-        await ImageFetcher(lambda _: None, allowed=True).fetch(site.url)
+        await ImageFetcher(lambda _: None, is_enabled=True).fetch(site.url)
     assert len(site.requests) == 1
 
 
 async def test_a_silent_server(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(image_urls, "DOWNLOAD_TIMEOUT_S", 0.05)
     with pytest.raises(UnusableAttachment, match="too long"):
-        await ImageFetcher(lambda _: None, allowed=True).fetch(site.url)
+        await ImageFetcher(lambda _: None, is_enabled=True).fetch(site.url)

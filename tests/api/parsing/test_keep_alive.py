@@ -30,13 +30,15 @@ from tests.api.fakes import LiveServer
     ],
 )
 def test_times(field: str, seconds: float | None) -> None:
-    assert completions.read(f'{{"prompt": "x", {field}}}'.encode())[0].keep_alive == seconds
+    assert (
+        completions.parse_request(f'{{"prompt": "x", {field}}}'.encode())[0].keep_alive == seconds
+    )
 
 
 @pytest.mark.parametrize("value", ['"soon"', "true", "[]", '"-"', "1e999", f'"{"1" * 200}s"'])
 def test_bad_times_are_refused_by_name(value: str) -> None:
     with pytest.raises(InvalidRequest, match="keep_alive"):
-        completions.read(f'{{"prompt": "x", "keep_alive": {value}}}'.encode())
+        completions.parse_request(f'{{"prompt": "x", "keep_alive": {value}}}'.encode())
 
 
 def client_with_key(server: LiveServer, *models: str, no_load: bool = False) -> ollama.Client:

@@ -6,7 +6,7 @@ import openai
 import pytest
 from starlette.requests import Request
 
-from pxd.api.access.control_token import require_control
+from pxd.api.access.control_token import require_control_token
 from pxd.api.app import create_app
 from pxd.api.errors import ApiError
 from pxd.cluster.model_names import join_adapter
@@ -220,7 +220,7 @@ def allowed(client: str, server: str, host: str | None, **headers: str) -> bool:
         "headers": [(name.encode(), value.encode()) for name, value in fields.items()],
     }
     try:
-        require_control(Request(scope), TOKEN)
+        require_control_token(Request(scope), TOKEN)
     except ApiError:
         return False
     return True

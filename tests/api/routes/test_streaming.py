@@ -19,7 +19,7 @@ from openai.types.responses import ResponseStreamEvent
 from pydantic import TypeAdapter
 
 from pxd.api.app import create_app
-from pxd.api.routes.streaming import BEGIN_S, KEEP_ALIVE_S, NOTICES
+from pxd.api.routes.streaming import FIRST_KEEP_ALIVE_S, KEEP_ALIVE_S, NOTICES_HEADER
 from pxd.chat.tools.tool_calls import CallDelta
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
 from pxd.views.progress import Progress
@@ -160,13 +160,13 @@ async def test_silence_is_filled_with_empty_chunks(autojump_clock: trio.testing.
     request = await run_with_pauses(
         autojump_clock, [(65, Delta("a", 1)), (71, Delta("b", 1)), (82, Delta("", 0, "stop"))]
     )
-    assert [at for at, _ in request.pieces] == [BEGIN_S, 50, 60, 65, 71, 81, 82, 82]
+    assert [at for at, _ in request.pieces] == [FIRST_KEEP_ALIVE_S, 50, 60, 65, 71, 81, 82, 82]
     assert request.pieces[-1] == (82, b"data: [DONE]\n\n")
 
 
 @pytest.mark.parametrize(
     ("path", "headers", "times"),
-    [(CHAT, [NOTICES], [1, 2, 4, 9]), ("/v1/messages", [], [4, 9]), ("/api/chat", [], [])],
+    [(CHAT, [NOTICES_HEADER], [1, 2, 4, 9]), ("/v1/messages", [], [4, 9]), ("/api/chat", [], [])],
 )
 async def test_comments_say_why_a_request_waits(
     autojump_clock: trio.testing.MockClock, path: str, headers: list[bytes], times: list[int]
@@ -181,15 +181,15 @@ async def test_comments_say_why_a_request_waits(
     assert 3 + KEEP_ALIVE_S in dict(request.pieces)
 
 
-@pytest.mark.parametrize("headers", [[NOTICES], []])
+@pytest.mark.parametrize("headers", [[NOTICES_HEADER], []])
 async def test_only_clients_that_ask_hear_of_progress(
     autojump_clock: trio.testing.MockClock, headers: list[bytes]
 ) -> None:
-    script = [(1, Progress("Reading", 5, "5%")), (BEGIN_S + 1, Delta("a", 1, "stop"))]
+    script = [(1, Progress("Reading", 5, "5%")), (FIRST_KEEP_ALIVE_S + 1, Delta("a", 1, "stop"))]
     request = await run_with_pauses(autojump_clock, script, CHAT, *headers)
     comment = b': progress: {"label":"Reading","percent":5,"note":"5%"}\n\n'
     assert [piece for _, piece in request.pieces if piece[:1] == b":"] == [comment] * len(headers)
-    assert request.pieces[0][0] == (1 if headers else BEGIN_S)
+    assert request.pieces[0][0] == (1 if headers else FIRST_KEEP_ALIVE_S)
 
 
 async def test_tokens_without_text_do_not_count_as_speech(
@@ -224,7 +224,7 @@ async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
                 yield delta
 
     async def late(*_: Any) -> FakeAnswer:
-        await trio.sleep(BEGIN_S + 25)
+        await trio.sleep(FIRST_KEEP_ALIVE_S + 25)
         return Slow(0, "demo", 1, [])
 
     async def full_name(*_: Any, **__: Any) -> str:
