@@ -178,11 +178,11 @@ def _write(config: Config, quantization: Config, directory: Path) -> None:
 
 def _describe_for_sglang(path: Path) -> None:
     from pxd.executors.sglang.architectures import read_config
-    from pxd.executors.sglang.describe import describe_accepted
+    from pxd.executors.sglang.describe import describe_supported_model
 
     checkpoint = open_files(path, DEFAULT_VARIANT)
     read_config(path, checkpoint, DEFAULT_VARIANT)
-    describe_accepted(path, checkpoint)
+    describe_supported_model(path, checkpoint)
 
 
 def _refusal(kind: str, directory: Path) -> str:

@@ -12,7 +12,7 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import Device
 from pxd.executors.kv_cache.offload_thread import OffloadReporter
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
-from pxd.executors.torch.patches import without_compiler
+from pxd.executors.torch.patches import skip_compiler_import
 from pxd.install_advice import how_to_add
 from pxd.patches import unhide_torch
 from pxd.process.lean_imports import import_quickly
@@ -97,7 +97,7 @@ class Backend:
         try:
             if self.kind == "torch":
                 import_quickly("torch")
-                without_compiler()
+                skip_compiler_import()
             return getattr(import_quickly(f"{EXECUTOR_KINDS[self.kind].package}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
             raise ExecutorError(f"the {self.kind} engine cannot be used here: {error}") from error

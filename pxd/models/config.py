@@ -15,7 +15,7 @@ from pxd.cluster.model_settings import ModelSettings
 from pxd.models.errors import ModelError
 from pxd.models.store.containment import check_directory
 from pxd.planning.cost.fields import dtype_of
-from pxd.weights.safetensors import check_pointer
+from pxd.weights.safetensors import reject_lfs_pointer
 
 MAX_CONFIG_BYTES = 16 << 20
 MAX_LAYERS = 2000
@@ -100,7 +100,7 @@ class PenaltyDefaults(NamedTuple):
 
 def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
     """Read a JSON object of at most `limit` bytes. Raises `ModelError`."""
-    check_pointer(path)
+    reject_lfs_pointer(path)
     try:
         with path.open("rb") as file:
             data = file.read(limit + 1)
@@ -154,7 +154,7 @@ class ModelConfig:
         config = read_json(directory / "config.json")
         if "configuration_files" in config:
             raise file_reference_error(directory / "config.json", "configuration_files")
-        check_pointer(directory / "generation_config.json")
+        reject_lfs_pointer(directory / "generation_config.json")
         try:
             generation = read_json(directory / "generation_config.json")
         except ModelError:

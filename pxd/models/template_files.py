@@ -6,7 +6,7 @@ from typing import Any
 
 from pxd.models.config import MAX_CONFIG_BYTES, read_json
 from pxd.models.errors import ModelError
-from pxd.weights.safetensors import check_pointer
+from pxd.weights.safetensors import reject_lfs_pointer
 
 DEFAULT_TEMPLATE = "default"
 TOOL_USE = "tool_use"
@@ -74,7 +74,7 @@ def _parse_template_setting(path: Path, value: Any) -> dict[str, str]:
 
 
 def _read_text(path: Path) -> str:
-    check_pointer(path)
+    reject_lfs_pointer(path)
     try:
         if path.stat().st_size > MAX_CONFIG_BYTES:
             raise ModelError(f"{path} is larger than {MAX_CONFIG_BYTES} bytes")

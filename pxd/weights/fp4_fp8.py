@@ -7,7 +7,7 @@ scale``. The formats differ in which elements share a scale:
 - MXFP4 and NVFP4 ("microscaled"): a group of 32 or 16 neighbors in a row.
 
 A reader claims a weight's tensors: `tensors.claim(name, dtypes, shape)` validates one, removes it
-from `tensors` and returns its shape. Like `check`, it raises `ModelError` on a mismatch. The reader
+from `tensors` and returns its shape. It raises `ModelError` on a mismatch. The reader
 returns a `StoredWeight`, whose `decode` is called later with the data of those tensors.
 """
 
@@ -21,16 +21,16 @@ from pxd.weights.quant_config import FLOAT_MODES
 from pxd.weights.quantized_weight import (
     Array,
     QuantizedWeight,
+    array_namespace,
     as_bytes,
-    float32,
+    as_float32,
     gather,
-    namespace,
 )
-from pxd.weights.stored_weight import FLOATS, StoredWeight, UnclaimedTensors, check
+from pxd.weights.stored_weight import FLOAT_DTYPES, StoredWeight, UnclaimedTensors, check_format
 
-SCALES = ("_scale_inv", "_scale")
+SCALE_SUFFIXES = ("_scale_inv", "_scale")
 """The suffixes that turn an FP8 weight's name into the name of its scales."""
-EXPONENTS = ("U8", "F8_E8M0")
+EXPONENT_DTYPES = ("U8", "F8_E8M0")
 """The dtypes of scales that are powers of two."""
 
 # The value of each code. ExMy has x bits of exponent and y bits of mantissa.
@@ -46,7 +46,7 @@ _E8M0 = np.array([*(2.0 ** (e - 127) for e in range(255)), math.inf], np.float32
 
 def _look_up(table: np.ndarray, codes: Array) -> Array:
     """Return ``table[codes]``, in the library of `codes`: NumPy or MLX."""
-    return gather(namespace(codes).array(table), codes)
+    return gather(array_namespace(codes).array(table), codes)
 
 
 def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None) -> StoredWeight:
@@ -58,12 +58,9 @@ def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None
     """
     shape = tensors.claim(name, ("F8_E4M3",))
     *stack, rows, columns = shape
-    candidates = [name + suffix for suffix in SCALES]
-    candidates.append(f"{name.removesuffix('.weight')}.scale")
-    scale_name = next((candidate for candidate in candidates if candidate in tensors), "")
-    check(bool(scale_name), name)
-    scales_are_exponents = tensors.dtype_of(scale_name) in EXPONENTS
-    scales_shape = tensors.claim(scale_name, (*FLOATS, *EXPONENTS))
+    scale_name = _find_fp8_scales(name, tensors)
+    scales_are_exponents = tensors.get_dtype(scale_name) in EXPONENT_DTYPES
+    scales_shape = tensors.claim(scale_name, (*FLOAT_DTYPES, *EXPONENT_DTYPES))
     has_one_scale = math.prod(scales_shape) == 1
     if has_one_scale or scales_shape == (*stack, 1, 1):
         # A block is a whole matrix.
@@ -76,7 +73,7 @@ def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None
     else:
         # Without a configured size, the scales divide each row evenly.
         block_height, block_width = block or (1, columns // scales_shape[-1])
-        check(
+        check_format(
             scales_shape == (*stack, cdiv(rows, block_height), cdiv(columns, block_width)),
             scale_name,
         )
@@ -86,9 +83,9 @@ def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None
     grid = cdiv(rows, block_height), blocks_per_row
 
     def decode(codes: Array, scales: Array) -> QuantizedWeight:
-        xp = namespace(codes)
+        xp = array_namespace(codes)
         leading_axes = codes.shape[:-2]  # The caller may pass only a part of the stack.
-        scales = _look_up(_E8M0, scales) if scales_are_exponents else float32(scales)
+        scales = _look_up(_E8M0, scales) if scales_are_exponents else as_float32(scales)
         grid_shape = grid if has_one_scale else (*leading_axes, *grid)
         # `QuantizedWeight` wants scales for each row. Repeat a block's scale for all its rows, and
         # trim the excess of the last block.
@@ -96,11 +93,19 @@ def read_fp8(name: str, tensors: UnclaimedTensors, block: tuple[int, int] | None
         scales = xp.broadcast_to(scales[..., :rows, :], (*leading_axes, rows, blocks_per_row))
         return QuantizedWeight(codes, scales, bits=8, group_size=block_width, table=xp.array(_E4M3))
 
-    # To `StoredWeight`, 0 means that the last group of a row is smaller than the others.
-    uniform_group_size = 0 if columns % block_width else block_width
+    uniform_group_size = None if columns % block_width else block_width
     return StoredWeight(
         "fp8", shape, bits=8, group_size=uniform_group_size, parts=(name, scale_name), decode=decode
     )
+
+
+def _find_fp8_scales(name: str, tensors: UnclaimedTensors) -> str:
+    """Return the name of the scales of X.weight: X.weight_scale_inv, X.weight_scale or X.scale."""
+    candidates = [name + suffix for suffix in SCALE_SUFFIXES]
+    candidates.append(f"{name.removesuffix('.weight')}.scale")
+    present = [candidate for candidate in candidates if candidate in tensors]
+    check_format(bool(present), name)
+    return present[0]
 
 
 def read_microscaled(
@@ -112,15 +117,15 @@ def read_microscaled(
     ``(..., rows, groups)``.
     """
     codes_name, scales_name = parts
-    scale_dtypes = ("U8", "F8_E4M3") if mode == "nvfp4" else EXPONENTS
+    scale_dtypes = ("U8", "F8_E4M3") if mode == "nvfp4" else EXPONENT_DTYPES
     bits, group_size = FLOAT_MODES[mode]
     *outer_shape, num_groups = tensors.claim(scales_name, scale_dtypes)
-    check(len(outer_shape) >= 1, scales_name)
+    check_format(len(outer_shape) >= 1, scales_name)
     row_bytes = num_groups * group_size * bits // 8
     tensors.claim(codes_name, ("U8", "I8"), (*outer_shape, row_bytes))
 
     def decode(codes: Array, scales: Array) -> QuantizedWeight:
-        table = namespace(codes).array(E2M1)
+        table = array_namespace(codes).array(E2M1)
         scales = _look_up(_E4M3 if mode == "nvfp4" else _E8M0, scales)
         return QuantizedWeight(as_bytes(codes), scales, bits, group_size, table=table)
 
@@ -132,7 +137,7 @@ def read_microscaled(
 def read_gpt_oss(name: str, tensors: UnclaimedTensors) -> StoredWeight:
     """Read gpt-oss's experts in MXFP4. `name` is uint8 ``(experts, out, groups, 16)``."""
     dtype, (experts, rows, groups, group_bytes) = tensors[name]
-    check(dtype == "U8" and group_bytes == 16, name)  # 32 codes of 4 bits
+    check_format(dtype == "U8" and group_bytes == 16, name)  # 32 codes of 4 bits
     # With its last two axes merged, this is ordinary MXFP4. Rewrite the entry in `tensors` so that
     # `read_microscaled` accepts it; `decode` reshapes the data to match.
     tensors[name] = dtype, (experts, rows, groups * group_bytes)

@@ -13,8 +13,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pxd.units import cdiv
 from pxd.weights.errors import ModelError
-from pxd.weights.safetensors import MAX_HEADER_BYTES, check_pointer
+from pxd.weights.safetensors import MAX_HEADER_BYTES, reject_lfs_pointer
 
 MAGIC = b"GGUF"
 DEFAULT_ALIGNMENT = 32
@@ -23,18 +24,52 @@ MAX_ENTRIES = 1 << 17
 MAX_ITEMS = 1 << 21
 """The max length of an array, which bounds the memory of decoding it."""
 
+
+class GgmlType(NamedTuple):
+    """A tensor type, which stores each block of `block_values` values in `block_bytes`."""
+
+    name: str
+    block_values: int
+    block_bytes: int
+
+
 TYPES = {
-    0: ("F32", 1, 4), 1: ("F16", 1, 2), 2: ("Q4_0", 32, 18), 3: ("Q4_1", 32, 20),
-    6: ("Q5_0", 32, 22), 7: ("Q5_1", 32, 24), 8: ("Q8_0", 32, 34), 10: ("Q2_K", 256, 84),
-    11: ("Q3_K", 256, 110), 12: ("Q4_K", 256, 144), 13: ("Q5_K", 256, 176), 14: ("Q6_K", 256, 210),
-    16: ("IQ2_XXS", 256, 66), 17: ("IQ2_XS", 256, 74), 18: ("IQ3_XXS", 256, 98),
-    19: ("IQ1_S", 256, 50), 20: ("IQ4_NL", 32, 18), 21: ("IQ3_S", 256, 110), 22: ("IQ2_S", 256, 82),
-    23: ("IQ4_XS", 256, 136), 24: ("I8", 1, 1), 25: ("I16", 1, 2), 26: ("I32", 1, 4),
-    27: ("I64", 1, 8), 28: ("F64", 1, 8), 29: ("IQ1_M", 256, 56), 30: ("BF16", 1, 2),
-    34: ("TQ1_0", 256, 54), 35: ("TQ2_0", 256, 66), 39: ("MXFP4", 32, 17), 40: ("NVFP4", 64, 36),
-    41: ("Q1_0", 128, 18), 42: ("Q2_0", 64, 18), 43: ("F8_E4M3", 1, 1),
-}  # fmt: skip
-"""By ggml's number for a type of tensor: its name, and the values and bytes of a block."""
+    0: GgmlType("F32", 1, 4),
+    1: GgmlType("F16", 1, 2),
+    2: GgmlType("Q4_0", 32, 18),
+    3: GgmlType("Q4_1", 32, 20),
+    6: GgmlType("Q5_0", 32, 22),
+    7: GgmlType("Q5_1", 32, 24),
+    8: GgmlType("Q8_0", 32, 34),
+    10: GgmlType("Q2_K", 256, 84),
+    11: GgmlType("Q3_K", 256, 110),
+    12: GgmlType("Q4_K", 256, 144),
+    13: GgmlType("Q5_K", 256, 176),
+    14: GgmlType("Q6_K", 256, 210),
+    16: GgmlType("IQ2_XXS", 256, 66),
+    17: GgmlType("IQ2_XS", 256, 74),
+    18: GgmlType("IQ3_XXS", 256, 98),
+    19: GgmlType("IQ1_S", 256, 50),
+    20: GgmlType("IQ4_NL", 32, 18),
+    21: GgmlType("IQ3_S", 256, 110),
+    22: GgmlType("IQ2_S", 256, 82),
+    23: GgmlType("IQ4_XS", 256, 136),
+    24: GgmlType("I8", 1, 1),
+    25: GgmlType("I16", 1, 2),
+    26: GgmlType("I32", 1, 4),
+    27: GgmlType("I64", 1, 8),
+    28: GgmlType("F64", 1, 8),
+    29: GgmlType("IQ1_M", 256, 56),
+    30: GgmlType("BF16", 1, 2),
+    34: GgmlType("TQ1_0", 256, 54),
+    35: GgmlType("TQ2_0", 256, 66),
+    39: GgmlType("MXFP4", 32, 17),
+    40: GgmlType("NVFP4", 64, 36),
+    41: GgmlType("Q1_0", 128, 18),
+    42: GgmlType("Q2_0", 64, 18),
+    43: GgmlType("F8_E4M3", 1, 1),
+}
+"""The tensor types, by ggml's number for them."""
 
 # GGUF's numbers for the types of metadata values.
 UINT32 = 4
@@ -43,8 +78,11 @@ FLOAT32 = 6
 BOOL = 7
 STRING = 8
 ARRAY = 9
-_FORMATS = dict(zip((*range(8), 10, 11, 12), "BbHhIif?Qqd", strict=True))
-"""The `struct` code of each scalar type. In this file, "I" is a uint32 and "Q" a uint64."""
+_STRUCT_CODES = {
+    0: "B", 1: "b", 2: "H", 3: "h", UINT32: "I", INT32: "i", FLOAT32: "f", BOOL: "?",
+    10: "Q", 11: "q", 12: "d",
+}  # fmt: skip
+"""The `struct` code of each scalar type."""
 _LENGTH = struct.Struct("<Q")
 
 
@@ -59,8 +97,8 @@ class GgufTensor(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        _, block_values, block_bytes = TYPES[self.type]
-        return math.prod(self.shape) // block_values * block_bytes
+        ggml_type = TYPES[self.type]
+        return math.prod(self.shape) // ggml_type.block_values * ggml_type.block_bytes
 
 
 class Metadata(Mapping[str, Any]):
@@ -76,7 +114,7 @@ class Metadata(Mapping[str, Any]):
     def __getitem__(self, key: str) -> Any:
         reader = _Reader(self.encoded[key])
         try:
-            return reader.value(reader.number("I"))
+            return reader.read_value(reader.read_uint32())
         except UnicodeDecodeError as error:
             raise ModelError(f"the value of {key[:100]!r} is not UTF-8") from error
 
@@ -124,7 +162,7 @@ def read_header(path: Path) -> GgufHeader:
     unsupported."""
     try:
         stat = path.stat()
-        return _read_header(path, stat.st_ino, stat.st_size, stat.st_ctime_ns)
+        return _read_header_cached(path, stat.st_ino, stat.st_size, stat.st_ctime_ns)
     except OSError as error:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
 
@@ -155,8 +193,8 @@ def join_parts(headers: Mapping[Path, GgufHeader]) -> GgufHeader:
         raise ModelError(f"{paths[0]} is one of several parts, and others are missing")
     tensors = dict(first.tensors)
     for path, part in zip(paths[1:], others, strict=True):
-        if twice := tensors.keys() & part.tensors.keys():
-            raise _damaged(path, f"an earlier part has {min(twice)!r}, too")
+        if duplicates := tensors.keys() & part.tensors.keys():
+            raise _damage_error(path, f"an earlier part has {min(duplicates)!r}, too")
         tensors.update(part.tensors)
     return first._replace(tensors=tensors)
 
@@ -168,7 +206,7 @@ def encode_value(kind: int, value: Any) -> bytes:
     prefix = struct.pack("<IIQ", ARRAY, kind, len(items)) if is_array else struct.pack("<I", kind)
     if kind == STRING:
         return prefix + b"".join(map(_encode_string, items))
-    return prefix + struct.pack(f"<{len(items)}{_FORMATS[kind]}", *items)
+    return prefix + struct.pack(f"<{len(items)}{_STRUCT_CODES[kind]}", *items)
 
 
 def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
@@ -177,7 +215,7 @@ def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
     encoded = header.metadata.encoded
     tensors = header.tensors
     alignment = header.metadata.get("general.alignment", DEFAULT_ALIGNMENT)
-    offsets = _offsets(tensors.values(), alignment)
+    offsets = _compute_offsets(tensors.values(), alignment)
     parts = [MAGIC, struct.pack("<IQQ", 3, len(tensors), len(encoded))]  # version 3
     parts += (_encode_string(key) + value for key, value in encoded.items())
     for (name, tensor), offset in zip(tensors.items(), offsets, strict=False):
@@ -185,7 +223,7 @@ def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
         parts.append(_encode_string(name))
         parts.append(struct.pack(f"<I{rank}QIQ", rank, *tensor.shape, tensor.type, offset))
     data = b"".join(parts)
-    data += bytes(-len(data) % alignment)
+    data = data.ljust(_round_up(len(data), alignment), b"\0")
     return data, [len(data) + offset for offset in offsets]
 
 
@@ -221,25 +259,29 @@ def _encode_string(text: str) -> bytes:
     return _LENGTH.pack(len(data)) + data
 
 
-def _offsets(tensors: Iterable[GgufTensor], alignment: int) -> list[int]:
+def _round_up(size: int, alignment: int) -> int:
+    return cdiv(size, alignment) * alignment
+
+
+def _compute_offsets(tensors: Iterable[GgufTensor], alignment: int) -> list[int]:
     """Return each tensor's aligned offset from the first, followed by their total size."""
     offsets = [0]
     for tensor in tensors:
-        offsets.append(offsets[-1] + tensor.nbytes + -tensor.nbytes % alignment)
+        offsets.append(offsets[-1] + _round_up(tensor.nbytes, alignment))
     return offsets
 
 
-def _damaged(path: Path, why: str) -> ModelError:
+def _damage_error(path: Path, why: str) -> ModelError:
     return ModelError(f"{path} is damaged or incomplete ({why}); pull it again")
 
 
 @lru_cache(maxsize=8)
-def _read_header(path: Path, _inode: int, size: int, _changed: int) -> GgufHeader:
-    """Map a file and parse its header. `_inode` and `_changed` serve only as parts of the cache
+def _read_header_cached(path: Path, _inode: int, size: int, _ctime: int) -> GgufHeader:
+    """Map a file and parse its header. `_inode` and `_ctime` serve only as parts of the cache
     key."""
     if not os.path.isfile(path):
         raise ModelError(f"{path} is not a file")
-    check_pointer(path)
+    reject_lfs_pointer(path)
     with path.open("rb") as file:
         if file.read(len(MAGIC)) != MAGIC:
             raise ModelError(f"{path} is not a GGUF file")
@@ -248,29 +290,31 @@ def _read_header(path: Path, _inode: int, size: int, _changed: int) -> GgufHeade
             try:
                 return _parse(_Reader(data, len(MAGIC)), path, size)
             except struct.error as error:
-                raise _damaged(path, "its header does not fit into it") from error
+                raise _damage_error(path, "its header does not fit into it") from error
             except (ValueError, OverflowError) as error:
-                raise _damaged(path, str(error)) from error
+                raise _damage_error(path, str(error)) from error
 
 
 def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
     """Parse and validate what follows the magic bytes, in a file of `size` bytes."""
-    if (version := reader.number("I")) not in (2, 3):
+    if (version := reader.read_uint32()) not in (2, 3):
         raise ValueError("it is big-endian" if version >> 24 else f"its version is {version}")
-    tensor_count = reader.number("Q")
-    key_count = reader.number("Q")
+    tensor_count = reader.read_uint64()
+    key_count = reader.read_uint64()
     if max(tensor_count, key_count) > MAX_ENTRIES:
         raise ValueError(f"it claims {tensor_count} tensors and {key_count} keys")
-    metadata = Metadata({reader.value(STRING): reader.encoded() for _ in range(key_count)})
-    table = {reader.value(STRING): reader.tensor() for _ in range(tensor_count)}
+    metadata = Metadata(
+        {reader.read_value(STRING): reader.read_raw_value() for _ in range(key_count)}
+    )
+    table = {reader.read_value(STRING): reader.read_tensor_entry() for _ in range(tensor_count)}
     if len(metadata) < key_count or len(table) < tensor_count:
         raise ValueError("it has a key or a tensor twice")
     alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
     if type(alignment) is not int or not 0 < alignment <= 1 << 20 or alignment.bit_count() != 1:
         raise ValueError("its alignment is not a power of two")
-    start = reader.position + -reader.position % alignment  # rounded up
+    start = _round_up(reader.position, alignment)
     tensors = {}
-    offsets = _offsets(table.values(), alignment)
+    offsets = _compute_offsets(table.values(), alignment)
     for (name, tensor), offset in zip(table.items(), offsets, strict=False):
         if tensor.offset != offset:
             raise ValueError(f"tensor {name[:100]!r} does not follow the one before it")
@@ -288,38 +332,41 @@ class _Reader:
         self._data = data
         self.position = position
 
-    def number(self, code: str) -> Any:
-        return self._numbers(code, 1)[0]
+    def read_uint32(self) -> int:
+        return int.from_bytes(self._read_bytes(4), "little")
 
-    def _numbers(self, code: str, count: int) -> tuple[Any, ...]:
-        return struct.unpack(f"<{count}{code}", self._take(count * struct.calcsize(code)))
+    def read_uint64(self) -> int:
+        return int.from_bytes(self._read_bytes(8), "little")
 
-    def _take(self, size: int) -> bytes:
+    def _read_numbers(self, code: str, count: int) -> tuple[Any, ...]:
+        return struct.unpack(f"<{count}{code}", self._read_bytes(count * struct.calcsize(code)))
+
+    def _read_bytes(self, size: int) -> bytes:
         start = self.position
         self.position += size
         if self.position > len(self._data):
             raise struct.error
         return self._data[start : self.position]
 
-    def value(self, kind: int) -> Any:
+    def read_value(self, kind: int) -> Any:
         if kind == STRING:
-            return self._take(self.number("Q")).decode()
+            return self._read_bytes(self.read_uint64()).decode()
         if kind != ARRAY:
-            return self.number(_FORMATS[kind])
-        kind = self.number("I")
-        count = self.number("Q")
+            return self._read_numbers(_STRUCT_CODES[kind], 1)[0]
+        kind = self.read_uint32()
+        count = self.read_uint64()
         if kind == STRING:
-            return [self.value(STRING) for _ in range(count)]
-        return list(self._numbers(_FORMATS[kind], count))
+            return [self.read_value(STRING) for _ in range(count)]
+        return list(self._read_numbers(_STRUCT_CODES[kind], count))
 
-    def encoded(self) -> bytes:
+    def read_raw_value(self) -> bytes:
         """Skip a value with its type, and return those bytes."""
         start = self.position
-        kind = self.number("I")
+        kind = self.read_uint32()
         count = 1
         if kind == ARRAY:
-            kind = self.number("I")
-            count = self.number("Q")
+            kind = self.read_uint32()
+            count = self.read_uint64()
         if count > MAX_ITEMS:
             raise ValueError(f"it claims an array of {count} items")
         if kind == STRING:
@@ -328,24 +375,24 @@ class _Reader:
             read_length = _LENGTH.unpack_from
             for _ in range(count):
                 end += _LENGTH.size + read_length(data, end)[0]
-        elif kind in _FORMATS:
-            end = self.position + count * struct.calcsize(_FORMATS[kind])
+        elif kind in _STRUCT_CODES:
+            end = self.position + count * struct.calcsize(_STRUCT_CODES[kind])
         else:
             raise ValueError(f"a value has the unknown type {kind}")
         self.position = start
-        return self._take(end - start)
+        return self._read_bytes(end - start)
 
-    def tensor(self) -> GgufTensor:
+    def read_tensor_entry(self) -> GgufTensor:
         """Read a tensor's entry, after its name. Its offset still counts from the first tensor."""
-        rank = self.number("I")
+        rank = self.read_uint32()
         if not 0 < rank <= 4:
             raise ValueError(f"a tensor has {rank} dimensions")
-        shape = self._numbers("Q", rank)
-        kind = self.number("I")
-        offset = self.number("Q")
+        shape = self._read_numbers("Q", rank)
+        kind = self.read_uint32()
+        offset = self.read_uint64()
         if kind not in TYPES:
             raise ValueError(f"a tensor has the type {kind}, which this llama.cpp does not know")
-        type_name, block_values, _ = TYPES[kind]
-        if shape[0] % block_values:
-            raise ValueError(f"a tensor of {type_name} has rows of {shape[0]} values")
+        ggml_type = TYPES[kind]
+        if shape[0] % ggml_type.block_values:
+            raise ValueError(f"a tensor of {ggml_type.name} has rows of {shape[0]} values")
         return GgufTensor(shape, kind, offset=offset)

@@ -8,10 +8,10 @@ returns its shape.
 
 from pxd.units import cdiv
 from pxd.weights.quant_config import GPTQ_BITS, QuantConfig
-from pxd.weights.quantized_weight import Array, QuantizedWeight, as_bytes, float32, unpack
-from pxd.weights.stored_weight import FLOATS, StoredWeight, UnclaimedTensors, check
+from pxd.weights.quantized_weight import Array, QuantizedWeight, as_bytes, as_float32, unpack_bits
+from pxd.weights.stored_weight import FLOAT_DTYPES, StoredWeight, UnclaimedTensors, check_format
 
-_WORDS = ("I32", "U32")
+_WORD_DTYPES = ("I32", "U32")
 
 
 def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWeight:
@@ -24,25 +24,25 @@ def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredW
     weight_name = f"{module}.qweight"
     zeros_name = f"{module}.qzeros"
     scales_name = f"{module}.scales"
-    height, width = tensors.claim(weight_name, _WORDS)
-    zero_groups, zero_words = tensors.claim(zeros_name, _WORDS)
-    num_groups, rows = tensors.claim(scales_name, FLOATS)
+    height, width = tensors.claim(weight_name, _WORD_DTYPES)
+    zero_groups, zero_words = tensors.claim(zeros_name, _WORD_DTYPES)
+    num_groups, rows = tensors.claim(scales_name, FLOAT_DTYPES)
     # Single modules may have other bits and groups than config.json's default.
     bits, remainder = divmod(zero_words * 32, rows)
     valid_bits = (4,) if is_awq else GPTQ_BITS
-    check(bits in valid_bits and not remainder and zero_groups == num_groups, zeros_name)
+    check_format(bits in valid_bits and not remainder and zero_groups == num_groups, zeros_name)
     if is_awq:
         columns = height
-        check(width == zero_words, weight_name)
+        check_format(width == zero_words, weight_name)
     else:
         columns, remainder = divmod(height * 32, bits)
-        check(width == rows and not remainder, weight_name)
-    check(columns % 2 == 0, weight_name)
+        check_format(width == rows and not remainder, weight_name)
+    check_format(columns % 2 == 0, weight_name)
     group_size = config.group_size
     # -1 means one group per row. Then, or if the default does not fit, the scales show the size.
     if group_size < 1 or cdiv(columns, group_size) != num_groups:
         group_size, remainder = divmod(columns, num_groups)
-        check(not remainder, scales_name)
+        check_format(not remainder, scales_name)
     group_size = min(group_size, columns)
     g_idx = tensors.claim_g_idx(f"{module}.g_idx", columns, num_groups, group_size)
 
@@ -54,21 +54,20 @@ def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredW
             codes = as_bytes((codes[::2] | (codes[1::2] << 4)).T)
         else:
             codes = as_bytes(words.T)
-            zeros = unpack(as_bytes(zeros), bits)
+            zeros = unpack_bits(as_bytes(zeros), bits)
         # The original GPTQ format stores each zero point minus one, modulo 2 ** bits.
-        zeros = float32((zeros + config.zero_offset) & ((1 << bits) - 1))
+        zeros = as_float32((zeros + config.zero_offset) & ((1 << bits) - 1))
         return QuantizedWeight(
-            codes, float32(scales).T, bits, group_size, zero_points=zeros.T, g_idx=g_idx
+            codes, as_float32(scales).T, bits, group_size, zero_points=zeros.T, g_idx=g_idx
         )
 
     parts = weight_name, zeros_name, scales_name
-    # To `StoredWeight`, 0 means that the last group of a row is smaller than the others.
-    uniform_group_size = 0 if columns % group_size else group_size
+    uniform_group_size = None if columns % group_size else group_size
     return StoredWeight("gptq", (rows, columns), bits, uniform_group_size, parts, decode)
 
 
 def _unpack_awq(words: Array) -> Array:
     """Turn int32 ``(n, words)`` into uint8 ``(n, words * 8)``. Even columns come first in a
     word."""
-    halves = unpack(as_bytes(words), 4).reshape(*words.shape, 2, 4)
+    halves = unpack_bits(as_bytes(words), 4).reshape(*words.shape, 2, 4)
     return halves.swapaxes(-1, -2).reshape(len(words), -1)

@@ -1,4 +1,4 @@
-"""Reads from config.json what a quantized model's tensors do not show."""
+"""Parses the quantization settings in config.json that cannot be inferred from the tensors."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -26,29 +26,34 @@ class QuantConfig(NamedTuple):
     """The rows and columns of an FP8 weight that share a scale."""
 
 
-def mlx_group_sizes(settings: Mapping[str, Any]) -> set[int]:
+def read_mlx_group_sizes(settings: Mapping[str, Any]) -> set[int]:
     """Return all group sizes in mlx-lm's `quantization`. Raises `ModelError` for an invalid one."""
     per_module = [value for value in settings.values() if isinstance(value, Mapping)]
-    return {_mlx_group_size(packing) for packing in (*per_module, settings)}
+    return {_read_mlx_group_size(packing) for packing in (*per_module, settings)}
 
 
-def _mlx_group_size(settings: Mapping[str, Any]) -> int:
+def _read_mlx_group_size(settings: Mapping[str, Any]) -> int:
     mode = str(settings.get("mode", "affine"))
-    bits, group = FLOAT_MODES.get(mode, (settings.get("bits", 0), settings.get("group_size", 0)))
-    affine = mode == "affine" and bits in MLX_BITS and group in MLX_GROUP_SIZES
-    if not affine and mode not in FLOAT_MODES:
+    if mode in FLOAT_MODES:
+        _, fixed_group_size = FLOAT_MODES[mode]
+        return fixed_group_size
+    bits = settings.get("bits", 0)
+    group = settings.get("group_size", 0)
+    if mode != "affine" or bits not in MLX_BITS or group not in MLX_GROUP_SIZES:
         raise ModelError(f"MLX has no {mode} quantization of {bits} bits in groups of {group}")
     return int(group)
 
 
-def method_of(settings: Mapping[str, Any]) -> str:
+def get_quant_method(settings: Mapping[str, Any]) -> str:
     """Return the method of a `quantization_config`. ModelOpt's own file does not name it."""
-    return str(settings.get("quant_method", "modelopt" if "quantization" in settings else None))
+    if "quant_method" not in settings and "quantization" in settings:
+        return "modelopt"
+    return str(settings.get("quant_method"))
 
 
-def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
+def parse_quant_config(settings: Mapping[str, Any]) -> QuantConfig:
     """Read transformers' `quantization_config`. Raises `ModelError` for what pxd cannot read."""
-    method = method_of(settings)
+    method = get_quant_method(settings)
     if method not in (*METHODS, "mxfp4"):
         raise ModelError(
             f"it is quantized with {method}, which pxd cannot read; pull a GGUF version instead"
@@ -57,10 +62,10 @@ def hub_config(settings: Mapping[str, Any]) -> QuantConfig:
         raise ModelError("its weights are rotated, which needs code that pxd lacks")
     if method not in ("gptq", "awq"):
         return QuantConfig(method, block=_read_block_size(settings))
-    return _gptq_or_awq_config(method, settings)
+    return _parse_gptq_or_awq(method, settings)
 
 
-def _gptq_or_awq_config(method: str, settings: Mapping[str, Any]) -> QuantConfig:
+def _parse_gptq_or_awq(method: str, settings: Mapping[str, Any]) -> QuantConfig:
     if method == "awq":
         layout = str(settings.get("version", "gemm")).lower()
         valid_layouts = ["gemm"]

@@ -48,14 +48,16 @@ class QuantizedWeight(NamedTuple):
 
     def take(self, index: Any) -> "QuantizedWeight":
         """Return the part of the weight at `index` along its first axis."""
-        parts = {name: getattr(self, name) for name in ("codes", "scales", "zero_points")}
-        return self._replace(**{name: a[index] for name, a in parts.items() if a is not None})
+        zero_points = None if self.zero_points is None else self.zero_points[index]
+        return self._replace(
+            codes=self.codes[index], scales=self.scales[index], zero_points=zero_points
+        )
 
     def dequantize(self) -> Array:
         """Return the elements, float32 ``(..., rows, columns)``."""
-        xp = namespace(self.codes)
+        xp = array_namespace(self.codes)
         *rows, columns = self.shape
-        codes = unpack(self.codes, self.bits)
+        codes = unpack_bits(self.codes, self.bits)
         # Equal, contiguous groups get an axis of their own, over which the scales broadcast.
         # Otherwise, each column looks up its group in `g_idx`.
         g_idx = self.g_idx
@@ -67,7 +69,7 @@ class QuantizedWeight(NamedTuple):
         def expand(part: Array) -> Array:
             return part[..., None] if g_idx is None else gather(part, xp.array(g_idx))
 
-        values = float32(codes) if self.table is None else gather(self.table, codes)
+        values = as_float32(codes) if self.table is None else gather(self.table, codes)
         if self.zero_points is not None:
             values -= expand(self.zero_points)
         values *= expand(self.scales)
@@ -76,40 +78,44 @@ class QuantizedWeight(NamedTuple):
         return values.reshape(self.shape)
 
 
-def mlx_group_size(group_size: int) -> int | None:
+def find_mlx_group_size(group_size: int) -> int | None:
     """Return the largest of MLX's group sizes that divides `group_size`, if any."""
-    return next((size for size in MLX_GROUP_SIZES if group_size % size == 0), None)
+    return max((size for size in MLX_GROUP_SIZES if group_size % size == 0), default=None)
 
 
-def namespace(array: Array) -> Any:
+def array_namespace(array: Array) -> Any:
     """Return the library of an array: `numpy` or `mlx.core`."""
     return np if isinstance(array, np.ndarray) else array.__array_namespace__()
 
 
-def float32(array: Array) -> Array:
+def as_float32(array: Array) -> Array:
     """Convert an array of any shape to float32."""
-    return array.astype(namespace(array).float32)
+    return array.astype(array_namespace(array).float32)
 
 
 def gather(values: Array, indices: Array) -> Array:
     """Index the last axis of `values` ``(..., n)`` with integers. One of the two is a vector."""
-    xp = namespace(indices)
+    xp = array_namespace(indices)
     if xp is np:
         return values.take(indices, axis=-1)
     # On a CPU, MLX's `take` is five times slower than this.
     ndim = max(values.ndim, indices.ndim)
-    values, indices = (a.reshape(*[1] * (ndim - a.ndim), *a.shape) for a in (values, indices))
+    values = values.reshape((1,) * (ndim - values.ndim) + values.shape)
+    indices = indices.reshape((1,) * (ndim - indices.ndim) + indices.shape)
     return xp.take_along_axis(values, indices, axis=-1)
 
 
 def as_bytes(words: Array) -> Array:
     """View integers ``(..., n)`` as uint8 ``(..., n * itemsize)``; copies them if transposed."""
-    flat = words.reshape(-1).view(namespace(words).uint8)
+    flat = words.reshape(-1).view(array_namespace(words).uint8)
     return flat.reshape(*words.shape[:-1], words.shape[-1] * words.itemsize)
 
 
-def unpack(stream: Array, bits: int) -> Array:
-    """Turn uint8 ``(..., n * bits / 8)`` into uint8 ``(..., n)``, one code for each byte."""
+def unpack_bits(stream: Array, bits: int) -> Array:
+    """Turn uint8 ``(..., n * bits / 8)`` into uint8 ``(..., n)``, one code for each byte.
+
+    With 4 bits, [0x21, 0x43] becomes [1, 2, 3, 4].
+    """
     if bits == 8:
         return stream
     width = math.lcm(8, bits) // 8  # bytes that hold a whole number of codes
@@ -121,4 +127,4 @@ def unpack(stream: Array, bits: int) -> Array:
             code |= stream[..., byte + 1 :: width] << (8 - shift)
         codes.append(code & ((1 << bits) - 1))
     *rows, size = codes[0].shape
-    return namespace(stream).stack(codes, axis=-1).reshape(*rows, size * len(codes))
+    return array_namespace(stream).stack(codes, axis=-1).reshape(*rows, size * len(codes))

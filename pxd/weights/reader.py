@@ -11,11 +11,11 @@ from pxd.weights import compressed_tensors, fp4_fp8, gptq_awq
 from pxd.weights.errors import ModelError
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.quantized_weight import Array
-from pxd.weights.stored_weight import Header, StoredWeight, UnclaimedTensors
+from pxd.weights.stored_weight import StoredWeight, TensorHeader, UnclaimedTensors
 
 
 def find_quantized(
-    headers: Mapping[str, Header], load: Callable[[str], Array], config: QuantConfig
+    headers: Mapping[str, TensorHeader], load: Callable[[str], Array], config: QuantConfig
 ) -> tuple[dict[str, StoredWeight], list[str]]:
     """Find the quantized weights among a model's tensors. `load` is called only for metadata.
 
@@ -32,32 +32,42 @@ def find_quantized(
         if name not in tensors:  # It was claimed as a part of an earlier weight.
             continue
         try:
-            stored = _read(name, tensors, config)
+            stored = _read_if_quantized(name, tensors, config)
         except (ValueError, IndexError, ArithmeticError) as error:  # wrong rank, or empty
             raise ModelError(f"{name} is not quantized as config.json says") from error
         if stored is not None:
-            plain_name = name.removesuffix("_packed").removesuffix("_blocks")
-            quantized[plain_name.replace(".qweight", ".weight")] = stored
+            quantized[_get_unquantized_name(name)] = stored
     return quantized, list(tensors)
 
 
-def _read(name: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredWeight | None:
+def _get_unquantized_name(name: str) -> str:
+    """Turn X.weight_packed and X.qweight into X.weight, and gpt-oss's X_blocks into X."""
+    return name.removesuffix("_packed").removesuffix("_blocks").replace(".qweight", ".weight")
+
+
+def _read_if_quantized(
+    name: str, tensors: UnclaimedTensors, config: QuantConfig
+) -> StoredWeight | None:
     """Call the reader for the tensor `name`. Returns None unless it holds quantized codes."""
-    module, _, part = name.rpartition(".")
+    module, _, parameter = name.rpartition(".")
     dtype, _ = tensors[name]
     if config.method == "mxfp4":
-        return fp4_fp8.read_gpt_oss(name, tensors) if part.endswith("_blocks") else None
-    if part == "qweight":
+        return fp4_fp8.read_gpt_oss(name, tensors) if parameter.endswith("_blocks") else None
+    if parameter == "qweight":
         return gptq_awq.read(module, tensors, config)
     # This case must precede the next two, which match the same names and dtypes.
-    if part == "weight" and dtype in ("I8", "U8") and f"{module}.scale" in tensors:  # DeepSeek V4
+    if (
+        parameter == "weight" and dtype in ("I8", "U8") and f"{module}.scale" in tensors
+    ):  # DeepSeek V4
         return fp4_fp8.read_microscaled("mxfp4", (name, f"{module}.scale"), tensors)
-    if part in ("weight", "weight_packed") and dtype in ("I8", "I32"):
+    if parameter in ("weight", "weight_packed") and dtype in ("I8", "I32"):
         return compressed_tensors.read_integers(name, tensors)
-    if part in ("weight", "weight_packed") and dtype == "U8":
+    if parameter in ("weight", "weight_packed") and dtype == "U8":
         return compressed_tensors.read_fp4(name, tensors)
-    has_fp8_scales = part == "weight" and any(name + suffix in tensors for suffix in fp4_fp8.SCALES)
-    is_metadata = part.endswith(("scale", "_inv", "_zero_point"))
+    has_fp8_scales = parameter == "weight" and any(
+        name + suffix in tensors for suffix in fp4_fp8.SCALE_SUFFIXES
+    )
+    is_metadata = parameter.endswith(("scale", "_inv", "_zero_point"))
     if has_fp8_scales or (dtype.startswith("F8") and not is_metadata):
         return fp4_fp8.read_fp8(name, tensors, config.block)
     return None

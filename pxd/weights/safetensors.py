@@ -26,7 +26,7 @@ DTYPE_BITS = {
 _LFS_POINTER_PREFIX = b"version https://git-lfs.github.com/spec/"
 
 
-def check_pointer(path: Path) -> None:
+def reject_lfs_pointer(path: Path) -> None:
     """Raise `ModelError` for a git-lfs pointer, the small text that `git clone` leaves in place of
     a large file. A missing file is fine."""
     try:
@@ -61,7 +61,7 @@ class TensorInfo(msgspec.Struct, frozen=True):
 
 def read_header(path: Path) -> dict[str, TensorInfo]:
     """Return the tensors of a file. Raises `ModelError` for a damaged, truncated or odd file."""
-    check_pointer(path)
+    reject_lfs_pointer(path)
     try:
         size = path.stat().st_size
         with path.open("rb") as file:
@@ -71,8 +71,8 @@ def read_header(path: Path) -> dict[str, TensorInfo]:
             data = file.read(length)
     except OSError as error:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
-    tensors = _decode(path, data)
-    _check(path, tensors, size - _LENGTH_BYTES - length)
+    tensors = _decode_header(path, data)
+    _check_offsets(path, tensors, size - _LENGTH_BYTES - length)
     return tensors
 
 
@@ -85,7 +85,7 @@ def _damage_error(path: Path, why: str) -> ModelError:
     return ModelError(f"{path} is damaged or incomplete ({why}); pull it again")
 
 
-def _decode(path: Path, data: bytes) -> dict[str, TensorInfo]:
+def _decode_header(path: Path, data: bytes) -> dict[str, TensorInfo]:
     try:
         entries = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
         return {
@@ -97,7 +97,7 @@ def _decode(path: Path, data: bytes) -> dict[str, TensorInfo]:
         raise _damage_error(path, f"its header is unreadable: {error}") from error
 
 
-def _check(path: Path, tensors: dict[str, TensorInfo], data_size: int) -> None:
+def _check_offsets(path: Path, tensors: dict[str, TensorInfo], data_size: int) -> None:
     """Check that the tensors fill `data_size` bytes without gaps, and match their shapes."""
     position = 0
     for name, tensor in sorted(tensors.items(), key=lambda item: item[1].data_offsets):

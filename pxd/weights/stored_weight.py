@@ -12,9 +12,9 @@ import numpy as np
 from pxd.weights.errors import ModelError
 from pxd.weights.quantized_weight import Array, QuantizedWeight
 
-FLOATS = ("F32", "F16", "BF16")
+FLOAT_DTYPES = ("F32", "F16", "BF16")
 
-Header = tuple[str, tuple[int, ...]]
+TensorHeader = tuple[str, tuple[int, ...]]
 """A tensor's dtype, as safetensors names it, and its shape."""
 
 
@@ -22,7 +22,7 @@ class StoredWeight(NamedTuple):
     """A quantized weight in its files, and how to decode it.
 
     Attributes:
-        group_size: 0 unless all rows consist of equal groups.
+        group_size: None unless all rows consist of equal groups.
         parts: The names of the tensors that hold the weight.
         decode: Takes those tensors in order, with 8-bit floats as uint8. It computes with the
             arrays' own library, so MLX arrays stay lazy.
@@ -31,21 +31,21 @@ class StoredWeight(NamedTuple):
     format: Literal["gptq", "int", "fp8", "mxfp4", "nvfp4"]
     shape: tuple[int, ...]
     bits: int
-    group_size: int
+    group_size: int | None
     parts: tuple[str, ...]
     decode: Callable[..., QuantizedWeight]
     transposed: bool = False
     """Whether the model's code holds it with its last two axes swapped."""
 
 
-class UnclaimedTensors(dict[str, Header]):
+class UnclaimedTensors(dict[str, TensorHeader]):
     """The tensors that no reader has claimed yet. `load` reads one; only metadata is read."""
 
-    def __init__(self, headers: Mapping[str, Header], load: Callable[[str], Array]) -> None:
+    def __init__(self, headers: Mapping[str, TensorHeader], load: Callable[[str], Array]) -> None:
         super().__init__(headers)
         self.load = load
 
-    def dtype_of(self, name: str) -> str:
+    def get_dtype(self, name: str) -> str:
         dtype, _ = self[name]
         return dtype
 
@@ -59,7 +59,7 @@ class UnclaimedTensors(dict[str, Header]):
         if name not in self:
             raise ModelError(f"the checkpoint lacks {name}")
         dtype, actual_shape = self.pop(name)
-        check(dtype in dtypes and shape in (None, actual_shape), name)
+        check_format(dtype in dtypes and shape in (None, actual_shape), name)
         return actual_shape
 
     def claim_g_idx(
@@ -70,12 +70,12 @@ class UnclaimedTensors(dict[str, Header]):
             return None
         self.claim(name, ("I32", "I64"), (columns,))
         g_idx = np.array(self.load(name))
-        check(bool(((g_idx >= 0) & (g_idx < groups)).all()), name)
+        check_format(bool(((g_idx >= 0) & (g_idx < groups)).all()), name)
         contiguous = np.array_equal(g_idx, np.arange(columns) // group_size)
         return None if contiguous else g_idx.astype(np.int32)
 
 
-def check(matches: bool, name: str) -> None:
+def check_format(matches: bool, name: str) -> None:
     """Raise `ModelError` unless a tensor `matches` its format."""
     if not matches:
         raise ModelError(f"{name} is not quantized as config.json says")

@@ -13,8 +13,8 @@ from pxd.planning.cost.fields import ConfigFields  # noqa: E402
 from pxd.planning.cost.formats import QuantizationScheme  # noqa: E402
 from pxd.planning.cost.tensors import StoredTensor, count_parameters  # noqa: E402
 from pxd.weights.errors import ModelError  # noqa: E402
-from pxd.weights.quant_config import hub_config  # noqa: E402
-from pxd.weights.quantized_weight import MLX_BITS, unpack  # noqa: E402
+from pxd.weights.quant_config import parse_quant_config  # noqa: E402
+from pxd.weights.quantized_weight import MLX_BITS, unpack_bits  # noqa: E402
 from pxd.weights.reader import find_quantized  # noqa: E402
 from pxd.weights.stored_weight import StoredWeight  # noqa: E402
 from tests.executors.stored_formats import FORMATS, Format, packed  # noqa: E402
@@ -40,7 +40,7 @@ def array(tensor: Any) -> Any:
 
 
 def find(tensors: dict[str, Any], form: Format) -> dict[str, StoredWeight]:
-    config = hub_config(form.said)
+    config = parse_quant_config(form.said)
     headers = {name: (DTYPES[t.dtype], tuple(t.shape)) for name, t in tensors.items()}
     return find_quantized(headers, lambda name: array(tensors[name]), config)[0]
 
@@ -49,7 +49,7 @@ def find(tensors: dict[str, Any], form: Format) -> dict[str, StoredWeight]:
 def test_codes_are_one_stream_of_bits(bits: int) -> None:
     codes = torch.randint(1 << bits, (3, 64), dtype=torch.uint8)
     stream = packed(codes, bits).numpy().view(np.uint8)
-    assert np.array_equal(unpack(stream, bits), codes.numpy())
+    assert np.array_equal(unpack_bits(stream, bits), codes.numpy())
 
 
 @each_format

@@ -47,7 +47,7 @@ from pxd.models.pooling import EmbeddingConfig, read_embedding_config
 from pxd.models.store.manifest import TOKENIZER_PATTERNS
 from pxd.models.template_files import DEFAULT_TEMPLATE, read_templates
 from pxd.patches import accept_llama_cpp_templates, cache_transformers_index
-from pxd.weights.safetensors import check_pointer
+from pxd.weights.safetensors import reject_lfs_pointer
 from pxd.wire import ImageSpan
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def check_tokenizer(path: Path) -> None:
     """
     for pattern in (*TOKENIZER_PATTERNS, *_COMPANION_FILES):
         for file in path.glob(pattern):
-            check_pointer(file)
+            reject_lfs_pointer(file)
     if not is_gguf(path) and not any(any(path.glob(pattern)) for pattern in TOKENIZER_PATTERNS):
         raise ModelError(
             f"{path} has no tokenizer; copy tokenizer.json and tokenizer_config.json there from "

@@ -17,8 +17,13 @@ from typing import Any, NamedTuple
 import mlx.core as mx
 
 from pxd.executors.loading.model_files import as_executor_error
-from pxd.weights.quant_config import METHODS, QuantConfig, hub_config, method_of
-from pxd.weights.quantized_weight import MLX_BITS, MLX_GROUP_SIZES, QuantizedWeight, mlx_group_size
+from pxd.weights.quant_config import METHODS, QuantConfig, get_quant_method, parse_quant_config
+from pxd.weights.quantized_weight import (
+    MLX_BITS,
+    MLX_GROUP_SIZES,
+    QuantizedWeight,
+    find_mlx_group_size,
+)
 from pxd.weights.reader import find_quantized
 from pxd.weights.safetensors import TensorInfo
 from pxd.weights.stored_weight import StoredWeight
@@ -46,8 +51,8 @@ def get_repack_format(config: Mapping[str, Any]) -> QuantConfig | None:
     # With `quantization`, the files are in MLX's own format already.
     if not isinstance(settings, Mapping) or isinstance(config.get("quantization"), Mapping):
         return None
-    needs_repacking = method_of(settings) in METHODS and not is_mxfp8(settings)
-    return hub_config(settings) if needs_repacking else None
+    needs_repacking = get_quant_method(settings) in METHODS and not is_mxfp8(settings)
+    return parse_quant_config(settings) if needs_repacking else None
 
 
 def is_mxfp8(quantization: Mapping[str, Any]) -> bool:
@@ -111,7 +116,7 @@ def _pack_losslessly(
     stored: StoredWeight, weight: QuantizedWeight, dtype: mx.Dtype
 ) -> tuple[mx.array, PackedWeight] | None:
     """Return the dequantized and the packed weight, if MLX has a kernel for its codes."""
-    group_size = mlx_group_size(weight.group_size)
+    group_size = find_mlx_group_size(weight.group_size)
     # MLX computes code * scale + bias over consecutive columns. That rules out a lookup `table`,
     # and GPTQ's reordered columns (`g_idx`).
     is_affine = weight.table is None and weight.g_idx is None and stored.group_size

@@ -1,7 +1,7 @@
 """Decides which models run on SGLang, and imports only the model code that is needed.
 
 `read_config` refuses unsupported models without importing SGLang, so planning can use it.
-`import_sglang` and `register` are for the process that loads a model.
+`import_sglang` and `register_architecture` are for the process that loads a model.
 """
 
 import importlib
@@ -26,9 +26,9 @@ ARCHITECTURES = {
 """The supported architectures, by the `model_type` of the language model."""
 QUANT_METHODS = ("awq", "compressed-tensors", "fp8", "gptq", "modelopt", "mxfp4")
 
-CPU_ENGINE = "SGLANG_USE_CPU_ENGINE"
+CPU_ENGINE_ENV = "SGLANG_USE_CPU_ENGINE"
 """SGLang's own setting, without which it does not run on a CPU."""
-DISABLED = "SGLANG_DISABLED_MODEL_ARCHS"
+DISABLED_MODELS_ENV = "SGLANG_DISABLED_MODEL_ARCHS"
 """SGLang's own setting: names of model modules that it must not import."""
 
 
@@ -42,12 +42,12 @@ def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) ->
         raise ModelRefused("--kv-bits 8 is not possible on SGLang")
     if model_files.yarn is not None:
         raise ModelRefused("on SGLang, --context cannot exceed the model's own")
-    if model_files.dtype == "float32" and os.environ.get(CPU_ENGINE) != "1":
+    if model_files.dtype == "float32" and os.environ.get(CPU_ENGINE_ENV) != "1":
         raise ModelRefused("its weights are in float32, for which SGLang has no kernels")
     whole_config = read_json(source / "config.json")
     if isinstance(whole_config.get("quantization"), dict):
         raise ModelRefused("it is quantized in MLX's format, which SGLang cannot read")
-    config = _language_model(whole_config, model_files.tied)
+    config = _extract_text_config(whole_config, model_files.tied)
     model_type = str(config.get("model_type"))
     if model_type not in ARCHITECTURES:
         raise ModelRefused(
@@ -56,7 +56,7 @@ def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) ->
     has_sliding_window = config.get("sliding_window") and config.get("use_sliding_window", True)
     if has_sliding_window and not ARCHITECTURES[model_type].has_windows:
         raise ModelRefused(f"SGLang's {model_type} ignores its sliding window")
-    if language_model_name(model_files.layer_prefix or "").rstrip(".") != "model.layers":
+    if strip_language_model_prefix(model_files.layer_prefix or "").rstrip(".") != "model.layers":
         raise ModelRefused("SGLang reads only the tensors of a model that generates text")
     quantization = config.get("quantization_config")
     if isinstance(quantization, dict):
@@ -72,29 +72,32 @@ def _check_quantization(quantization: Config) -> None:
         raise ModelRefused("SGLang runs GPTQ only with 4 or 8 bits, and without zero points")
 
 
-def _language_model(whole: Config, tied: bool) -> Config:
+def _extract_text_config(full_config: Config, tied: bool) -> Config:
     """Extract the language model's settings from a config.json, as SGLang expects them."""
-    config = whole
-    if isinstance(whole.get("text_config"), dict):
+    config = full_config
+    if isinstance(full_config.get("text_config"), dict):
         # Mistral 3 may say that it is tied, though its files have an `lm_head` of its own.
-        may_tie = any(part.get("tie_word_embeddings") for part in (whole, whole["text_config"]))
-        config = whole["text_config"] | {"tie_word_embeddings": tied and may_tie}
-        if "quantization_config" in whole:
-            config["quantization_config"] = whole["quantization_config"]
+        may_tie = any(
+            part.get("tie_word_embeddings") for part in (full_config, full_config["text_config"])
+        )
+        config = full_config["text_config"] | {"tie_word_embeddings": tied and may_tie}
+        if "quantization_config" in full_config:
+            config["quantization_config"] = full_config["quantization_config"]
     # Some families use the code of another model type.
     if runs_as := family_of(config.get("model_type")).runs_as:
         config = config | {"model_type": runs_as}
-    if factor := (config.get("rope_parameters") or {}).get("partial_rotary_factor"):
+    rope_parameters = config.get("rope_parameters") or {}
+    if factor := rope_parameters.get("partial_rotary_factor"):
         config = config | {"partial_rotary_factor": factor}  # where SGLang looks for it
     # `auto_map` names code in the model's repository, which pxd never runs.
     kept = {name: value for name, value in config.items() if name != "auto_map"}
     # Quantization settings list modules by name, so those names change too.
-    renamed: Config = json.loads(language_model_name(json.dumps(kept)))
+    renamed: Config = json.loads(strip_language_model_prefix(json.dumps(kept)))
     return renamed
 
 
-def language_model_name(name: str) -> str:
-    """Translate a name in a multimodal checkpoint to the name in its language model."""
+def strip_language_model_prefix(name: str) -> str:
+    """Turn, for example, "model.language_model.norm.weight" into "model.norm.weight"."""
     return name.replace("language_model.", "")
 
 
@@ -106,13 +109,13 @@ def import_sglang() -> None:
     if package is None or not package.submodule_search_locations:
         raise ExecutorError("SGLang is not installed")
     directory = Path(package.submodule_search_locations[0]) / "srt" / "models"
-    os.environ[DISABLED] = ",".join(path.stem for path in directory.glob("*.py"))
+    os.environ[DISABLED_MODELS_ENV] = ",".join(path.stem for path in directory.glob("*.py"))
     # DeepGEMM would compile for a quarter of an hour at the first load, or later amid requests.
     os.environ.setdefault("SGLANG_ENABLE_JIT_DEEPGEMM", "0")
     import_quickly("sglang.srt.model_executor.model_runner")
 
 
-def register(model_type: str) -> None:
+def register_architecture(model_type: str) -> None:
     """Make one of `ARCHITECTURES` known to SGLang, after `import_sglang`."""
     architecture = ARCHITECTURES[model_type]
     module = importlib.import_module(f"sglang.srt.models.{architecture.module}")

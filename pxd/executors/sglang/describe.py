@@ -1,7 +1,7 @@
 """Describes a model for planning, with the sizes that it has on SGLang, which is not imported.
 
-Sizes follow from transformers' configuration; `text` is its part for the language model. A layer
-has either KV for each token, or, with linear attention, state of a fixed size.
+Sizes follow from transformers' configuration. A layer has either KV for each token, or, with linear
+attention, state of a fixed size.
 """
 
 import math
@@ -15,7 +15,7 @@ import torch
 from pxd.executors.loading.model_files import build_description, find_context_length, open_files
 from pxd.executors.protocol import ModelDescription
 from pxd.executors.sglang.architectures import read_config
-from pxd.executors.sglang.images import accepted_vision
+from pxd.executors.sglang.images import get_supported_vision
 from pxd.executors.sglang.required_release import check_version
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import pop_quantization
@@ -29,9 +29,9 @@ MXFP4_TILE = 256
 """SGLang pads both sides of MXFP4 experts to a multiple of this, or of a part of it."""
 
 _MLP_WIDTHS = ("intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
-_REPLICATED = re.compile(r"layers\.(\d+)\..*(norm|\.gate\.|router|_a_proj)")
+_REPLICATED = re.compile(r"layers\.(?P<layer>\d+)\..*(norm|\.gate\.|router|_a_proj)")
 """Norms, routers, and the projections to latents."""
-_KV_PROJECTION = re.compile(r"layers\.(\d+)\.self_attn\.[kv]_proj")
+_KV_PROJECTION = re.compile(r"layers\.(?P<layer>\d+)\.self_attn\.[kv]_proj")
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -43,76 +43,76 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     model_files = open_files(path, variant)
     # These two are called only to raise for unsupported models.
     read_config(path, model_files, variant)
-    accepted_vision(path, model_files, variant)
-    return describe_accepted(path, model_files)
+    get_supported_vision(path, model_files, variant)
+    return describe_supported_model(path, model_files)
 
 
-def describe_accepted(path: Path, model_files: ModelFiles) -> ModelDescription:
+def describe_supported_model(path: Path, model_files: ModelFiles) -> ModelDescription:
     """Describe a model that `read_config` has accepted.
 
     Raises `ExecutorError` if transformers, the reference for validation, cannot read the model.
     """
     config = skeleton.read_config(path)
     quantization = pop_quantization(config)
-    text = config.get_text_config()
+    text_config = config.get_text_config()
     itemsize = getattr(torch, model_files.dtype).itemsize
     # Without `layer_types`, no layer has linear attention.
-    kinds = getattr(text, "layer_types", None) or [""] * model_files.layers
-    linear_layers = [kind == "linear_attention" for kind in kinds]
+    layer_types = getattr(text_config, "layer_types", None) or [""] * model_files.layers
+    linear_layers = [kind == "linear_attention" for kind in layer_types]
     description = build_description(
         model_files,
-        hidden_size=text.hidden_size,
-        context=model_files.context or find_context_length(text),
+        hidden_size=text_config.hidden_size,
+        context=model_files.context or find_context_length(text_config),
         kv_bytes_per_token=tuple(
-            0 if is_linear else _kv_values(text) * itemsize for is_linear in linear_layers
+            0 if is_linear else _count_kv_elements(text_config) * itemsize
+            for is_linear in linear_layers
         ),
         state_bytes=tuple(
-            _state_bytes(text, itemsize) if is_linear else 0 for is_linear in linear_layers
+            _count_state_bytes(text_config, itemsize) if is_linear else 0
+            for is_linear in linear_layers
         ),
         splits=tuple(range(1, model_files.layers)),
     )
     padding_factor = 1.0
     if quantization is not None and quantization.method == "mxfp4":
-        for size in (text.hidden_size, text.intermediate_size):
+        for size in (text_config.hidden_size, text_config.intermediate_size):
             padding_factor *= cdiv(size, MXFP4_TILE) * MXFP4_TILE / size
     layer_bytes = tuple(int(size * padding_factor) for size in description.layer_bytes)
     return msgspec.structs.replace(
         description,
         layer_bytes=layer_bytes,
-        sharding=_sharding(config, quantization, model_files),
+        sharding=_describe_sharding(config, quantization, model_files),
     )
 
 
-def _sharding(config: Any, quantization: QuantConfig | None, model_files: ModelFiles) -> Sharding:
+def _describe_sharding(
+    config: Any, quantization: QuantConfig | None, model_files: ModelFiles
+) -> Sharding:
     """Work out how SGLang can shard the model for tensor parallelism.
 
     SGLang cuts all heads and MLPs into equal parts, and each part needs whole blocks of scales.
     """
-    text = config.get_text_config()
-    is_latent = bool(getattr(text, "kv_lora_rank", None))
+    text_config = config.get_text_config()
+    is_latent = bool(getattr(text_config, "kv_lora_rank", None))
     columns_per_scale = 1
     if quantization is not None and quantization.method != "mxfp4":  # SGLang pads MXFP4.
         columns_per_scale = max(quantization.block or (quantization.group_size, 1))
     # Latent KV (MLA) has no heads to divide. A count of 0 does not constrain the gcd below.
-    kv_heads = 0 if is_latent else text.num_key_value_heads
+    kv_heads = 0 if is_latent else text_config.num_key_value_heads
     # With more ranks than KV heads, SGLang copies these. One number must divide the other.
     can_copy_kv_heads = kv_heads > 0 and MAX_RANKS % kv_heads == 0
-    head_counts = [text.num_attention_heads, MAX_RANKS if can_copy_kv_heads else kv_heads]
-    head_counts += [getattr(text, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")]
-    widths = (getattr(text, name, None) or 0 for name in _MLP_WIDTHS)
+    head_counts = [text_config.num_attention_heads, MAX_RANKS if can_copy_kv_heads else kv_heads]
+    head_counts += [
+        getattr(text_config, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")
+    ]
+    widths = (getattr(text_config, name, None) or 0 for name in _MLP_WIDTHS)
     # The max number of equal parts. The number of ranks must divide it.
     units = math.gcd(*head_counts, *(width // columns_per_scale for width in widths))
     if units < 2:
         return Sharding(refusal="SGLang cannot cut its heads and MLPs into equal parts")
-    # By layer, the weights that every rank has in full. Both patterns capture the layer number.
-    replicated_bytes = [0] * model_files.layers
-    itemsize = getattr(torch, model_files.dtype).itemsize
-    for name, weight in skeleton.make_skeleton(config).named_parameters():
-        match = _REPLICATED.search(name)
-        if match is None and 0 < kv_heads < units:
-            match = _KV_PROJECTION.search(name)
-        if match and int(match[1]) < model_files.layers:
-            replicated_bytes[int(match[1])] += weight.numel() * itemsize
+    replicated_bytes = _count_replicated_bytes(
+        config, model_files, replicates_kv_heads=0 < kv_heads < units
+    )
     return Sharding(
         units=units,
         equal_only=True,
@@ -123,19 +123,39 @@ def _sharding(config: Any, quantization: QuantConfig | None, model_files: ModelF
     )
 
 
-def _kv_values(text: Any) -> int:
+def _count_replicated_bytes(
+    config: Any, model_files: ModelFiles, *, replicates_kv_heads: bool
+) -> list[int]:
+    """Return for each layer the size of the weights that every rank has in full."""
+    replicated_bytes = [0] * model_files.layers
+    itemsize = getattr(torch, model_files.dtype).itemsize
+    for name, weight in skeleton.make_skeleton(config).named_parameters():
+        match = _REPLICATED.search(name)
+        if match is None and replicates_kv_heads:
+            match = _KV_PROJECTION.search(name)
+        if match and int(match["layer"]) < model_files.layers:
+            replicated_bytes[int(match["layer"])] += weight.numel() * itemsize
+    return replicated_bytes
+
+
+def _count_kv_elements(text_config: Any) -> int:
     """Return how many values the KV of one token has in a layer with attention, also a sliding
     one."""
-    if getattr(text, "kv_lora_rank", None):
-        return int(text.kv_lora_rank + text.qk_rope_head_dim)
-    head_dim = getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
-    return int(2 * text.num_key_value_heads * head_dim)
+    if getattr(text_config, "kv_lora_rank", None):
+        return int(text_config.kv_lora_rank + text_config.qk_rope_head_dim)
+    head_dim = (
+        getattr(text_config, "head_dim", None)
+        or text_config.hidden_size // text_config.num_attention_heads
+    )
+    return int(2 * text_config.num_key_value_heads * head_dim)
 
 
-def _state_bytes(text: Any, itemsize: int) -> int:
+def _count_state_bytes(text_config: Any, itemsize: int) -> int:
     """Count a Gated DeltaNet's state: its convolution's last inputs, and float32 matrices."""
-    keys = text.linear_num_key_heads * text.linear_key_head_dim
-    values = text.linear_num_value_heads * text.linear_value_head_dim
+    keys = text_config.linear_num_key_heads * text_config.linear_key_head_dim
+    values = text_config.linear_num_value_heads * text_config.linear_value_head_dim
     # The convolution covers queries, keys and values; queries are as wide as keys.
-    inputs = (2 * keys + values) * (text.linear_conv_kernel_dim - 1)
-    return int(inputs * itemsize + values * text.linear_key_head_dim * torch.float32.itemsize)
+    inputs = (2 * keys + values) * (text_config.linear_conv_kernel_dim - 1)
+    return int(
+        inputs * itemsize + values * text_config.linear_key_head_dim * torch.float32.itemsize
+    )

@@ -11,14 +11,16 @@ from pathlib import Path
 from pxd.executors.loading.model_files import find_usable_vision
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch import skeleton
-from pxd.executors.torch.vision_encoder import why_no_vision_encoder
+from pxd.executors.torch.vision_encoder import find_vision_refusal
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
 from pxd.wire import ModelVariant
 
 
-def accepted_vision(source: Path, model_files: ModelFiles, variant: ModelVariant) -> Vision | None:
+def get_supported_vision(
+    source: Path, model_files: ModelFiles, variant: ModelVariant
+) -> Vision | None:
     """Return the model's vision settings, or None if it runs without images.
 
     Raises `ModelRefused` if images would not work on SGLang. The model then runs on PyTorch, whose
@@ -28,21 +30,21 @@ def accepted_vision(source: Path, model_files: ModelFiles, variant: ModelVariant
         return None
     if not vision.traits.on_sglang:
         raise ModelRefused(f"{vision.architecture} does not accept images on SGLang")
-    if why := why_no_vision_encoder(source, model_files):
-        raise ModelRefused(why)
+    if refusal := find_vision_refusal(source, model_files):
+        raise ModelRefused(refusal)
     return vision
 
 
-def with_mrope(config: Config, source: Path, vision: Vision) -> Config:
+def add_mrope_settings(config: Config, source: Path, vision: Vision) -> Config:
     """Return `config` with the settings that make SGLang's M-RoPE equal to transformers'.
 
     transformers assigns the frequencies to time, row and column in turn, until a section is used
     up. SGLang interleaves only if told to, and rescales sections that do not add up. Only images
     reveal the difference.
     """
-    text = skeleton.read_config(source).get_text_config()
-    rope = dict(text.rope_parameters)
-    num_frequencies = int(text.head_dim * rope.get("partial_rotary_factor", 1.0)) // 2
+    text_config = skeleton.read_config(source).get_text_config()
+    rope = dict(text_config.rope_parameters)
+    num_frequencies = int(text_config.head_dim * rope.get("partial_rotary_factor", 1.0)) // 2
     section = rope.get("mrope_section", vision.traits.mrope_section)
     # Count what transformers assigns: frequencies 1, 4, 7... to rows, and 2, 5, 8... to columns.
     # Time gets the rest.

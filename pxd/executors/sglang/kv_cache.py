@@ -39,22 +39,22 @@ class SglangKVCache(PagedKVCache):
         for pages in self._pages:
             pages[targets] = pages[sources]
 
-    def zero_pages(self, numbers: torch.Tensor) -> None:
+    def zero_pages(self, page_ids: torch.Tensor) -> None:
         """Fill the pages int64 ``(n,)`` with zeros. Some kernels read whole pages and multiply the
         unwritten positions by 0, so a checkpoint's bytes could become NaN in the output."""
         for pages in self._pages:
-            pages.index_fill_(0, numbers, 0)
+            pages.index_fill_(0, page_ids, 0)
 
     def block_format(self) -> BlockFormat:
         widths = [pages.shape[1] for pages in self._pages]
         return BlockFormat(sum(widths), f"sglang {widths}")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
-        return [_to_host([pages[block + 1] for pages in self._pages]) for block in blocks]
+        return [_copy_to_host([pages[block + 1] for pages in self._pages]) for block in blocks]
 
     def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
         for block, body in zip(blocks, data, strict=True):
-            _from_host([pages[block + 1] for pages in self._pages], body)
+            _copy_from_host([pages[block + 1] for pages in self._pages], body)
 
 
 class StatefulSglangKVCache(SglangKVCache):
@@ -78,17 +78,17 @@ class StatefulSglangKVCache(SglangKVCache):
             block_bytes=super().block_format().nbytes,
         )
 
-    def slot(self, request: int) -> int:
+    def get_state_slot(self, request: int) -> int:
         """Return the request's state slot. The first call allocates it and fills it with 0."""
         if request not in self._slots:
             self._slots[request] = self._free_slots.pop()
-            for part in self._state(request):
+            for part in self._get_state_views(request):
                 part.zero_()
         return self._slots[request]
 
-    def _state(self, request: int) -> list[torch.Tensor]:
+    def _get_state_views(self, request: int) -> list[torch.Tensor]:
         """Return the request's state as views of uint8 ``(layers, bytes)``."""
-        return [state[:, self.slot(request)] for state in self._states]
+        return [state[:, self.get_state_slot(request)] for state in self._states]
 
     def free(self, requests: Collection[int]) -> None:
         super().free(requests)
@@ -123,39 +123,41 @@ class StatefulSglangKVCache(SglangKVCache):
         return kv_format._replace(layout=f"{kv_format.layout} {shapes}")
 
     def read_state(self, request: int) -> Buffer:
-        return _to_host(self._state(request))
+        return _copy_to_host(self._get_state_views(request))
 
     def write_state(self, request: int, data: Buffer) -> None:
-        _from_host(self._state(request), data)
+        _copy_from_host(self._get_state_views(request), data)
 
     def snapshot(self, request: int) -> object:
-        return [part.clone() for part in self._state(request)]
+        return [part.clone() for part in self._get_state_views(request)]
 
     def restore(self, request: int, snapshot: object) -> None:
-        for part, saved in zip(self._state(request), cast(list[Any], snapshot), strict=True):
+        for part, saved in zip(
+            self._get_state_views(request), cast(list[Any], snapshot), strict=True
+        ):
             part.copy_(saved)
 
 
-def _to_host(parts: Sequence[torch.Tensor]) -> Buffer:
+def _copy_to_host(parts: Sequence[torch.Tensor]) -> Buffer:
     """Concatenate uint8 tensors of any shapes into one buffer on the host."""
     return torch.cat([part.flatten() for part in parts]).cpu().numpy().data
 
 
-def _from_host(parts: Sequence[torch.Tensor], data: Buffer) -> None:
-    """Fill `parts` from the result of `_to_host`. `data` must be writable, and may be longer."""
+def _copy_from_host(parts: Sequence[torch.Tensor], data: Buffer) -> None:
+    """Fill `parts` from `_copy_to_host`'s bytes. `data` must be writable, and may be longer."""
     sizes = [part.numel() for part in parts]
     values = torch.frombuffer(data, dtype=torch.uint8)[: sum(sizes)].to(parts[0].device)
     for part, source in zip(parts, values.split(sizes), strict=True):
         part.copy_(source.view(part.shape))
 
 
-def kv_buffers(pool: Any) -> list[torch.Tensor]:
+def get_kv_buffers(pool: Any) -> list[torch.Tensor]:
     """Return every layer's KV buffers ``(slots, ...)``. Raises `ModelRefused` for a pool that holds
     anything besides keys and values by slot."""
     from sglang.srt.mem_cache import memory_pool
 
     if type(pool) is memory_pool.HybridLinearKVPool:
-        return kv_buffers(pool.full_kv_pool)
+        return get_kv_buffers(pool.full_kv_pool)
     # "nhd" is the axis order (slots, heads, head_dim).
     if type(pool) is memory_pool.MHATokenToKVPool and pool.kv_cache_layout == "nhd":
         return [*pool.k_buffer, *pool.v_buffer]
@@ -164,7 +166,7 @@ def kv_buffers(pool: Any) -> list[torch.Tensor]:
     raise ModelRefused(f"SGLang keeps its KV in a {type(pool).__name__}, which pxd does not know")
 
 
-def state_buffers(requests: Any) -> list[torch.Tensor]:
+def get_state_buffers(requests: Any) -> list[torch.Tensor]:
     """Return the recurrent state ``(layers, slots, ...)`` in SGLang's request pool, if any."""
     if not hasattr(requests, "mamba_pool"):
         return []

@@ -1,11 +1,8 @@
 """Loads a stage of a model directory into SGLang.
 
-A stage is layers [start, end). With tensor parallelism (`spec.shard`), several processes, its
-*ranks*, each load a slice of those layers.
-
-SGLang is slow to import and can load only once in a process, so all cheap refusals come first.
-SGLang then loads from a *view*: a temporary directory that links to just the stage's files. Last,
-its output is compared with a *reference* that transformers has computed on the CPU.
+SGLang is slow to import and can load only once in a process, so all cheap checks come first. SGLang
+then loads from a temporary directory that links to just the stage's files. Last, its output is
+compared with a reference that transformers has computed on the CPU.
 """
 
 import gc
@@ -22,17 +19,17 @@ from pxd.executors.loading.stage_memory import (
     check_weights_fit,
     stage_weight_bytes,
 )
-from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
+from pxd.executors.protocol import LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
 from pxd.executors.sglang.architectures import import_sglang, read_config
-from pxd.executors.sglang.describe import describe_accepted
-from pxd.executors.sglang.images import accepted_vision, with_mrope
+from pxd.executors.sglang.describe import describe_supported_model
+from pxd.executors.sglang.images import add_mrope_settings, get_supported_vision
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.sharded_runner import SglangShardedRunner
-from pxd.executors.sglang.stage_view import make_view
-from pxd.executors.sglang.validation import WITH_TRANSFORMERS, compute_reference, validate_stage
-from pxd.executors.sglang.weights import check_headers, check_written, watching_weights
+from pxd.executors.sglang.stage_view import populate_stage_directory
+from pxd.executors.sglang.validation import REFERENCE_CHECK, compute_reference, validate_stage
+from pxd.executors.sglang.weights import check_all_loaded, check_all_tensors_used, check_headers
 from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.vision import read_vision_cost
@@ -54,29 +51,23 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     rank = spec.shard.rank if spec.shard else 0
     num_ranks = len(spec.shard.shares) if spec.shard else 1
     config = read_config(source, model_files, spec.variant)
-    description = describe_accepted(source, model_files)
-    vision = accepted_vision(source, model_files, spec.variant)
+    description = describe_supported_model(source, model_files)
+    vision = get_supported_vision(source, model_files, spec.variant)
     if vision is not None and vision.mrope:
-        config = with_mrope(config, source, vision)
+        config = add_mrope_settings(config, source, vision)
     layers = slice(spec.start, spec.end)
     sizes = CacheSizes(
         sum(description.kv_bytes_per_token[layers]),
         sum(description.state_bytes[layers]),
         description.hidden_size,
     )
-    # This concerns only hybrid models, whose recurrent layers have state instead of KV.
-    if description.state_bytes and not (sizes.state_bytes and sizes.token_bytes):
-        raise ModelRefused("SGLang needs a layer with attention and a recurrent one in each stage")
-    if spec.shard:
-        _check_shares(spec.shard.shares, description.sharding)
-    if spec.host_layers:
-        raise ModelRefused("SGLang cannot keep experts in the host's memory")
-    runtime.check_unused()
+    _check_stage_is_supported(spec, description, sizes)
+    runtime.check_not_started()
     device = torch.device(runtime.choose_device())
     weight_bytes = cdiv(stage_weight_bytes(model_files, spec.start, spec.end), num_ranks)
     with (
         wrap_library_errors(),
-        tempfile.TemporaryDirectory(dir=ensure_directory()) as view_directory,
+        tempfile.TemporaryDirectory(dir=ensure_directory()) as stage_directory,
     ):
         encoder = None
         encoding_bytes = 0
@@ -86,19 +77,21 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             encoding_bytes = read_vision_cost(source, vision).working_bytes
         check_weights_fit(weight_bytes, free_memory(device), LOW_MEMORY_ADVICE)
         check_headers(source, model_files, spec.start, spec.end)
-        make_view(source, Path(view_directory), model_files, spec.start, spec.end, config)
+        populate_stage_directory(
+            source, Path(stage_directory), model_files, spec.start, spec.end, config
+        )
         # No reference is needed if an earlier load of this stage has passed the comparison.
         reference = None
-        if rank == 0 and not has_passed(WITH_TRANSFORMERS):
+        if rank == 0 and not has_passed(REFERENCE_CHECK):
             reference = compute_reference(spec, model_files)
         progress(0.1)
         stage_spec = runtime.SglangStageSpec(
             source=spec.path,
-            view=view_directory,
+            stage_directory=stage_directory,
             model_type=config["model_type"],
             start=spec.start,
             end=spec.end,
-            layers=model_files.layers,
+            num_layers=model_files.layers,
             dtype=model_files.dtype,
             context=description.context,
             sizes=sizes,
@@ -112,22 +105,22 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         # memory.
         has_dedicated_memory = device.type == "cuda" and not is_integrated(device)
         limit_compile_jobs(0 if has_dedicated_memory else weight_bytes)
-        runner = _load(stage_spec, progress)
+        runner = _start_and_validate(stage_spec, progress)
     if encoder is not None:
         runner.config = runner.config._replace(encode_image=encoder.encode)
     progress(1.0)
     return runner
 
 
-def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
+def _start_and_validate(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
     """Start SGLang, load the weights and validate the stage.
 
     Raises `ExecutorError`, and whatever SGLang raises.
     """
     import_sglang()
-    with watching_weights(Path(spec.source), spec.start, spec.end):
+    with check_all_tensors_used(Path(spec.source), spec.start, spec.end):
         sglang = runtime.open_runner(spec)
-        check_written(sglang.model)
+        check_all_loaded(sglang.model)
     progress(0.7)
     runner_class = SglangShardedRunner if spec.shard else SglangRunner
     # This allocates the pools for KV and state.
@@ -136,6 +129,19 @@ def _load(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
     validate_stage(runner, spec, progress)
     gc.freeze()  # Capturing graphs has undone the freeze of `import_quickly`.
     return runner
+
+
+def _check_stage_is_supported(
+    spec: LoadSpec, description: ModelDescription, sizes: CacheSizes
+) -> None:
+    """Raise `ModelRefused` if SGLang runs the model, but not this part of it in this way."""
+    # This concerns only hybrid models, whose recurrent layers have state instead of KV.
+    if description.state_bytes and not (sizes.state_bytes and sizes.token_bytes):
+        raise ModelRefused("SGLang needs a layer with attention and a recurrent one in each stage")
+    if spec.shard:
+        _check_shares(spec.shard.shares, description.sharding)
+    if spec.host_layers:
+        raise ModelRefused("SGLang cannot keep experts in the host's memory")
 
 
 def _check_shares(shares: Sequence[int], sharding: Sharding) -> None:

@@ -29,8 +29,8 @@ from pxd.wire import CollectiveKind, LinkEnd, LinkSpec
 
 TIMEOUT = timedelta(seconds=MAX_TIMEOUT_S)
 """Only a backstop: the daemon kills a rank much sooner if it waits for a dead one."""
-EXCHANGE_EVERY_S = 0.01
-MAX_MESSAGE = 1 << 20
+EXCHANGE_INTERVAL_S = 0.01
+MAX_MESSAGE_BYTES = 1 << 20
 
 
 class NcclCollective:
@@ -42,21 +42,23 @@ class NcclCollective:
         """Connect to the other ranks, and test one all-reduce. Raises `ExecutorError`."""
         if kind != "nccl":
             raise ExecutorError(f"this engine has no collective {kind!r}")
-        ends = [peer.here for peer in spec.peers]
-        if not all(end.host for end in ends):
+        local_ends = [peer.here for peer in spec.peers]
+        if not all(end.host for end in local_ends):
             raise ExecutorError("NCCL needs a link that both ends trust")
         # Prefer network interfaces to loopback: ranks on this machine can reach those, too.
-        ends = [end for end in ends if end.interface] or ends
+        local_ends = [end for end in local_ends if end.interface] or local_ends
         self._device = device
-        size = len(spec.peers) + 1
+        world_size = len(spec.peers) + 1
         try:
-            with _shared_store(spec, link) as store:
-                self._group = _process_group(store, spec.rank, size, ends, device)
+            with _open_shared_store(spec, link) as store:
+                self._group = _create_process_group(
+                    store, spec.rank, world_size, local_ends, device
+                )
                 # NCCL connects at its first use. As a test, the ranks sum 1 + 2 + ... + size.
                 total = self.all_reduce(np.array([spec.rank + 1], np.float32))[0]
         except (OSError, RuntimeError, AttributeError) as error:
             raise ExecutorError(f"NCCL cannot be set up: {error}") from error
-        if total != size * (size + 1) / 2:
+        if total != world_size * (world_size + 1) / 2:
             raise ExecutorError("NCCL's all-reduce is wrong")
 
     def all_reduce(self, partial_sum: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -90,66 +92,68 @@ def all_reduce_tensor(collective: Collective | None, partial_sum: torch.Tensor) 
     return total.to(partial_sum.dtype).to(partial_sum.device).view(partial_sum.shape)
 
 
-def nccl_environment(ends: list[LinkEnd]) -> dict[str, str]:
+def nccl_environment(local_ends: list[LinkEnd]) -> dict[str, str]:
     """Return the variables that restrict NCCL to these link ends. By default it uses any
     network."""
-    interfaces = sorted({end.interface or "lo" for end in ends})
+    interfaces = sorted({end.interface or "lo" for end in local_ends})
     # A leading "=" makes NCCL match whole names instead of prefixes.
     environment = {"NCCL_SOCKET_IFNAME": "=" + ",".join(interfaces), "NCCL_IB_DISABLE": "1"}
-    if all(end.rdma_device for end in ends):
-        devices = sorted({end.rdma_device for end in ends})
+    if all(end.rdma_device for end in local_ends):
+        devices = sorted({end.rdma_device for end in local_ends})
         environment |= {"NCCL_IB_DISABLE": "0", "NCCL_IB_HCA": "=" + ",".join(devices)}
     return environment
 
 
-def _process_group(
-    store: dist.Store, rank: int, size: int, ends: list[LinkEnd], device: torch.device
+def _create_process_group(
+    store: dist.Store, rank: int, world_size: int, local_ends: list[LinkEnd], device: torch.device
 ) -> Any:
     if device.type == "cuda":
-        os.environ.update(nccl_environment(ends))
+        os.environ.update(nccl_environment(local_ends))
         options: Any = dist.ProcessGroupNCCL.Options()
         options._timeout = TIMEOUT
-        return dist.ProcessGroupNCCL(store, rank, size, options)
+        return dist.ProcessGroupNCCL(store, rank, world_size, options)
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()
     options._timeout = TIMEOUT
-    options._devices = [gloo.create_device(hostname=ends[0].host)]
-    return gloo(store, rank, size, options)
+    options._devices = [gloo.create_device(hostname=local_ends[0].host)]
+    return gloo(store, rank, world_size, options)
 
 
 @contextmanager
-def _shared_store(spec: LinkSpec, link: Messenger) -> Iterator[dist.Store]:
+def _open_shared_store(spec: LinkSpec, link: Messenger) -> Iterator[dist.Store]:
     """Yield a store that the ranks synchronize over `link`, until all have left the context.
 
     PyTorch's own store would listen on a port, where anybody could read and write its keys.
     """
     store = dist.HashStore()
-    leaving = threading.Event()
+    is_done = threading.Event()
 
     def exchange() -> None:
         """Swap new entries with all peers in rounds, until all ranks are leaving."""
-        known: set[str] = set()
+        synced_keys: set[str] = set()
         while True:
-            all_leave = leaving.is_set()
-            new_entries = {key: store.get(key) for key in store.list_keys() if key not in known}
-            link.send(msgspec.msgpack.encode((all_leave, new_entries)))
+            all_done = is_done.is_set()
+            new_entries = {
+                key: store.get(key) for key in store.list_keys() if key not in synced_keys
+            }
+            link.send(msgspec.msgpack.encode((all_done, new_entries)))
             for peer in spec.peers:
-                message = link.receive(peer.rank, MAX_MESSAGE)
-                peer_leaves, peer_entries = msgspec.msgpack.decode(
+                message = link.receive(peer.rank, MAX_MESSAGE_BYTES)
+                peer_is_done, peer_entries = msgspec.msgpack.decode(
                     message, type=tuple[bool, dict[str, bytes]]
                 )
                 store.multi_set(list(peer_entries), list(peer_entries.values()))
                 new_entries |= peer_entries
-                all_leave &= peer_leaves
-            if all_leave:
+                all_done &= peer_is_done
+            if all_done:
                 return
-            known.update(new_entries)
-            time.sleep(EXCHANGE_EVERY_S)
+            synced_keys.update(new_entries)
+            time.sleep(EXCHANGE_INTERVAL_S)
 
     pool = ThreadPoolExecutor(1)
     exchanging = pool.submit(exchange)
     # The thread runs on until `exchange` returns, but an error in the body does not wait for it.
     pool.shutdown(wait=False)
     yield store  # After an error the link is closed, which ends the exchange.
-    leaving.set()
+    is_done.set()
     exchanging.result()

@@ -5,8 +5,7 @@ CUDA graphs, so draft tokens are decoded too, each as a sequence of its own: eve
 and values before any token attends, and each token attends only up to itself. Recurrent layers
 cannot do that.
 
-A *page* is SGLang's word for a block of KV, and a *slot* is one token's index in the KV pool.
-*Pooled* requests ask for embeddings, and so need their hidden states.
+SGLang calls a KV block a page. A slot is one token's index in the KV pool.
 """
 
 from typing import NamedTuple
@@ -37,7 +36,7 @@ class SglangPass(NamedTuple):
     query_lens: Indices  # (seqs,)
     seq_lens: Indices  # (seqs,)
     page_tables: Indices  # (seqs, max pages): the pages up to each sequence's end, then zeros
-    sampled: Indices  # (samples,): the tokens of this pass whose logits are needed
+    sample_indices: Indices  # (samples,): the tokens of this pass whose logits are needed
     logits_rows: Indices  # (samples,): their places in `ForwardBatch.logits_indices`
     rope_positions: Indices  # (3, tokens), or empty if all three are `positions`
     image_tokens: Indices  # (n,): the tokens of this pass whose embeddings come from images
@@ -55,15 +54,15 @@ def split_batch(
 ) -> list[SglangPass]:
     """Split a batch into passes of at most `max_seqs` sequences, to be run in order.
 
-    Pooled requests are always extended, because a graph does not reveal its hidden states. So are
-    images, because decoding takes no embeddings.
+    Embedding requests are always extended, because a CUDA graph does not reveal its hidden states.
+    So are images, because decoding takes no input embeddings.
     """
     # The rows of one request continue each other.
     indices_by_request: dict[int, list[int]] = {}
     for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
         indices_by_request.setdefault(row.request, []).extend(range(start, start + row.count))
     # Decoding computes logits for every token, so use it only where all of them are wanted.
-    decodable = {*batch.logits_indices.tolist()} - {*_image_tokens(batch).tolist()}
+    decodable = {*batch.logits_indices.tolist()} - {*_get_image_token_indices(batch).tolist()}
     max_decoded = 1 if recurrent else MAX_DECODED
     extends = []
     decodes = []
@@ -76,14 +75,15 @@ def split_batch(
             decodes += [[index] for index in indices]
         else:
             extends.append(indices)
-    return [
-        _make_pass(batch, seqs[first : first + max_seqs], is_decode)
-        for seqs, is_decode in ((extends, False), (decodes, True))
-        for first in range(0, len(seqs), max_seqs)
-    ]
+    passes = []
+    for start in range(0, len(extends), max_seqs):
+        passes.append(_make_pass(batch, extends[start : start + max_seqs], is_decode=False))
+    for start in range(0, len(decodes), max_seqs):
+        passes.append(_make_pass(batch, decodes[start : start + max_seqs], is_decode=True))
+    return passes
 
 
-def _image_tokens(batch: ForwardBatch) -> Indices:
+def _get_image_token_indices(batch: ForwardBatch) -> Indices:
     images = batch.images
     return _EMPTY if images is None or images.embeddings is None else images.indices
 
@@ -96,8 +96,8 @@ def _make_pass(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> S
     num_pages = (seq_lens + BLOCK_TOKENS - 1) // BLOCK_TOKENS
     # Page 0 is SGLang's padding, so blocks shift by 1, and slots by `BLOCK_TOKENS`.
     pages = batch.block_tables[batch.row_indices[last_token_indices], : num_pages.max()] + 1
-    sampled = np.flatnonzero(np.isin(token_indices, batch.logits_indices))
-    image_tokens = np.flatnonzero(np.isin(token_indices, _image_tokens(batch)))
+    sample_indices = np.flatnonzero(np.isin(token_indices, batch.logits_indices))
+    image_tokens = np.flatnonzero(np.isin(token_indices, _get_image_token_indices(batch)))
     rope = batch.images.rope_positions if batch.images else None
     return SglangPass(
         is_decode,
@@ -108,9 +108,11 @@ def _make_pass(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> S
         query_lens=np.array([len(seq) for seq in seqs], np.int64),
         seq_lens=seq_lens,
         page_tables=np.where(np.arange(pages.shape[1]) < num_pages[:, None], pages, 0),
-        sampled=sampled,
-        logits_rows=np.searchsorted(batch.logits_indices, token_indices[sampled]),
+        sample_indices=sample_indices,
+        logits_rows=np.searchsorted(batch.logits_indices, token_indices[sample_indices]),
         rope_positions=_EMPTY if rope is None else rope[:, token_indices],
         image_tokens=image_tokens,
-        embedding_rows=np.searchsorted(_image_tokens(batch), token_indices[image_tokens]),
+        embedding_rows=np.searchsorted(
+            _get_image_token_indices(batch), token_indices[image_tokens]
+        ),
     )

@@ -34,24 +34,24 @@ def register_model(model: type) -> None:
     _MODELS.current()[model.__name__] = model
 
 
-def pools_sized_as(pools: Any) -> AbstractContextManager[None]:
+def override_pool_sizes(pools: Any) -> AbstractContextManager[None]:
     """Keep SGLang from sizing its pools by the free memory."""
     return _POOL_SIZES.applied(lambda *_: pools)
 
 
-def reading_weights_through(
-    change: Callable[[Iterator[Any]], Iterator[Any]],
+def transform_loaded_weights(
+    transform: Callable[[Iterator[Any]], Iterator[Any]],
 ) -> AbstractContextManager[None]:
-    """Within the context, pass the (name, tensor) pairs that SGLang reads through `change`.
+    """Within the context, pass the (name, tensor) pairs that SGLang reads through `transform`.
 
     SGLang has no other way to filter tensors, and does not report those that it skips.
     """
     read = _READ_WEIGHTS.current()
-    return _READ_WEIGHTS.applied(lambda *args, **kwargs: change(read(*args, **kwargs)))
+    return _READ_WEIGHTS.applied(lambda *args, **kwargs: transform(read(*args, **kwargs)))
 
 
 @contextmanager
-def whole_vocabulary() -> Iterator[None]:
+def disable_vocab_sharding() -> Iterator[None]:
     """Keep models that are built within the context from sharding their embedding and `lm_head`.
 
     As on all executors, every rank embeds by itself, and only rank 0 computes logits.

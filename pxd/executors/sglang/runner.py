@@ -1,8 +1,8 @@
 """Runs batches on a stage, through SGLang's own `ModelRunner`.
 
-A batch is split into *passes*, each one run of the model (`passes.py`), whose results are gathered
-into one output. The first stage takes token ids and the last returns logits. Between stages travel
-hidden states, which SGLang wraps in `PPProxyTensors`. A *graph* is a CUDA graph.
+A batch is split into prefill and decode passes (`passes.py`), whose results are gathered into one
+output. The first stage takes token ids and the last returns logits. Hidden states travel between
+stages, and SGLang wraps them in `PPProxyTensors`.
 """
 
 from collections.abc import Iterator
@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
-from pxd.executors.sglang.forward_batch import PassTensors, forward_batch
+from pxd.executors.sglang.forward_batch import PassTensors, build_forward_batch
 from pxd.executors.sglang.kv_cache import (
     SglangKVCache,
     StatefulSglangKVCache,
-    kv_buffers,
-    state_buffers,
+    get_kv_buffers,
+    get_state_buffers,
 )
 from pxd.executors.sglang.passes import SglangPass, split_batch
 from pxd.executors.sglang.runtime import SglangStageSpec, allocate_pools
@@ -52,8 +52,8 @@ class SglangRunner:
         )
         self.ops = TorchOps(self._device)
         num_blocks, max_requests = allocate_pools(sglang, spec)
-        buffers = kv_buffers(sglang.token_to_kv_pool)
-        states = state_buffers(sglang.req_to_token_pool)
+        buffers = get_kv_buffers(sglang.token_to_kv_pool)
+        states = get_state_buffers(sglang.req_to_token_pool)
         self.kv_cache = (
             StatefulSglangKVCache(buffers, num_blocks, states, max_requests)
             if states
@@ -75,36 +75,31 @@ class SglangRunner:
         else:
             shape = (len(inputs), self._hidden_size)
             dtype = self._dtype
-        # A graph's own output is padded, and its next replay overwrites it.
+        # A CUDA graph's output is padded, and its next replay overwrites it.
         output = torch.empty(shape, dtype=dtype, device=self._device)
-        normed: dict[int, NDArray[np.float32]] = {}
-        cache = self.kv_cache
+        final_hidden: dict[int, NDArray[np.float32]] = {}
         max_seqs = self.sglang.req_to_token_pool.size
-        stateful_cache = cache if isinstance(cache, StatefulSglangKVCache) else None
-        for model_pass in split_batch(batch, max_seqs, recurrent=stateful_cache is not None):
-            state_slots = (
-                [stateful_cache.slot(request) for request in model_pass.requests]
-                if stateful_cache
-                else []
-            )
-            tensors = PassTensors.of(model_pass, state_slots, self._device)
-            if len(tensors.new_pages):
-                cache.zero_pages(tensors.new_pages)
+        is_recurrent = isinstance(self.kv_cache, StatefulSglangKVCache)
+        for model_pass in split_batch(batch, max_seqs, recurrent=is_recurrent):
+            tensors = self._prepare_pass(model_pass)
             pass_inputs = inputs[tensors.token_indices]
             if not self.config.last:
-                hidden = _hidden_states(self._run(model_pass, tensors, pass_inputs, batch.images))
+                hidden = _extract_hidden_states(
+                    self._run_pass(model_pass, tensors, pass_inputs, batch.images)
+                )
                 output[tensors.token_indices] = hidden[: len(pass_inputs)]
                 continue
-            with self._logits_at(tensors.sampled) as lm_head_inputs:
-                logits = self._run(model_pass, tensors, pass_inputs, batch.images).next_token_logits
+            with self._select_logits(tensors.sample_indices) as lm_head_inputs:
+                logits = self._run_pass(
+                    model_pass, tensors, pass_inputs, batch.images
+                ).next_token_logits
             # Drop any padding of the batch and of the vocabulary.
-            output[tensors.logits_rows] = logits[
-                : len(model_pass.sampled), : self.config.vocab_size
-            ].float()
+            logits = logits[: len(model_pass.sample_indices), : self.config.vocab_size]
+            output[tensors.logits_rows] = logits.float()
             # Requests for embeddings (`pooled`) also need the hidden states after the final norm.
             if batch.pooled and not model_pass.is_decode:
-                normed |= _pooled_rows(batch, model_pass, lm_head_inputs[0])
-        return ForwardOutput(output, normed)
+                final_hidden |= _split_hidden_by_row(batch, model_pass, lm_head_inputs[0])
+        return ForwardOutput(output, final_hidden)
 
     to_wire = staticmethod(to_wire)
 
@@ -115,7 +110,7 @@ class SglangRunner:
         return nullcontext()
 
     @contextmanager
-    def ending_at(self, layer: int) -> Iterator[None]:
+    def stop_before_layer(self, layer: int) -> Iterator[None]:
         """Within the context, end the stage before `layer`. CUDA graphs ignore this.
 
         Validation uses this to see the hidden states after the first layers.
@@ -136,9 +131,19 @@ class SglangRunner:
             group.is_last_rank = config.last
             self.config = config
 
-    def _run(
+    def _prepare_pass(self, model_pass: SglangPass) -> PassTensors:
+        """Upload a pass's index arrays, and clear the KV pages that it begins to fill."""
+        state_slots = []
+        if isinstance(self.kv_cache, StatefulSglangKVCache):
+            state_slots = [self.kv_cache.get_state_slot(request) for request in model_pass.requests]
+        tensors = PassTensors.upload(model_pass, state_slots, self._device)
+        if len(tensors.new_pages):
+            self.kv_cache.zero_pages(tensors.new_pages)
+        return tensors
+
+    def _run_pass(
         self,
-        part: SglangPass,
+        model_pass: SglangPass,
         tensors: PassTensors,
         inputs: torch.Tensor,
         images: BatchImages | None,
@@ -147,19 +152,19 @@ class SglangRunner:
         `LogitsProcessorOutput` or `PPProxyTensors`."""
         from sglang.srt.model_executor.forward_batch_info import PPProxyTensors
 
-        ids = inputs
+        input_ids = inputs
         proxy = None
         if not self.config.first:
             # SGLang's batch needs token ids, though a later stage does not embed them.
-            ids = torch.zeros_like(tensors.positions)
+            input_ids = torch.zeros_like(tensors.positions)
             # `hidden_states` already include the residual.
             proxy = PPProxyTensors({"hidden_states": inputs, "residual": torch.zeros_like(inputs)})
-        batch = forward_batch(self.sglang, part, tensors, ids, images)
+        batch = build_forward_batch(self.sglang, model_pass, tensors, input_ids, images)
         return self.sglang.forward(batch, pp_proxy_tensors=proxy).logits_output
 
     @contextmanager
-    def _logits_at(self, sampled: torch.Tensor) -> Iterator[list[torch.Tensor]]:
-        """Make a pass without a graph compute logits at the indices `sampled`, int64 ``(n,)``.
+    def _select_logits(self, sample_indices: torch.Tensor) -> Iterator[list[torch.Tensor]]:
+        """Make a pass without a CUDA graph compute logits at `sample_indices`, int64 ``(n,)``.
 
         SGLang would compute them only for each sequence's last token. Yields a list that receives
         the input of `lm_head`, ``(tokens, hidden)``.
@@ -170,17 +175,19 @@ class SglangRunner:
         lm_head_inputs: list[torch.Tensor] = []
 
         def select(_processor: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
-            ids, hidden, lm_head, *_ = args
+            input_ids, hidden, lm_head, *_ = args
             lm_head_inputs.append(hidden)
-            rows = sampled if len(sampled) else slice(1)  # Kernels may refuse an empty input.
+            rows = (
+                sample_indices if len(sample_indices) else slice(1)
+            )  # Kernels may refuse an empty input.
             # In decode mode, SGLang computes logits for every row that it gets.
-            return ids[rows], hidden[rows], lm_head, LogitsMetadata(ForwardMode.DECODE)
+            return input_ids[rows], hidden[rows], lm_head, LogitsMetadata(ForwardMode.DECODE)
 
         with self.sglang.model.logits_processor.register_forward_pre_hook(select):
             yield lm_head_inputs
 
 
-def _hidden_states(output: Any) -> torch.Tensor:
+def _extract_hidden_states(output: Any) -> torch.Tensor:
     """Return float ``(tokens, hidden)`` from SGLang's `PPProxyTensors`, with the residual added."""
     tensors = output.tensors
     if not tensors.keys() <= PROXY_TENSORS:
@@ -190,11 +197,11 @@ def _hidden_states(output: Any) -> torch.Tensor:
     return hidden + tensors["residual"] if "residual" in tensors else hidden
 
 
-def _pooled_rows(
-    batch: ForwardBatch, part: SglangPass, normed: torch.Tensor
+def _split_hidden_by_row(
+    batch: ForwardBatch, model_pass: SglangPass, final_hidden: torch.Tensor
 ) -> dict[int, NDArray[np.float32]]:
-    """Return the slice of `normed` ``(tokens, hidden)`` for each row that asks for embeddings."""
-    rows = batch.row_indices[part.token_indices]
-    values = normed.float().cpu().numpy()
+    """Return the slice of `final_hidden` ``(tokens, hidden)`` for each embedding request's row."""
+    rows = batch.row_indices[model_pass.token_indices]
+    values = final_hidden.float().cpu().numpy()
     pooled = (row for row in set(rows.tolist()) if batch.rows[row].request in batch.pooled)
     return {row: values[rows == row] for row in pooled}

@@ -4,9 +4,8 @@ SGLang sees a pipeline of up to three parts: the layers before this stage, its o
 it. It then builds only its own part. `torch.distributed` does not connect the parts; the group that
 stands for the pipeline only knows their order. A process can set up the runtime only once.
 
-Call `open_runner`, then `allocate_pools`, and optionally `capture_graphs`. Throughout, `runner` is
-SGLang's `ModelRunner`, "pp" is pipeline parallelism, and *state* is what recurrent layers keep for
-each request instead of KV.
+Call `open_runner` to get SGLang's `ModelRunner`, then `allocate_pools`, and optionally
+`capture_graphs`.
 """
 
 import gc
@@ -26,9 +25,9 @@ from pxd.executors.checks.validate import NUM_BLOCKS
 from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, cache_capacity
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
-from pxd.executors.sglang.architectures import CPU_ENGINE, register
+from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, register_architecture
 from pxd.executors.sglang.passes import MAX_SEQS
-from pxd.executors.sglang.tensor_parallel import as_rank
+from pxd.executors.sglang.tensor_parallel import override_tp_rank
 from pxd.executors.torch.device import free_memory
 from pxd.models.vision import Vision
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -38,20 +37,20 @@ from pxd.wire import Shard
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 """SGLang's attention backend by device. With None, SGLang picks the best for the GPU and model."""
 
-MEMORY_SHARE = 0.95
+MEM_FRACTION_STATIC = 0.95
 """The share of memory for weights and KV. SGLang requires it, though pxd sizes the pools."""
 GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 32]
 """A decode batch is padded to the next of these sizes. A larger one runs without a graph."""
-MIN_STATES = 3
+MIN_STATE_SLOTS = 3
 """Validation runs this many requests together."""
 
 _permanent_patches = ExitStack()
 """Patches that last for the life of the process."""
-_is_used = False
+_has_started = False
 """Whether this process has called `open_runner`, even without success."""
 
 
-class Reference(NamedTuple):
+class ReferenceOutput(NamedTuple):
     """What transformers computes for validation's prompt with a stage's layers before `end`."""
 
     end: int
@@ -59,32 +58,32 @@ class Reference(NamedTuple):
 
 
 class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Layers [start, end) of `layers`, or one rank's shard of them."""
+    """Layers [start, end) of `num_layers`, or one rank's shard of them."""
 
     source: str  # the model's directory
-    view: str  # a directory made by `stage_view`
+    stage_directory: str  # links to only this stage's files
     model_type: str
     start: int
     end: int
-    layers: int
+    num_layers: int
     dtype: str  # torch's name of the model's dtype
     context: int
     sizes: CacheSizes  # of all ranks together
     kv_bytes: int  # 0 if no budget is given
     min_working_bytes: int
-    reference: Reference | None  # None if this load makes no comparison with transformers
+    reference: ReferenceOutput | None  # None if this load makes no comparison with transformers
     vision: Vision | None  # None if it takes no images
     shard: Shard | None  # None without tensor parallelism
 
     @property
     def is_last(self) -> bool:
         """Whether this process computes logits. With tensor parallelism, only rank 0 does."""
-        return self.end == self.layers and not (self.shard and self.shard.rank)
+        return self.end == self.num_layers and not (self.shard and self.shard.rank)
 
 
-def check_unused() -> None:
+def check_not_started() -> None:
     """Raise `ExecutorError` if this process has set up the runtime already."""
-    if _is_used:
+    if _has_started:
         raise ExecutorError("SGLang can load only once in a process; start another process")
 
 
@@ -92,16 +91,19 @@ def choose_device() -> str:
     """Choose SGLang's device. Raises `ExecutorError` if there is none."""
     if torch.cuda.is_available() and torch.version.hip is None:
         return "cuda"
-    if os.environ.get(CPU_ENGINE) == "1":
+    if os.environ.get(CPU_ENGINE_ENV) == "1":
         return "cpu"
     raise ExecutorError("SGLang needs an NVIDIA GPU, but PyTorch sees none")
 
 
-def parts_of(start: int, end: int, layers: int) -> tuple[int, list[int]]:
-    """Return the stage's index in the pipeline that SGLang sees, and the layers of each part."""
-    parts = [part for part in (start, end - start, layers - end) if part]
+def partition_layers(start: int, end: int, num_layers: int) -> tuple[int, list[int]]:
+    """Return the stage's rank in the pipeline that SGLang sees, and each rank's number of layers.
+
+    For layers [4, 10) of 32, that is (1, [4, 6, 22]).
+    """
+    layer_partition = [part for part in (start, end - start, num_layers - end) if part]
     pp_rank = 1 if start > 0 else 0
-    return pp_rank, parts
+    return pp_rank, layer_partition
 
 
 class PipelineGroupStub:
@@ -135,12 +137,12 @@ def open_runner(spec: SglangStageSpec) -> Any:
 
     Raises whatever SGLang raises. The setup lasts for the life of the process.
     """
-    global _is_used
-    _is_used = True
+    global _has_started
+    _has_started = True
     device = choose_device()
-    pp_rank, parts = parts_of(spec.start, spec.end, spec.layers)
-    _set_environment(spec, parts)
-    register(spec.model_type)
+    pp_rank, layer_partition = partition_layers(spec.start, spec.end, spec.num_layers)
+    _set_environment(spec, layer_partition)
+    register_architecture(spec.model_type)
 
     from sglang.srt.configs.model_config import ModelConfig
     from sglang.srt.distributed import bootstrap, parallel_state
@@ -151,30 +153,33 @@ def open_runner(spec: SglangStageSpec) -> Any:
     from sglang.srt.runtime_context import SpawnRanks, get_parallel, publish
 
     logging.getLogger("sglang").setLevel(logging.WARNING)
-    settings = _server_args(spec, device, len(parts))
+    server_args = _make_server_args(spec, device, len(layer_partition))
     ranks = SpawnRanks(world_rank=pp_rank, gpu_id=0)
     # Make the settings global, as SGLang's own scheduler process would.
-    publish(settings, role="scheduler", ranks=ranks)
+    publish(server_args, role="scheduler", ranks=ranks)
     # Start as a pipeline of one, since no other part will connect. The stub below replaces it.
     with get_parallel().override(pp_size=1, pp_rank=0):
-        bootstrap.init_parallel_runtime(server_args=settings, device=device, dist_port=0)
+        bootstrap.init_parallel_runtime(server_args=server_args, device=device, dist_port=0)
     initialize_moe_config()
     fp8_utils.initialize_fp8_gemm_config()
     fp4_utils.initialize_fp4_gemm_config()
     unquant.initialize_bf16_gemm_config()
-    group = PipelineGroupStub(parallel_state.get_pp_group(), pp_rank, len(parts))
+    group = PipelineGroupStub(parallel_state.get_pp_group(), pp_rank, len(layer_partition))
     _permanent_patches.enter_context(parallel_state.patch_pipeline_parallel_group(group))
     if spec.shard is not None:
-        _permanent_patches.enter_context(as_rank(spec.shard))
-    config = ModelConfig.from_server_args(settings)
+        _permanent_patches.enter_context(override_tp_rank(spec.shard))
+    config = ModelConfig.from_server_args(server_args)
     bootstrap.init_layer_runtime(model_config=config)
-    with _unwritten_as_nan(), patches.whole_vocabulary() if spec.shard else nullcontext():
+    with (
+        _fill_new_tensors_with_nan(),
+        patches.disable_vocab_sharding() if spec.shard else nullcontext(),
+    ):
         runner = ModelRunner(
             model_config=config,
-            mem_fraction_static=MEMORY_SHARE,
+            mem_fraction_static=MEM_FRACTION_STATIC,
             gpu_id=0,
             nccl_port=0,
-            server_args=settings,
+            server_args=server_args,
         )
     if not spec.is_last:
         # Some models build an `lm_head` on every stage.
@@ -183,40 +188,39 @@ def open_runner(spec: SglangStageSpec) -> Any:
     return runner
 
 
-def _set_environment(spec: SglangStageSpec, parts: list[int]) -> None:
+def _set_environment(spec: SglangStageSpec, layer_partition: list[int]) -> None:
     """Pass the settings that SGLang reads from the environment."""
-    os.environ["SGLANG_PP_LAYER_PARTITION"] = ",".join(map(str, parts))
+    os.environ["SGLANG_PP_LAYER_PARTITION"] = ",".join(map(str, layer_partition))
     # SGLang needs a process group, even of one. Its store is a file in memory, not a port.
-    rendezvous = f"file:///proc/self/fd/{_memory_file()}"
+    rendezvous = f"file:///proc/self/fd/{_create_memory_file()}"
     os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
     os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "0"
     os.environ["SGLANG_MAMBA_CONV_DTYPE"] = spec.dtype
 
 
-def _memory_file() -> int:
+def _create_memory_file() -> int:
     """Return the descriptor of a new anonymous file."""
     if sys.platform == "linux":
         return os.memfd_create("pxd-sglang")
     raise ExecutorError("SGLang runs only on Linux")
 
 
-def _server_args(spec: SglangStageSpec, device: str, parts: int) -> Any:
-    """Build SGLang's `ServerArgs` for a pipeline of `parts` parts."""
+def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
     from sglang.srt.server_args import ServerArgs
 
     return ServerArgs(
-        model_path=spec.view,
+        model_path=spec.stage_directory,
         device=device,
         dtype=spec.dtype,
         context_length=spec.context,
-        pp_size=parts,
+        pp_size=pp_size,
         page_size=BLOCK_TOKENS,
         max_running_requests=MAX_SEQS,
-        mem_fraction_static=MEMORY_SHARE,
+        mem_fraction_static=MEM_FRACTION_STATIC,
         mamba_ssm_dtype="float32",
         attention_backend=ATTENTION_BACKENDS[device],
         sampling_backend="pytorch",
-        # The head decides on batches, prefixes and tokens, so SGLang's own parts for that are off.
+        # pxd does its own batching, prefix caching and tokenizing.
         disable_radix_cache=True,
         disable_overlap_schedule=True,
         skip_tokenizer_init=True,
@@ -248,20 +252,23 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     )
     gc.collect()
     torch.cuda.empty_cache()
-    free_bytes = free_memory(device) - spec.min_working_bytes - MIN_STATES * sizes.state_bytes
+    free_bytes = free_memory(device) - spec.min_working_bytes - MIN_STATE_SLOTS * sizes.state_bytes
     if device.type == "cuda":
         free_bytes -= EXECUTOR_KINDS["sglang"].gpu_overhead
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, spec.context)
     if num_blocks < 1:
         raise ExecutorError(f"there is no memory for one KV block; {LOW_MEMORY_ADVICE}")
     # One extra block and one extra state are for health checks.
-    num_states = max(max_requests + 1, MIN_STATES)
+    num_states = max(max_requests + 1, MIN_STATE_SLOTS)
     pools = MemoryPoolConfig(
         # Validation needs `NUM_BLOCKS`, however small the budget is.
         max_total_num_tokens=max(num_blocks + 1, NUM_BLOCKS) * BLOCK_TOKENS,
         max_running_requests=MAX_SEQS,
     )
-    with get_schedule().override(max_mamba_cache_size=num_states), patches.pools_sized_as(pools):
+    with (
+        get_schedule().override(max_mamba_cache_size=num_states),
+        patches.override_pool_sizes(pools),
+    ):
         runner.alloc_memory_pool()
     # `attention_backends` returns those for (prefill, decode).
     if runner.sliding_window_size and attention_backends()[1] == "triton":
@@ -272,7 +279,7 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
     return num_blocks, max_requests
 
 
-def has_graphs(runner: Any) -> bool:
+def supports_cuda_graphs(runner: Any) -> bool:
     """Whether the runner's attention can be part of a CUDA graph."""
     return bool(runner.decode_attention_backend_str != "torch_native")
 
@@ -293,7 +300,7 @@ def drop_graphs(runner: Any) -> None:
 
 
 @contextmanager
-def _unwritten_as_nan() -> Iterator[None]:
+def _fill_new_tensors_with_nan() -> Iterator[None]:
     """Fill newly allocated tensors with NaN.
 
     SGLang does not report missing tensors; their parameters would hold random memory.

@@ -16,13 +16,13 @@ from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.models.shards import INDEX_NAME
 
-TIED_LM_HEAD = "model-tied-head.safetensors"
+TIED_LM_HEAD_FILE = "model-tied-head.safetensors"
 
 
-def make_view(
+def populate_stage_directory(
     source: Path, target: Path, model_files: ModelFiles, start: int, end: int, config: Config
 ) -> None:
-    """Make a view of layers [start, end) of the model in `source` in the empty directory `target`.
+    """Fill the empty directory `target` with layers [start, end) of the model in `source`.
 
     A last stage that is not the first has no embedding to share, so it gets a copy of a tied one
     as its `lm_head`. Raises `ExecutorError`, and `OSError` if there is no disk space for that.
@@ -39,18 +39,21 @@ def make_view(
     if end - start < model_files.layers:
         if model_files.tied and end == model_files.layers:
             _copy_lm_head(target, model_files, weight_map)
-            weight_map["lm_head.weight"] = TIED_LM_HEAD
+            weight_map["lm_head.weight"] = TIED_LM_HEAD_FILE
         config = {**config, "tie_word_embeddings": False}
     (target / INDEX_NAME).write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
     (target / "config.json").write_text(json.dumps(config))
 
 
-def _copy_lm_head(target: Path, model_files: ModelFiles, index: dict[str, str]) -> None:
+def _copy_lm_head(target: Path, model_files: ModelFiles, weight_map: dict[str, str]) -> None:
     """Write the embedding to a separate file, as `lm_head`."""
     # Multi-token prediction layers may have embeddings too.
-    used_tensors = (tensor for tensor in index if not model_files.is_ignorable(tensor))
-    name = next((tensor for tensor in used_tensors if tensor.endswith("embed_tokens.weight")), None)
-    if name is None:
+    names = [
+        name
+        for name in weight_map
+        if name.endswith("embed_tokens.weight") and not model_files.is_ignorable(name)
+    ]
+    if not names:
         raise ExecutorError("the checkpoint lacks lm_head.weight and model.embed_tokens.weight")
-    with safe_open(target / index[name], framework="pt") as file:
-        save_file({"lm_head.weight": file.get_tensor(name)}, target / TIED_LM_HEAD)
+    with safe_open(target / weight_map[names[0]], framework="pt") as file:
+        save_file({"lm_head.weight": file.get_tensor(names[0])}, target / TIED_LM_HEAD_FILE)

@@ -15,7 +15,7 @@ from pxd.executors.tensor_parallel.collective import Collective
 from pxd.wire import Shard
 
 # SGLang has separate tensor-parallel (TP) settings for dense layers, attention and experts.
-_SHARDED = ("tp", "attn_tp", "moe_tp")
+_TP_PREFIXES = ("tp", "attn_tp", "moe_tp")
 
 
 class SglangAllReduce:
@@ -33,7 +33,7 @@ class _NoProcessGroup:
 
 
 @contextmanager
-def as_rank(shard: Shard) -> Iterator[None]:
+def override_tp_rank(shard: Shard) -> Iterator[None]:
     """Within the context, make SGLang's single-rank runtime act as the rank of `shard`."""
     from sglang.srt.runtime_context import get_parallel
 
@@ -47,13 +47,13 @@ def as_rank(shard: Shard) -> Iterator[None]:
     group.all_reduce = SglangAllReduce()
     values = {"size": size, "rank": shard.rank, "group": group}
     # This gives `tp_size`, `tp_rank`, `tp_group`, `attn_tp_size` and so on.
-    fields = {f"{kind}_{name}": value for kind in _SHARDED for name, value in values.items()}
+    fields = {f"{kind}_{name}": value for kind in _TP_PREFIXES for name, value in values.items()}
     with parallel.override(**fields):
         yield
 
 
-def group_all_reduce() -> SglangAllReduce:
-    """Return the all-reduce that `as_rank` installed in SGLang's TP group."""
+def get_group_all_reduce() -> SglangAllReduce:
+    """Return the all-reduce that `override_tp_rank` installed in SGLang's TP group."""
     from sglang.srt.runtime_context import get_parallel
 
     all_reduce: SglangAllReduce = get_parallel().tp_group.all_reduce

@@ -9,10 +9,8 @@
 If it takes images, the first prompt has one. The stage must also use an image's embeddings as it
 does those of tokens, and rotate queries and keys by M-RoPE positions as transformers does.
 
-A rank of a group passes the second check alone, and the others whenever its group is linked.
-
-The *reference* is transformers' output for the first check. A *group* is a tensor-parallel group.
-`Span(prompt, start, end)` names a range of tokens in one of the test prompts.
+With tensor parallelism, a rank passes the second check alone, and the others together with its
+group, whenever that is linked.
 """
 
 import logging
@@ -21,7 +19,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -41,7 +39,7 @@ from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.sglang import runtime
 from pxd.executors.sglang.nccl import NcclCollective
 from pxd.executors.sglang.runner import SglangRunner
-from pxd.executors.sglang.runtime import Reference, SglangStageSpec
+from pxd.executors.sglang.runtime import ReferenceOutput, SglangStageSpec
 from pxd.executors.tensor_parallel.collective import Collective
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory
@@ -56,49 +54,53 @@ from pxd.wire import (
 
 log = logging.getLogger("pxd.executors")
 
-GRAPHS: Final = "cuda-graphs"
-LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
+CUDA_GRAPHS: Final = "cuda-graphs"
+PROMPT_LENGTHS = (BLOCK_TOKENS + 5, 24, 8)
 """The lengths of the test prompts. The first is decoded across the end of a block."""
-CUTS = (40, 3, 2)
+SECOND_CHUNK_STARTS = (40, 3, 2)
 """Where each prompt's second chunk begins. Two of those chunks are longer than `MAX_DECODED`."""
-WITH_TRANSFORMERS = "comparison with transformers"
-COMPARED = Span(prompt=1, start=0, end=LENGTHS[1])
+REFERENCE_CHECK = "comparison with transformers"
+REFERENCE_SPAN = Span(prompt=1, start=0, end=PROMPT_LENGTHS[1])
 """The prompt that transformers computes, too."""
-IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
+TEST_IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
 """The image in the first prompt. It spans both chunks."""
 
-TOLERANCES = {"float32": (0.01, 0.01), "16 bits": (0.1, 0.3), "quantized": (0.3, 0.5)}
-"""Allowed errors of the first layers and of all, as a share of what they add to a hidden state.
-Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M. Kernels for quantized weights may round their
-inputs to 8 or 4 bits."""
+
+class _Tolerances(NamedTuple):
+    """Allowed errors, as a fraction of what the layers add to a hidden state."""
+
+    first_layers: float
+    whole_stage: float
+
+
+TOLERANCES = {
+    "float32": _Tolerances(first_layers=0.01, whole_stage=0.01),
+    # Rounding to bf16 causes 0.01 and 0.06 in SmolLM2-135M.
+    "16 bits": _Tolerances(first_layers=0.1, whole_stage=0.3),
+    # Kernels for quantized weights may round their inputs to 8 or 4 bits.
+    "quantized": _Tolerances(first_layers=0.3, whole_stage=0.5),
+}
 _UNUSED_TOLERANCE = 0
 """For a `Validator` that only runs prompts, and compares nothing."""
 ROTATION_TOLERANCE = 0.05
 """Rounding to bf16 causes 0.003. One of 32 frequencies on the wrong axis causes about 0.2."""
 
 
-def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | None:
+def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> ReferenceOutput | None:
     """Run a stage's first layers with the PyTorch executor on the CPU.
 
     This runs enough layers to cover each kind of layer, or just one if the host lacks memory.
     Returns None if even one does not fit. Raises `ExecutorError`.
     """
-    # A layer's kind is the set of its tensor names, without layer and expert numbers.
-    kinds: list[set[str]] = [set() for _ in range(model_files.layers)]
-    for name in model_files.shards:
-        if (layer := model_files.layer_of(name)) is not None:
-            kinds[layer].add(re.sub(r"\d+", "", name))
-    # The shortest run of layers from `spec.start` in which each of the stage's kinds appears.
-    end_with_all_kinds = 1 + max(
-        kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end]
-    )
-    # `dict.fromkeys` drops the second attempt if it equals the first.
-    for end in dict.fromkeys((end_with_all_kinds, spec.start + 1)):
+    ends_to_try = [_find_end_covering_all_layer_kinds(spec, model_files)]
+    if ends_to_try[0] > spec.start + 1:
+        ends_to_try.append(spec.start + 1)
+    for end in ends_to_try:
         reference_spec = LoadSpec(
             path=spec.path, start=spec.start, end=end, variant=ModelVariant(vision=False)
         )
         try:
-            return Reference(end, _run_on_cpu(reference_spec))
+            return ReferenceOutput(end, _run_on_cpu(reference_spec))
         except WeightsDoNotFit as error:
             log.warning("layers [%d, %d) are not compared: %s", spec.start, end, error)
         finally:
@@ -107,48 +109,60 @@ def compute_reference(spec: LoadSpec, model_files: ModelFiles) -> Reference | No
     return None
 
 
+def _find_end_covering_all_layer_kinds(spec: LoadSpec, model_files: ModelFiles) -> int:
+    """Return the smallest `end` for which [spec.start, end) has each kind of layer in the stage."""
+    # A layer's kind is the set of its tensor names, without layer and expert numbers.
+    kinds: list[set[str]] = [set() for _ in range(model_files.layers)]
+    for name in model_files.shards:
+        if (layer := model_files.layer_of(name)) is not None:
+            kinds[layer].add(re.sub(r"\d+", "", name))
+    first_occurrences = [kinds.index(kind, spec.start) for kind in kinds[spec.start : spec.end]]
+    return max(first_occurrences) + 1
+
+
 def _run_on_cpu(spec: LoadSpec) -> bytes:
-    """Return the PyTorch executor's output for `COMPARED`, as float32 bytes."""
+    """Return the PyTorch executor's output for `REFERENCE_SPAN`, as float32 bytes."""
     runner = load_runner(spec, lambda _: None, torch.device("cpu"))
-    return (
-        Validator(runner, _UNUSED_TOLERANCE, LENGTHS).run([[COMPARED]])[COMPARED.prompt].tobytes()
-    )
+    outputs = Validator(runner, _UNUSED_TOLERANCE, PROMPT_LENGTHS).run([[REFERENCE_SPAN]])
+    return outputs[REFERENCE_SPAN.prompt].tobytes()
 
 
 def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progress) -> None:
     """Run all checks, and leave the CUDA graphs on if they pass. Raises `Mismatch`."""
-    first_layers_tolerance, stage_tolerance = _tolerances(runner, spec)
+    tolerances = _get_tolerances(runner, spec)
     if spec.vision is not None and spec.vision.mrope:
-        _check_rotation(runner, spec)
+        _check_mrope(runner, spec)
     is_rank_zero = spec.shard is None or spec.shard.rank == 0
-    if spec.reference is None and not has_passed(WITH_TRANSFORMERS) and is_rank_zero:
+    if spec.reference is None and not has_passed(REFERENCE_CHECK) and is_rank_zero:
         # The comparison was due but is skipped. Say so in the stage's report.
-        record_fast_path(WITH_TRANSFORMERS, "the host has too little free memory")
+        record_fast_path(REFERENCE_CHECK, "the host has too little free memory")
     # A shard is compared with the reference later, in `validate_group`.
     reference = None if spec.shard else spec.reference
     if reference is not None:
-        with runner.ending_at(reference.end) if reference.end < spec.end else nullcontext():
-            prompts = _WholePrompts(runner, spec, first_layers_tolerance)
+        with runner.stop_before_layer(reference.end) if reference.end < spec.end else nullcontext():
+            baseline = _Baseline(runner, spec, tolerances.first_layers)
             # SGLang compiles kernels at their first use, and the daemon waits only so long.
             progress(0.8)
-            check_once(WITH_TRANSFORMERS, partial(prompts.compare_with_transformers, reference))
-            prompts.compare_with_steps()
-    # Check all layers, unless the reference has covered them. Either way, `prompts` then has the
+            check_once(REFERENCE_CHECK, partial(baseline.compare_with_transformers, reference))
+            baseline.compare_with_chunked_run()
+    # Check all layers, unless the reference has covered them. Either way, `baseline` then has the
     # outputs of the whole stage.
     if reference is None or reference.end < spec.end:
-        prompts = _WholePrompts(runner, spec, stage_tolerance)
-        prompts.compare_with_steps()
+        baseline = _Baseline(runner, spec, tolerances.whole_stage)
+        baseline.compare_with_chunked_run()
     if spec.vision is not None and runner.config.first:
-        prompts.compare_image_with_tokens()
+        baseline.compare_image_with_tokens()
     progress(0.9)
-    with_graphs = partial(_check_graphs, runner, spec, prompts)
-    has_graphs = (
-        runtime.has_graphs(runner.sglang) and is_fast_path_allowed(GRAPHS) and not spec.shard
+    check_graphs = partial(_check_graphs, runner, spec, baseline)
+    may_use_graphs = (
+        runtime.supports_cuda_graphs(runner.sglang)
+        and is_fast_path_allowed(CUDA_GRAPHS)
+        and not spec.shard
     )
-    if has_graphs and not try_fast_path(GRAPHS, with_graphs):
+    if may_use_graphs and not try_fast_path(CUDA_GRAPHS, check_graphs):
         runtime.drop_graphs(runner.sglang)
         # A capture that fails may leave CUDA unusable.
-        prompts.compare_with_steps()
+        baseline.compare_with_chunked_run()
 
 
 def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Collective) -> Any:
@@ -157,74 +171,71 @@ def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Coll
     Returns SGLang's CUDA graph runner, or None if the group decodes without graphs. Raises
     `ExecutorError` even if only the graphs fail, because the ranks are then out of step.
     """
-    first_layers_tolerance, stage_tolerance = _tolerances(runner, spec)
+    tolerances = _get_tolerances(runner, spec)
     runner.kv_cache.clear()
     # Only rank 0 has a reference. The sum tells all ranks where it ends, or is 0 if there is none.
-    own_end = spec.reference.end if spec.reference else 0
-    end = int(collective.all_reduce(np.array([own_end], np.float32))[0])
+    local_end = spec.reference.end if spec.reference else 0
+    end = int(collective.all_reduce(np.array([local_end], np.float32))[0])
     if end:
-        with runner.ending_at(end) if end < spec.end else nullcontext():
-            prompts = _WholePrompts(runner, spec, first_layers_tolerance)
+        with runner.stop_before_layer(end) if end < spec.end else nullcontext():
+            baseline = _Baseline(runner, spec, tolerances.first_layers)
             if spec.reference:
-                prompts.compare_with_transformers(spec.reference)
-    if isinstance(collective, NcclCollective) and runtime.has_graphs(runner.sglang):
+                baseline.compare_with_transformers(spec.reference)
+    if isinstance(collective, NcclCollective) and runtime.supports_cuda_graphs(runner.sglang):
         # Graphs contain all-reduces, so they are used only if every rank allows them.
-        objection = 0 if is_fast_path_allowed(GRAPHS) else 1
+        objection = 0 if is_fast_path_allowed(CUDA_GRAPHS) else 1
         objections = collective.all_reduce(np.array([objection], np.float32))
         if not objections[0]:
-            _check_graphs(runner, spec, _WholePrompts(runner, spec, stage_tolerance))
+            _check_graphs(runner, spec, _Baseline(runner, spec, tolerances.whole_stage))
     return runner.sglang.decode_cuda_graph_runner
 
 
-def _tolerances(runner: SglangRunner, spec: SglangStageSpec) -> tuple[float, float]:
-    """Return the allowed errors of the first layers, and of the whole stage."""
+def _get_tolerances(runner: SglangRunner, spec: SglangStageSpec) -> _Tolerances:
     precision = "float32" if spec.dtype == "float32" else "16 bits"
     return TOLERANCES["quantized" if runner.sglang.model_config.quantization else precision]
 
 
-def _check_graphs(runner: SglangRunner, spec: SglangStageSpec, prompts: "_WholePrompts") -> None:
+def _check_graphs(runner: SglangRunner, spec: SglangStageSpec, baseline: "_Baseline") -> None:
     """Capture the CUDA graphs, which turns them on, and check their results and memory."""
     runtime.capture_graphs(runner.sglang)
-    prompts.compare_with_steps()
+    baseline.compare_with_chunked_run()
     if free_memory(torch.device(runner.sglang.device)) < spec.min_working_bytes:
         raise ExecutorError("CUDA graphs leave too little memory for steps")
 
 
-def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
+def _check_mrope(runner: SglangRunner, spec: SglangStageSpec) -> None:
     """Check the queries and keys of the first layer with attention, whose inputs do not depend on
     positions. In a stage's output, a wrong rotation could hide among rounding errors."""
     from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
 
-    text = skeleton.read_config(Path(spec.source)).get_text_config()
-    length = LENGTHS[0]
+    text_config = skeleton.read_config(Path(spec.source)).get_text_config()
+    length = PROMPT_LENGTHS[0]
     # A random time, row and column for each token.
     positions = np.random.default_rng(0).integers(0, min(spec.context, 4096), (3, length))
     captured: list[torch.Tensor] = []
-    layer = runner.sglang.model.model.layers[text.layer_types.index("full_attention", spec.start)]
+    layer = runner.sglang.model.model.layers[
+        text_config.layer_types.index("full_attention", spec.start)
+    ]
 
-    def keep(_attention: object, args: tuple[torch.Tensor, ...]) -> None:
+    def capture_queries_and_keys(_attention: object, args: tuple[torch.Tensor, ...]) -> None:
         """Record the queries and keys, which are attention's first two arguments."""
-        heads = torch.cat([tensor.reshape(length, -1, text.head_dim) for tensor in args[:2]], dim=1)
+        heads = torch.cat(
+            [tensor.reshape(length, -1, text_config.head_dim) for tensor in args[:2]], dim=1
+        )
         captured.append(heads.float().cpu())
 
     def forward(rope: np.ndarray, batch: ForwardBatch) -> ForwardOutput:
-        return runner.forward(
-            replace(
-                batch,
-                images=BatchImages(
-                    rope, attention_ends=None, embeddings=None, indices=np.arange(0)
-                ),
-            )
-        )
+        images = BatchImages(rope, attention_ends=None, embeddings=None, indices=np.arange(0))
+        return runner.forward(replace(batch, images=images))
 
-    with layer.attn.register_forward_pre_hook(keep):
+    with layer.attn.register_forward_pre_hook(capture_queries_and_keys):
         # Position 0 rotates nothing, so the first run gives the values before rotation.
         for rope in (0 * positions, positions):
-            Validator(runner, _UNUSED_TOLERANCE, LENGTHS).run(
+            Validator(runner, _UNUSED_TOLERANCE, PROMPT_LENGTHS).run(
                 [[Span(0, 0, length)]], partial(forward, rope)
             )
     unrotated, actual = captured
-    rotary = qwen.Qwen3_5TextRotaryEmbedding(text)
+    rotary = qwen.Qwen3_5TextRotaryEmbedding(text_config)
     # YaRN's scale is in `unrotated` already.
     cos, sin = (
         table[0] / rotary.attention_scaling
@@ -238,7 +249,7 @@ def _check_rotation(runner: SglangRunner, spec: SglangStageSpec) -> None:
     )
 
 
-class _WholePrompts:
+class _Baseline:
     """The outputs of the active layers for each test prompt in a single chunk.
 
     The methods compare them with other ways to compute the same, and raise `Mismatch`.
@@ -246,30 +257,34 @@ class _WholePrompts:
 
     def __init__(self, runner: SglangRunner, spec: SglangStageSpec, tolerance: float) -> None:
         self._runner = runner
-        self._validator = Validator(runner, tolerance, LENGTHS)
+        self._validator = Validator(runner, tolerance, PROMPT_LENGTHS)
         has_grid = spec.vision is not None and spec.vision.mrope
-        self._image = IMAGE if has_grid else ImageSpan(IMAGE.start, IMAGE.count, IMAGE.digest)
+        self._image = (
+            TEST_IMAGE
+            if has_grid
+            else ImageSpan(TEST_IMAGE.start, TEST_IMAGE.count, TEST_IMAGE.digest)
+        )
         self._outputs = self._validator.run_whole_prompts(self._forward)
 
-    def compare_with_steps(self) -> None:
-        self._validator.check_steps(self._outputs, CUTS, self._forward)
+    def compare_with_chunked_run(self) -> None:
+        self._validator.check_steps(self._outputs, SECOND_CHUNK_STARTS, self._forward)
 
-    def compare_with_transformers(self, reference: Reference) -> None:
-        expected = np.frombuffer(reference.values, np.float32).reshape(COMPARED.end, -1)
+    def compare_with_transformers(self, reference: ReferenceOutput) -> None:
+        expected = np.frombuffer(reference.values, np.float32).reshape(REFERENCE_SPAN.end, -1)
         message = f"its layers before {reference.end} differ from those of transformers"
-        self._compare(message, self._outputs, {COMPARED.prompt: expected}, COMPARED)
+        self._compare(message, self._outputs, {REFERENCE_SPAN.prompt: expected}, REFERENCE_SPAN)
 
     def compare_image_with_tokens(self) -> None:
         """Check on a first stage that token embeddings give the same output when passed as an
         image."""
-        inside = slice(IMAGE.start, IMAGE.end)
+        image_tokens = slice(TEST_IMAGE.start, TEST_IMAGE.end)
         tokens = self._validator.prompts[0].copy()
         embed = self._runner.sglang.model.model.embed_tokens
         device = self._runner.sglang.device
         with torch.no_grad():
-            embeddings = embed(torch.tensor(tokens[inside]).to(device, torch.int64))
-        encoded = {IMAGE.digest: embeddings.float().cpu().numpy()[None]}
-        tokens[inside] = 0  # Now only the image's embeddings can give the right output.
+            embeddings = embed(torch.tensor(tokens[image_tokens]).to(device, torch.int64))
+        encoded = {TEST_IMAGE.digest: embeddings.float().cpu().numpy()[None]}
+        tokens[image_tokens] = 0  # Now only the image's embeddings can give the right output.
 
         def forward(batch: ForwardBatch) -> ForwardOutput:
             images = BatchImages.from_rows(batch.rows, [[self._image]], encoded)
@@ -277,7 +292,7 @@ class _WholePrompts:
 
         outputs = self._validator.run([[Span(0, 0, len(tokens))]], forward)
         message = "the embeddings of an image differ from those of tokens"
-        self._compare(message, outputs, self._outputs, Span(0, IMAGE.start, IMAGE.end))
+        self._compare(message, outputs, self._outputs, Span(0, TEST_IMAGE.start, TEST_IMAGE.end))
 
     def _compare(self, message: str, actual: Outputs, expected: Outputs, span: Span) -> None:
         check_tolerance(

@@ -5,8 +5,8 @@ There are three checks:
 
 - Before loading, `check_headers` compares the shapes in the files' headers with transformers'
   model.
-- While loading, `watching_weights` finds tensors that SGLang never touches.
-- Afterward, `check_written` finds parameters that got no data. They were allocated as NaN.
+- While loading, `check_all_tensors_used` finds tensors that SGLang never touches.
+- Afterward, `check_all_loaded` finds parameters that are still NaN, as they were allocated.
 """
 
 from collections.abc import Iterator
@@ -21,14 +21,14 @@ from torch.utils._pytree import tree_leaves
 from pxd.executors.loading.model_files import check_tensors, format_names, open_files
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
-from pxd.executors.sglang.architectures import language_model_name
+from pxd.executors.sglang.architectures import strip_language_model_prefix
 from pxd.executors.torch.repack import pop_quantization
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.models.describe import ModelFiles
 from pxd.planning.cost.tensors import EMBEDDING
 from pxd.weights.safetensors import read_header
 
-MAX_ROWS_LOST = 0.01
+MAX_MISSING_ROW_FRACTION = 0.01
 """The share of a parameter's rows that may be missing. Some are composed of several tensors."""
 
 
@@ -41,13 +41,13 @@ def check_headers(source: Path, model_files: ModelFiles, start: int, end: int) -
     config = read_config(source)
     pop_quantization(config)  # so that the skeleton is an unquantized model
     expected_tensors = make_skeleton(config).state_dict()
-    needed = model_files.tensors_for(start, end)
+    stage_names = model_files.tensors_for(start, end)
     misshapen = []
     for file in model_files.files_for(start, end):
         for name, info in read_header(source / file).items():
-            if name not in needed or info.dtype not in ("F32", "BF16", "F16"):
+            if name not in stage_names or info.dtype not in ("F32", "BF16", "F16"):
                 continue
-            expected = expected_tensors.get(language_model_name(name))
+            expected = expected_tensors.get(strip_language_model_prefix(name))
             if expected is not None and expected.shape != info.shape:
                 misshapen.append(name)
     prefixes = [f"model.layers.{layer}." for layer in range(start, end)]
@@ -56,38 +56,40 @@ def check_headers(source: Path, model_files: ModelFiles, start: int, end: int) -
     norms = {
         name for name in expected_tensors if "norm" in name and name.startswith(tuple(prefixes))
     }
-    stored_names = {language_model_name(name) for name in needed}
+    stored_names = {strip_language_model_prefix(name) for name in stage_names}
     lacking = norms - stored_names
     # If norms are missing, the error also names what the files have instead.
-    unknown = {
-        name for name in stored_names - expected_tensors.keys() if lacking and "experts" not in name
-    }
+    unknown: set[str] = set()
+    if lacking:
+        unknown = {name for name in stored_names - expected_tensors.keys() if "experts" not in name}
     check_tensors("SGLang", model_files, misshapen=misshapen, lacking=lacking, unused=unknown)
 
 
-def check_written(model: nn.Module) -> None:
+def check_all_loaded(model: nn.Module) -> None:
     """Raise `ModelRefused` if the checkpoint lacks tensors, whose parameters are still NaN."""
-    lacking = [name for name, value in model.named_parameters() if _is_lacking(value)]
+    lacking = [name for name, value in model.named_parameters() if _has_missing_rows(value)]
     if lacking:
         raise ModelRefused(f"the checkpoint lacks all or parts of {format_names(lacking)}")
 
 
-def _is_lacking(value: torch.Tensor) -> bool:
+def _has_missing_rows(value: torch.Tensor) -> bool:
     """Whether too many rows of a float parameter are still all NaN."""
     if value.dtype not in (torch.float32, torch.bfloat16, torch.float16) or not value.numel():
         return False
-    empty = torch.isnan(value) if value.ndim < 2 else torch.isnan(value).flatten(1).all(dim=1)
+    is_row_missing = (
+        torch.isnan(value) if value.ndim < 2 else torch.isnan(value).flatten(1).all(dim=1)
+    )
     # Stacked experts come from separate tensors, so not even one may be missing.
-    max_lost = 0.0 if value.ndim > 2 else MAX_ROWS_LOST
-    return bool(empty.float().mean() > max_lost)
+    max_missing = 0.0 if value.ndim > 2 else MAX_MISSING_ROW_FRACTION
+    return bool(is_row_missing.float().mean() > max_missing)
 
 
 @contextmanager
-def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
+def check_all_tensors_used(source: Path, start: int, end: int) -> Iterator[None]:
     """Watch SGLang load layers [start, end). Raises `ExecutorError` if it skips their tensors."""
     model_files = open_files(source)
 
-    def matters(name: str) -> bool:
+    def is_required(name: str) -> bool:
         """Whether it is an error if SGLang does not use this tensor."""
         if model_files.layer_of(name) is not None:
             return True
@@ -95,20 +97,20 @@ def watching_weights(source: Path, start: int, end: int) -> Iterator[None]:
         may_be_skipped = name.endswith("lm_head.weight") or EMBEDDING.search(name)
         return end == model_files.layers and not may_be_skipped
 
-    with _tracking_unused(model_files, range(start, end)) as unused_names:
+    with _track_unused_tensors(model_files, range(start, end)) as unused_names:
         try:
             yield
         except ExecutorError as error:
-            if skipped := format_names([*filter(matters, unused_names)]):
+            if skipped := format_names([*filter(is_required, unused_names)]):
                 raise ExecutorError(f"{error}; it has {skipped}, which SGLang skips") from error
             raise
     check_tensors(
-        "SGLang", model_files, misshapen=(), lacking=(), unused=[*filter(matters, unused_names)]
+        "SGLang", model_files, misshapen=(), lacking=(), unused=[*filter(is_required, unused_names)]
     )
 
 
 @contextmanager
-def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str]]:
+def _track_unused_tensors(model_files: ModelFiles, layers: range) -> Iterator[set[str]]:
     """Filter the tensors that SGLang loads, and track which of them it uses.
 
     SGLang gets only the language model, without other stages' layers, on which its MXFP4 loader
@@ -116,7 +118,7 @@ def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str
     """
     unused: set[str] = set()
 
-    class Watched(torch.Tensor):
+    class TrackedTensor(torch.Tensor):
         """A tensor that removes its name from `unused` as soon as any operation touches it."""
 
         @classmethod
@@ -125,11 +127,13 @@ def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str
         ) -> Any:
             for argument in tree_leaves((args, kwargs)):
                 if isinstance(argument, cls):
-                    unused.discard(argument.stored_as)
+                    unused.discard(argument.checkpoint_name)
             with torch._C.DisableTorchFunctionSubclass():
                 return run(*args, **(kwargs or {}))
 
-    def watched(tensors: Iterator[tuple[str, torch.Tensor]]) -> Iterator[tuple[str, torch.Tensor]]:
+    def filter_and_track(
+        tensors: Iterator[tuple[str, torch.Tensor]],
+    ) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in tensors:
             left_out = model_files.is_ignorable(name)
             layer = model_files.layer_of(name)
@@ -142,9 +146,9 @@ def _tracking_unused(model_files: ModelFiles, layers: range) -> Iterator[set[str
             # A bias of zeros may stay unused: GPTQ writes those for layers that have none.
             if not left_out and (not name.endswith(".bias") or tensor.any()):
                 unused.add(name)
-            watched_tensor = tensor.as_subclass(Watched)
-            watched_tensor.stored_as = name
-            yield language_model_name(name), watched_tensor
+            tracked_tensor = tensor.as_subclass(TrackedTensor)
+            tracked_tensor.checkpoint_name = name
+            yield strip_language_model_prefix(name), tracked_tensor
 
-    with patches.reading_weights_through(watched):
+    with patches.transform_loaded_weights(filter_and_track):
         yield unused

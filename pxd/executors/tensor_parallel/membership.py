@@ -1,10 +1,10 @@
-"""Keeps a worker's link to the other ranks, and tells the daemon when the group breaks.
+"""Keeps a worker connected to its tensor-parallel group, and reports when the group breaks.
 
-The daemon holds the sockets too. It closes them after it has reported the failure to rank 0.
+A worker listens to its own daemon, and to the link: its sockets to all other ranks. Rank 0 gets
+steps from its daemon (`step`) and broadcasts them. The other ranks get them over the link
+(`serve`).
 
-A worker is one *rank* of a tensor-parallel group, and listens to two things: its own daemon, and
-the *link*, which is its sockets to all other ranks. Rank 0 gets steps from its daemon (`step`) and
-passes them on. The other ranks get them over the link (`serve`).
+The daemon holds the link's sockets too, and closes them after it has reported a failure to rank 0.
 """
 
 import logging
@@ -26,12 +26,13 @@ from pxd.wire import MAX_REASON, Buffer, NackCode, Step
 
 log = logging.getLogger("pxd.executors")
 
-HANDSHAKE_S = 20.0
-SILENCE_S = MAX_TIMEOUT_S
+HANDSHAKE_TIMEOUT_S = 20.0
+STEP_TIMEOUT_S = MAX_TIMEOUT_S
 """How long a rank may be silent: a first step may compile. The daemons notice dead ranks sooner."""
 IDLE_POLL_S = 0.5
 """How often rank 0 polls its link between steps. Spinning on it would take its daemon's core."""
-FOLLOWING_EVERY_S = 1.0  # how often another rank tells its daemon that it is running steps
+ACTIVITY_REPORT_INTERVAL_S = 1.0
+"""How often a rank other than 0 tells its daemon that it is running steps."""
 
 
 class GroupMembership:
@@ -39,9 +40,9 @@ class GroupMembership:
 
     def __init__(self, engine: ShardEngine, frames: FrameSocket[Command]) -> None:
         self._engine = engine
-        self._frames = frames
+        self._daemon_socket = frames
         self._link: SocketCollective | None = None  # None outside of a group
-        self._reported_at = -math.inf
+        self._last_activity_report = -math.inf
 
     @property
     def is_linked(self) -> bool:
@@ -50,13 +51,13 @@ class GroupMembership:
     def join(self, command: JoinGroup) -> None:
         """Join a group over the sockets that came with `command`. Raises `ExecutorError`."""
         spec = command.link
-        sockets = self._frames.take_sockets(len(spec.peers) + len(spec.ring))
+        sockets = self._daemon_socket.take_sockets(len(spec.peers) + len(spec.ring))
         link = None
         self.leave()
         try:
-            link = SocketCollective(spec, sockets, HANDSHAKE_S)
+            link = SocketCollective(spec, sockets, HANDSHAKE_TIMEOUT_S)
             link.handshake()
-            link.timeout = SILENCE_S
+            link.timeout = STEP_TIMEOUT_S
             self._engine.join(link, spec, command.collective)
         except Exception as error:
             if link is not None:
@@ -83,12 +84,14 @@ class GroupMembership:
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds`; return whether the daemon or another rank has sent something."""
         if (link := self._link) is None:
-            return self._frames.wait(seconds)
+            return self._daemon_socket.wait(seconds)
         if link.rank == 0:
-            return self._frames.wait(seconds) or link.wait((), 0) is not None
-        if self._frames.wait(0):
+            return self._daemon_socket.wait(seconds) or link.wait(seconds=0) is not None
+        if self._daemon_socket.wait(0):
             return True
-        return link.wait((self._frames.fileno(),), seconds) is not None or self._frames.wait(0)
+        return link.wait(
+            (self._daemon_socket.fileno(),), seconds
+        ) is not None or self._daemon_socket.wait(0)
 
     def serve(self) -> bool:
         """Handle the link's next message, or wait until the daemon has a command.
@@ -100,29 +103,32 @@ class GroupMembership:
             return False
         with self._leave_on_error():
             if link.rank != 0:
-                return self._follow(link)
+                return self._handle_leader_message(link)
             # Between steps nobody writes to rank 0, so anything on the link is a failure.
-            while not self._frames.wait(IDLE_POLL_S):
-                if (sender := link.wait((), 0)) is not None:
-                    link.receive(sender, 0)  # If the sender is gone, this raises with the reason.
+            while not self._daemon_socket.wait(IDLE_POLL_S):
+                if (sender := link.wait(seconds=0)) is not None:
+                    link.receive(sender, limit=0)  # Raises with the reason if the sender is gone.
                     raise GroupBroken(f"{link.names[sender]} is out of step")
         return False
 
-    def _follow(self, link: SocketCollective) -> bool:
+    def _handle_leader_message(self, link: SocketCollective) -> bool:
         """Handle rank 0's next message, if any. Return whether it was a step with tokens."""
         # The daemon and rank 0 take turns, so that neither can starve the other.
-        timeout = 0 if self._frames.wait(0) else math.inf
-        if link.wait((self._frames.fileno(),), timeout) is None:
+        timeout = 0 if self._daemon_socket.wait(0) else math.inf
+        if link.wait((self._daemon_socket.fileno(),), timeout) is None:
             return False
         # What has come may be the all-reduce of a rank that got the step earlier.
         # Rank 0's message must then be on its way, so the shorter timeout is enough.
-        link.timeout = HANDSHAKE_S
+        link.timeout = HANDSHAKE_TIMEOUT_S
         message, body = receive_message(link)
-        link.timeout = SILENCE_S
+        link.timeout = STEP_TIMEOUT_S
         has_tokens = isinstance(message, Step) and bool(message.rows)
-        if has_tokens and (now := time.monotonic()) >= self._reported_at + FOLLOWING_EVERY_S:
-            self._reported_at = now
-            self._frames.send(Following())
+        if (
+            has_tokens
+            and (now := time.monotonic()) >= self._last_activity_report + ACTIVITY_REPORT_INTERVAL_S
+        ):
+            self._last_activity_report = now
+            self._daemon_socket.send(Following())
         self._engine.follow(message, body)
         return has_tokens
 
@@ -137,14 +143,16 @@ class GroupMembership:
         except StepRejected:
             raise
         except GroupBroken as error:
-            self._break(str(error), error.code if isinstance(error, RankFailed) else None)
+            self._report_and_leave(
+                str(error), error.code if isinstance(error, RankFailed) else None
+            )
         except Exception as error:
             log.exception("this rank failed")
-            self._break(
+            self._report_and_leave(
                 f"{type(error).__name__}: {error}".removesuffix(": "), classify_step_error(error)
             )
 
-    def _break(self, reason: str, own_failure: NackCode | None) -> None:
-        """Report and leave. `own_failure` is None if another rank or the link is at fault."""
-        self._frames.send(GroupBroke(reason[:MAX_REASON], own_failure))
+    def _report_and_leave(self, reason: str, local_error_code: NackCode | None) -> None:
+        """Report and leave. `local_error_code` is None if another rank or the link is at fault."""
+        self._daemon_socket.send(GroupBroke(reason[:MAX_REASON], local_error_code))
         self.leave()

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pxd.wire import LinkPeer, LinkSpec
 
 
-def pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
+def make_pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
     """Return the TLS context for `peer`. Raises `ssl.SSLError` for a malformed certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if peer.dialled else ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -18,13 +18,13 @@ def pinned_context(spec: LinkSpec, peer: LinkPeer) -> ssl.SSLContext:
     if not peer.dialled:
         context.num_tickets = 0  # Sessions are never resumed.
     certificate_pem = ssl.DER_cert_to_PEM_cert(spec.certificate).encode()
-    with as_file(certificate_pem) as certificate, as_file(spec.key) as key:
+    with expose_as_file(certificate_pem) as certificate, expose_as_file(spec.key) as key:
         context.load_cert_chain(certificate, key)
     return context
 
 
 @contextmanager
-def as_file(data: bytes) -> Iterator[str]:
+def expose_as_file(data: bytes) -> Iterator[str]:
     """Yield a path from which `data` can be read once, for libraries that read only files.
 
     The path is that of a pipe, so the sandbox needs no writable directory.

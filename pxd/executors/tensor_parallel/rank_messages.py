@@ -7,7 +7,7 @@ two lengths, a msgpack header, and a raw body.
 import msgspec
 
 from pxd.executors.tensor_parallel.collective import GroupBroken
-from pxd.executors.tensor_parallel.socket_collective import MAX_MESSAGE, SocketCollective
+from pxd.executors.tensor_parallel.socket_collective import MAX_MESSAGE_BYTES, SocketCollective
 from pxd.wire import (
     PREFIX_SIZE,
     Buffer,
@@ -21,7 +21,7 @@ from pxd.wire import (
 )
 
 STEP_LIMITS = Limits()
-IMAGE_LIMITS = Limits(header=1024, body=MAX_MESSAGE // 2)
+IMAGE_LIMITS = Limits(header=1024, body=MAX_MESSAGE_BYTES // 2)
 
 
 class Discard(msgspec.Struct, frozen=True, tag="discard"):

@@ -62,7 +62,7 @@ class ShardEngine(Engine):
 
         Raises `ExecutorError`, and passes on the errors of the backend's collective.
         """
-        runner = self._sharded()
+        runner = self._require_sharded_runner()
         collective: Collective = link
         if kind != "tls":
             if not isinstance(runner, NativeCollectiveRunner):
@@ -75,7 +75,7 @@ class ShardEngine(Engine):
 
     def leave(self) -> None:
         """Forget all requests and prefixes, and keep the weights."""
-        runner = self._sharded()
+        runner = self._require_sharded_runner()
         runner.set_collective(None)
         self._link = self._collective = self._last_step = self._cache_limits = None
         self._end_session(runner)
@@ -92,7 +92,7 @@ class ShardEngine(Engine):
         except StepRejected as error:
             if step.moves:  # It is unknown whether its KV blocks were moved.
                 raise RankFailed(error) from error
-            send_message(link, _applied_part(step))
+            send_message(link, _keep_only_applied_fields(step))
             raise
         send_message(link, step, body)
         try:
@@ -110,7 +110,7 @@ class ShardEngine(Engine):
             self._discard_requests(self._require_runner(), self._last_step)
         elif isinstance(message, Step):
             self._last_step = message
-            self._expect_images(message)
+            self._register_image_placeholders(message)
             try:
                 self.step(message, body)
             except StepRejected as error:
@@ -122,14 +122,14 @@ class ShardEngine(Engine):
         """Run a health check on this rank alone, and then reconnect to the group."""
         link = self._link
         self._link = None
-        self._sharded().set_collective(None)
+        self._require_sharded_runner().set_collective(None)
         try:
             return super().probe()
         finally:
             self._link = link
-            self._sharded().set_collective(self._collective)
+            self._require_sharded_runner().set_collective(self._collective)
 
-    def _sharded(self) -> ShardedRunner:
+    def _require_sharded_runner(self) -> ShardedRunner:
         if not isinstance(self.runner, ShardedRunner):
             raise ExecutorError("this engine cannot be a rank of a group")
         return self.runner
@@ -137,9 +137,8 @@ class ShardEngine(Engine):
     def _create_async_decoder(self, _runner: ModelRunner, _sampler: Sampler) -> None:
         """Leave async decoding off: other ranks could not know the token that rank 0 sampled."""
 
-    def _expect_images(self, step: Step) -> None:
-        """Register empty encodings of the step's images; `_build_batch` gets the values from rank
-        0."""
+    def _register_image_placeholders(self, step: Step) -> None:
+        """Register empty encodings of the step's images. Their values come from rank 0."""
         running = (self._requests.get(row.request) for row in step.rows)
         images = [request.images for request in running if request]
         images += [request.images for request in step.new_requests]
@@ -190,7 +189,7 @@ class ShardEngine(Engine):
         return super()._make_step_output(runner, step, output)
 
 
-def _applied_part(step: Step) -> Step:
+def _keep_only_applied_fields(step: Step) -> Step:
     """Return the part of a rejected step that `Engine.admit` has applied."""
     return Step(
         pipeline=step.pipeline,

@@ -24,42 +24,42 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.tensor_parallel.collective import GroupBroken
-from pxd.executors.tensor_parallel.pinned_tls import pinned_context
+from pxd.executors.tensor_parallel.pinned_tls import make_pinned_context
 from pxd.process.worker_socket import enlarge_buffers
 from pxd.wire import Buffer, LinkSpec
 
 SPIN_S = 0.0005
 """How long to poll before sleeping. A thread that sleeps wakes late, at every all-reduce."""
-MAX_MESSAGE = 1 << 30  # bytes
-KEPT_BYTES = 1 << 20
+MAX_MESSAGE_BYTES = 1 << 30  # bytes
+MAX_REUSED_BUFFER_BYTES = 1 << 20
 """Buffers for arrays up to this size are used again."""
 
 _HEADER = struct.Struct("<IIQ")
 """The kind of a frame, how many all-reduces came before it (modulo 2^32), and its bytes."""
 _ALL_REDUCE = 1
 _MESSAGE = 2
-_NOTHING = memoryview(b"")
+_EMPTY = memoryview(b"")
 _NOT_READY = (ssl.SSLWantReadError, ssl.SSLWantWriteError, BlockingIOError)
 
 
 class _Peer:
     """Another rank's socket, and what is left to send to it and to receive from it."""
 
-    __slots__ = ("into", "out", "rank", "socket", "unchecked")
+    __slots__ = ("rank", "socket", "to_receive", "to_send", "unchecked_frame")
 
     def __init__(self, rank: int, connection: socket.socket) -> None:
         self.rank = rank
         self.socket = connection
-        self.out = _NOTHING  # the bytes that are still to be sent
-        self.into = _NOTHING  # the part of the receive buffer that is still empty
-        self.unchecked: memoryview | None = None
-        """The whole frame that `into` is the end of, until its header has been checked."""
+        self.to_send = _EMPTY  # the bytes that are still to be sent
+        self.to_receive = _EMPTY  # the part of the receive buffer that is still empty
+        self.unchecked_frame: memoryview | None = None
+        """The whole frame that `to_receive` is the end of, until its header has been checked."""
 
     def has_decrypted_data(self) -> bool:
         return isinstance(self.socket, ssl.SSLSocket) and self.socket.pending() > 0
 
 
-class _Frames:
+class _AllReduceBuffers:
     """One all-reduce frame for each rank, with a header and `count` float32 values."""
 
     def __init__(self, num_ranks: int, count: int) -> None:
@@ -91,15 +91,15 @@ class SocketCollective:
         self.spin_s = SPIN_S
         self._peers: list[_Peer] = []
         self._num_all_reduces = 0  # the all-reduces so far, as in `_HEADER`
-        self._frames = _Frames(self.size, 0)
-        self._broken_reason = ""  # why the link is broken; empty while it works
+        self._frames = _AllReduceBuffers(self.size, 0)
+        self._broken_reason: str | None = None  # None while the link works
         # Keeps another thread's `abort` from using a descriptor that `release` is closing.
         self._close_lock = threading.Lock()
         try:
             for peer, connection in zip(spec.peers, sockets[: self.size - 1], strict=True):
                 connection.setblocking(False)
                 if peer.certificate:
-                    context = pinned_context(spec, peer)
+                    context = make_pinned_context(spec, peer)
                     connection = context.wrap_socket(
                         connection, server_side=not peer.dialled, do_handshake_on_connect=False
                     )
@@ -110,7 +110,7 @@ class SocketCollective:
             for connection in (*sockets, *(peer.socket for peer in self._peers)):
                 connection.close()
             raise GroupBroken(f"the link cannot be used: {error}") from error
-        self._by_rank = {peer.rank: peer for peer in self._peers}
+        self._peers_by_rank = {peer.rank: peer for peer in self._peers}
 
     def handshake(self) -> None:
         """Begin TLS with the ranks on other nodes, and return when all ranks have done so."""
@@ -128,10 +128,10 @@ class SocketCollective:
                 except ssl.SSLWantWriteError:
                     events[peer] = select.POLLOUT
                 except OSError as error:
-                    raise self._break(f"no TLS with {self.names[peer.rank]}: {error}") from error
-            wanted = ((peer.socket.fileno(), event) for peer, event in events.items())
-            if events and not _poll(wanted, deadline - time.monotonic(), 0.0):
-                raise self._break_as_silent(next(iter(events)))
+                    raise self._fail(f"no TLS with {self.names[peer.rank]}: {error}") from error
+            poll_events = ((peer.socket.fileno(), event) for peer, event in events.items())
+            if events and not _poll(poll_events, deadline - time.monotonic(), 0.0):
+                raise self._fail_timed_out(next(iter(events)))
         # In TLS 1.3, a client learns only from its first read that it was refused.
         self.all_reduce(np.zeros(1, np.float32))
 
@@ -139,20 +139,20 @@ class SocketCollective:
         """Return the sum of all ranks' `values` as a new array; see `Collective`."""
         frames = self._frames
         if frames.count != values.size:
-            frames = _Frames(self.size, values.size)
-            if values.nbytes <= KEPT_BYTES:
+            frames = _AllReduceBuffers(self.size, values.size)
+            if values.nbytes <= MAX_REUSED_BUFFER_BYTES:
                 self._frames = frames
         views = frames.views
         arrays = frames.arrays
-        out = views[self.rank]
+        to_send = views[self.rank]
         header = (_ALL_REDUCE, self._num_all_reduces, 4 * values.size)
-        _HEADER.pack_into(out, 0, *header)
+        _HEADER.pack_into(to_send, 0, *header)
         arrays[self.rank][:] = values.ravel()
         for peer in self._peers:
-            peer.out = out
-            peer.into = peer.unchecked = views[peer.rank]
+            peer.to_send = to_send
+            peer.to_receive = peer.unchecked_frame = views[peer.rank]
         self._transfer(self._peers, header)
-        self._num_all_reduces = (self._num_all_reduces + 1) & 0xFFFFFFFF
+        self._num_all_reduces = (self._num_all_reduces + 1) % 2**32
         # Add in rank order, so that all ranks round alike.
         total = arrays[0] + arrays[1]
         for array in arrays[2:]:
@@ -167,23 +167,23 @@ class SocketCollective:
         """
         size = sum(memoryview(part).nbytes for part in parts)
         frame = memoryview(b"".join((_HEADER.pack(_MESSAGE, self._num_all_reduces, size), *parts)))
-        peers = self._peers if to is None else [self._by_rank[to]]
+        peers = self._peers if to is None else [self._peers_by_rank[to]]
         for peer in peers:
-            peer.out = frame
+            peer.to_send = frame
         self._transfer(peers)
 
-    def receive(self, rank: int, limit: int = MAX_MESSAGE) -> bytearray:
+    def receive(self, rank: int, limit: int = MAX_MESSAGE_BYTES) -> bytearray:
         """Return the next message of a rank, which may have at most `limit` bytes."""
-        peer = self._by_rank[rank]
-        header = memoryview(self._read(peer, _HEADER.size))
-        kind, number, size = _HEADER.unpack(header)
-        if (kind, number) != (_MESSAGE, self._num_all_reduces):
-            raise self._break_as_out_of_step(peer, header, (_MESSAGE, self._num_all_reduces, 0))
+        peer = self._peers_by_rank[rank]
+        header = memoryview(self._read_exactly(peer, _HEADER.size))
+        kind, sequence_number, size = _HEADER.unpack(header)
+        if (kind, sequence_number) != (_MESSAGE, self._num_all_reduces):
+            raise self._fail_unexpected_frame(peer, header, (_MESSAGE, self._num_all_reduces, 0))
         if size > limit:
-            raise self._break(
+            raise self._fail(
                 f"{self.names[rank]} sent a message of {size} bytes; {limit} are allowed"
             )
-        return self._read(peer, size)
+        return self._read_exactly(peer, size)
 
     def wait(self, descriptors: Iterable[int] = (), seconds: float = math.inf) -> int | None:
         """Wait for a rank that has sent data or is gone, and return it; `receive` tells which.
@@ -196,9 +196,12 @@ class SocketCollective:
         for peer in self._peers:
             if peer.has_decrypted_data():  # `poll` does not see what TLS has buffered.
                 return peer.rank
-        wanted = ((fd, select.POLLIN) for fd in (*ranks, *descriptors))
-        ready = _poll(wanted, seconds, self.spin_s)
-        return next((ranks[fd] for fd, _ in ready if fd in ranks), None)
+        poll_events = ((fd, select.POLLIN) for fd in (*ranks, *descriptors))
+        ready = _poll(poll_events, seconds, self.spin_s)
+        for fd, _ in ready:
+            if fd in ranks:
+                return ranks[fd]
+        return None
 
     def abort(self, reason: str = "the link was closed") -> None:
         """Make all calls of all ranks raise `GroupBroken`, including those that wait now."""
@@ -220,111 +223,110 @@ class SocketCollective:
             for connection in (*self.ring, *(peer.socket for peer in self._peers)):
                 connection.close()
 
-    def _read(self, peer: _Peer, size: int) -> bytearray:
+    def _read_exactly(self, peer: _Peer, size: int) -> bytearray:
         data = bytearray(size)
-        peer.into = memoryview(data)
+        peer.to_receive = memoryview(data)
         self._transfer((peer,))
         return data
 
     def _transfer(self, peers: Sequence[_Peer], header: tuple[int, ...] = ()) -> None:
-        """Send each peer's `out` and fill its `into`. All-reduce frames must have `header`.
+        """Finish the pending sends and receives of `peers`. All-reduce frames must have `header`.
 
         Sending and receiving alternate: ranks that all sent large arrays first would deadlock.
         """
         while not self._broken_reason:
             made_progress = is_unfinished = False
             for peer in peers:
-                if peer.out:
+                if peer.to_send:
                     made_progress |= self._send_some(peer)
             for peer in peers:
-                if peer.into:
+                if peer.to_receive:
                     made_progress |= self._receive_some(peer, header)
-                if peer.into or peer.out:
+                if peer.to_receive or peer.to_send:
                     is_unfinished = True
             if not is_unfinished:
                 return
             if not made_progress:
-                self._wait_for_any([peer for peer in peers if peer.into or peer.out])
+                self._wait_for_any([peer for peer in peers if peer.to_receive or peer.to_send])
         raise GroupBroken(self._broken_reason)
 
     def _send_some(self, peer: _Peer) -> bool:
         """Send what the socket takes without blocking. Return whether it took anything."""
         try:
-            num_sent = peer.socket.send(peer.out)
-            peer.out = peer.out[num_sent:]
+            num_sent = peer.socket.send(peer.to_send)
+            peer.to_send = peer.to_send[num_sent:]
         except _NOT_READY:
             return False
         except OSError as error:
-            raise self._break_as_gone(peer) from error
+            raise self._fail_disconnected(peer) from error
         return True
 
     def _receive_some(self, peer: _Peer, header: tuple[int, ...]) -> bool:
         """Receive what has arrived, and check its header. Return whether there was anything."""
         try:
-            count = peer.socket.recv_into(peer.into)
+            count = peer.socket.recv_into(peer.to_receive)
         except _NOT_READY:
             return False
         except OSError as error:
-            raise self._break_as_gone(peer) from error
+            raise self._fail_disconnected(peer) from error
         if not count:
-            raise self._break_as_gone(peer)
-        peer.into = peer.into[count:]
-        frame = peer.unchecked
+            raise self._fail_disconnected(peer)
+        peer.to_receive = peer.to_receive[count:]
+        frame = peer.unchecked_frame
         if frame is None:
             return True
         # Check the header as soon as it is complete: the rest of a wrong frame may never come.
-        arrived = len(frame) - len(peer.into)
+        arrived = len(frame) - len(peer.to_receive)
         if arrived >= _HEADER.size:
-            peer.unchecked = None
+            peer.unchecked_frame = None
             if _HEADER.unpack_from(frame) != header:
-                raise self._break_as_out_of_step(peer, frame[:arrived], header)
+                raise self._fail_unexpected_frame(peer, frame[:arrived], header)
         return True
 
     def _wait_for_any(self, peers: Sequence[_Peer]) -> None:
-        wanted = [
-            (
-                peer.socket.fileno(),
-                (select.POLLIN if peer.into else 0) | (select.POLLOUT if peer.out else 0),
-            )
-            for peer in peers
-        ]
-        if not _poll(wanted, self.timeout, self.spin_s):
-            raise self._break_as_silent(peers[0])
+        poll_events = []
+        for peer in peers:
+            events = 0
+            if peer.to_receive:
+                events |= select.POLLIN
+            if peer.to_send:
+                events |= select.POLLOUT
+            poll_events.append((peer.socket.fileno(), events))
+        if not _poll(poll_events, self.timeout, self.spin_s):
+            raise self._fail_timed_out(peers[0])
 
-    def _break_as_out_of_step(
+    def _fail_unexpected_frame(
         self, peer: _Peer, received: memoryview, header: Sequence[int]
     ) -> GroupBroken:
         """Break the link, because the frame that starts with `received` lacks `header`."""
-        sent = _describe(*_HEADER.unpack_from(received))
-        expected = _describe(*header)
-        return self._break(
-            f"{self.names[peer.rank]} is out of step: it sent {sent}, not {expected}"
-        )
+        sent = _describe_frame(*_HEADER.unpack_from(received))
+        expected = _describe_frame(*header)
+        return self._fail(f"{self.names[peer.rank]} is out of step: it sent {sent}, not {expected}")
 
-    def _break_as_gone(self, peer: _Peer) -> GroupBroken:
-        return self._break(f"lost the link to {self.names[peer.rank]}")
+    def _fail_disconnected(self, peer: _Peer) -> GroupBroken:
+        return self._fail(f"lost the link to {self.names[peer.rank]}")
 
-    def _break_as_silent(self, peer: _Peer) -> GroupBroken:
-        return self._break(f"{self.names[peer.rank]} was silent for {self.timeout:.3g} s")
+    def _fail_timed_out(self, peer: _Peer) -> GroupBroken:
+        return self._fail(f"{self.names[peer.rank]} was silent for {self.timeout:.3g} s")
 
-    def _break(self, reason: str) -> GroupBroken:
+    def _fail(self, reason: str) -> GroupBroken:
         """Shut the link down, and return the error for the caller to raise."""
         self.abort(reason)
         return GroupBroken(self._broken_reason)
 
 
-def _describe(kind: int, number: int, size: int) -> str:
+def _describe_frame(kind: int, sequence_number: int, size: int) -> str:
     if kind == _ALL_REDUCE:
-        return f"all-reduce {number} of {size} bytes"
-    return f"a message before all-reduce {number}"
+        return f"all-reduce {sequence_number} of {size} bytes"
+    return f"a message before all-reduce {sequence_number}"
 
 
 def _poll(
-    wanted: Iterable[tuple[int, int]], seconds: float, spin_s: float
+    poll_events: Iterable[tuple[int, int]], seconds: float, spin_s: float
 ) -> list[tuple[int, int]]:
     """Return the (descriptor, events) that are ready within `seconds`. Spins for `spin_s` first."""
     poller = select.poll()
-    for descriptor, events in wanted:
+    for descriptor, events in poll_events:
         poller.register(descriptor, events)
     until = time.monotonic() + min(spin_s, seconds)
     while not (ready := poller.poll(0)):

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from pxd.executors.tensor_parallel.socket_collective import SPIN_S, SocketCollective
 from pxd.planning.links import TOKEN_BYTES
 
-BATCHES = 6
-SAMPLES = 20
+NUM_BATCHES = 6
+SAMPLES_PER_BATCH = 20
 PROMPT_BYTES = 1 << 20
 PROMPT_SAMPLES = 3
 BUDGET_S = 0.7
@@ -38,11 +38,13 @@ def time_all_reduces(collective: SocketCollective) -> AllReduceTimes:
     with closing(collective):
         collective.handshake()
         batches = []
-        for index in range(BATCHES):
+        for index in range(NUM_BATCHES):
             # On a busy core, a thread that sleeps gets its turn sooner than one that polls.
             # So the batches try both in turn.
             collective.spin_s = SPIN_S if index % 2 else 0.0
-            batches.append(_time_batch(collective, TOKEN_BYTES, SAMPLES, BUDGET_S / BATCHES))
+            batches.append(
+                _time_batch(collective, TOKEN_BYTES, SAMPLES_PER_BATCH, BUDGET_S / NUM_BATCHES)
+            )
         best = min(batches, key=lambda batch: float(np.percentile(batch, 90)))
         median, p90 = map(float, np.percentile(best, (50, 90)))
         collective.spin_s = 0.0
@@ -53,9 +55,9 @@ def time_all_reduces(collective: SocketCollective) -> AllReduceTimes:
 
 
 def _time_batch(
-    collective: SocketCollective, nbytes: int, count: int, budget_s: float
+    collective: SocketCollective, nbytes: int, num_samples: int, budget_s: float
 ) -> list[float]:
-    """Return up to `count` durations of an all-reduce of `nbytes`, in seconds.
+    """Return up to `num_samples` durations of an all-reduce of `nbytes`, in seconds.
 
     Each is the mean of two all-reduces in a row: if one rank is ahead, single ones alternate
     between a whole round trip and no time at all.
@@ -63,14 +65,14 @@ def _time_batch(
     values: NDArray[np.float32] = np.zeros(nbytes // 4, np.float32)
     durations: list[float] = []
     deadline = time.perf_counter() + budget_s
-    for _ in range(count):
-        began = time.perf_counter()
+    for _ in range(num_samples):
+        started_at = time.perf_counter()
         # The sum tells both ranks at once that one is out of time.
-        is_out_of_time = began > deadline and len(durations) > 1
+        is_out_of_time = started_at > deadline and len(durations) > 1
         values[0] = 1.0 if is_out_of_time else 0.0
         collective.all_reduce(values)
         stop = collective.all_reduce(values)[0]
-        durations.append((time.perf_counter() - began) / 2)
+        durations.append((time.perf_counter() - started_at) / 2)
         if stop:
             break
     return durations

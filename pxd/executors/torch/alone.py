@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from transformers import AutoModelForCausalLM
 
-CHUNK = 1024
+MAX_CHUNK_TOKENS = 1024
 """The max prompt tokens per forward pass."""
 
 
@@ -25,7 +25,9 @@ def _score(model: Any, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator
     cache = None
     decode_steps = [[token] for token in tokens[:-1]]
     for step_tokens in (prompt, *decode_steps):
-        for chunk in torch.tensor([step_tokens], device=model.device).split(CHUNK, dim=1):
+        for chunk in torch.tensor([step_tokens], device=model.device).split(
+            MAX_CHUNK_TOKENS, dim=1
+        ):
             output = model(chunk, past_key_values=cache, use_cache=True, logits_to_keep=1)
             cache = output.past_key_values
         yield output.logits[0, -1].float().cpu().numpy()

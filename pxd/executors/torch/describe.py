@@ -17,13 +17,13 @@ from pxd.executors.loading.model_files import (
     open_files,
 )
 from pxd.executors.protocol import ModelDescription
-from pxd.executors.torch.kv_cache import elements_per_token
-from pxd.executors.torch.quantized_kv import packed_shapes
+from pxd.executors.torch.kv_cache import count_kv_elements
+from pxd.executors.torch.quantized_kv import get_quantized_kv_shapes
 from pxd.executors.torch.recurrent import state_bytes
 from pxd.executors.torch.repack import pop_quantization, refuse_mlx_layout
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
-from pxd.executors.torch.vision_encoder import why_no_vision_encoder
+from pxd.executors.torch.vision_encoder import find_vision_refusal
 from pxd.planning.model import Sharding
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
@@ -44,20 +44,22 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     dtype = getattr(torch, model_files.dtype)
     layers = range(model_files.layers)
     if variant.kv_bits == 8:
-        plan = plan._replace(shapes=dict(packed_shapes(plan.shapes, dtype, whole_model=True)))
+        plan = plan._replace(
+            kv_shapes=dict(get_quantized_kv_shapes(plan.kv_shapes, dtype, whole_model=True))
+        )
     vision = find_usable_vision(path, variant)
     # Empty if images work, or if the model runs without them anyway.
-    why_no_images = why_no_vision_encoder(path, model_files) if vision else ""
+    why_no_images = find_vision_refusal(path, model_files) if vision else ""
     description = build_description(
         model_files,
         hidden_size=plan.hidden_size,
         context=model_files.context or find_context_length(config.get_text_config()),
         kv_bytes_per_token=tuple(
-            elements_per_token(plan.kv_shapes(layer, layer + 1)) * dtype.itemsize
+            count_kv_elements(plan.get_kv_shapes(layer, layer + 1)) * dtype.itemsize
             for layer in layers
         ),
         state_bytes=tuple(
-            state_bytes(plan.state_layout(layer, layer + 1, dtype)) for layer in layers
+            state_bytes(plan.get_state_layout(layer, layer + 1, dtype)) for layer in layers
         ),
         splits=drop_deepstack_splits(plan.splits, None if why_no_images else vision),
     )

@@ -26,19 +26,19 @@ class TorchEncoder:
 
     def __init__(self, model: Any, *, reranks: bool) -> None:
         self._model = model
-        self._reranks = reranks
-        self._takes_types = "token_type_ids" in signature(model.forward).parameters
+        self._is_reranker = reranks
+        self._takes_token_types = "token_type_ids" in signature(model.forward).parameters
 
     @torch.inference_mode()
     def forward(self, tokens: Integers, mask: Integers, types: Integers) -> Floats:
         """Return a reranker's logits, or else the last hidden states. Inputs are ``(texts, n)``."""
         inputs = {"input_ids": tokens, "attention_mask": mask}
-        if self._takes_types:
+        if self._takes_token_types:
             inputs["token_type_ids"] = types
         device = self._model.device
         output = self._model(**{k: torch.from_numpy(v).to(device) for k, v in inputs.items()})
         values: Floats = (
-            (output.logits if self._reranks else output.last_hidden_state).cpu().numpy()
+            (output.logits if self._is_reranker else output.last_hidden_state).cpu().numpy()
         )
         return values
 

@@ -5,33 +5,42 @@ fixed-size data that recurrent layers and small sliding windows keep instead of 
 
 The base class tracks which request has which blocks; this module owns the memory. It keeps three
 counts of blocks: `num_blocks` is the capacity, `num_allocated` the present size of the tensors, and
-`_num_used` the part of them that may have been written.
+`_num_touched_blocks` the part of them that may have been written.
 """
 
 import math
 import mmap
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import cast
+from typing import NamedTuple, cast
 
 import torch
 
 from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.runner import BlockFormat
-from pxd.executors.torch.device import free_memory, wait_for
+from pxd.executors.torch.device import free_memory, synchronize
 from pxd.executors.torch.recurrent import State, state_bytes
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
 
-KVShapes = Mapping[int, tuple[int, int, int]]
-"""By layer, the shape of one token's KV: (kv_heads, key head_dim, value head_dim)."""
+
+class KVShape(NamedTuple):
+    """The shape of one token's KV in one layer."""
+
+    num_heads: int
+    key_dim: int
+    value_dim: int
+
+
+KVShapes = Mapping[int, KVShape]
+"""By cache id, which is usually the layer's index; see `cache_ids.py`."""
 
 
 MIN_GPU_BLOCKS = 16
 """The number of blocks with which a pool on a GPU starts."""
 
 
-def elements_per_token(shapes: KVShapes) -> int:
+def count_kv_elements(shapes: KVShapes) -> int:
     """Return how many elements the KV of one token has in all layers."""
     return sum(heads * (key_dim + value_dim) for heads, key_dim, value_dim in shapes.values())
 
@@ -50,23 +59,23 @@ class TorchKVCache(PagedKVCache):
         super().__init__(num_blocks)
         if device.type != "cpu":
             self.num_allocated = min(num_blocks, MIN_GPU_BLOCKS)
-        self._num_used = 0  # no block from here on was written
+        self._num_touched_blocks = 0  # no block from here on was written
         self._shapes = dict(shapes)
         self.dtype = dtype
         self.device = device
         self.states: dict[int, State] = {}  # by request, if there are recurrent layers or windows
-        self.quantized = False  # whether KV is stored in 8 bits; set by the loader
+        self.is_quantized = False  # whether KV is stored in 8 bits; set by the loader
         self.state_layout: State = {}  # the shapes and dtypes of a state; empty without state
         self.keys = {
-            layer: self._empty(self.num_allocated, heads, head_dim)
+            layer: self._allocate(self.num_allocated, heads, head_dim)
             for layer, (heads, head_dim, _) in shapes.items()
         }
         self.values = {
-            layer: self._empty(self.num_allocated, heads, head_dim)
+            layer: self._allocate(self.num_allocated, heads, head_dim)
             for layer, (heads, _, head_dim) in shapes.items()
         }
 
-    def _empty(self, num_blocks: int, *token_shape: int) -> torch.Tensor:
+    def _allocate(self, num_blocks: int, *token_shape: int) -> torch.Tensor:
         """Allocate ``(slots, *token_shape)``, with one extra block for health checks."""
         shape = (num_blocks + 1) * BLOCK_TOKENS, *token_shape
         if self.device.type != "cpu" or not math.prod(shape):
@@ -79,22 +88,22 @@ class TorchKVCache(PagedKVCache):
         """Make sure that the first `num_blocks` blocks can be written."""
         if num_blocks > self.num_allocated:
             self._reallocate(min(max(num_blocks, 2 * self.num_allocated), self.num_blocks))
-        self._num_used = max(self._num_used, num_blocks)
+        self._num_touched_blocks = max(self._num_touched_blocks, num_blocks)
 
     def resize(self, num_blocks: int, max_requests: int) -> None:
         super().resize(num_blocks, max_requests)
-        self._num_used = min(self._num_used, num_blocks)
+        self._num_touched_blocks = min(self._num_touched_blocks, num_blocks)
         self._reallocate(
             num_blocks if self.device.type == "cpu" else min(self.num_allocated, num_blocks)
         )
 
     def _reallocate(self, num_blocks: int) -> None:
         """Move the KV to tensors of a new size, one tensor at a time to limit peak memory."""
-        used_slots = self._num_used * BLOCK_TOKENS
+        used_slots = self._num_touched_blocks * BLOCK_TOKENS
         for tensors in (self.keys, self.values):
             for layer in tensors:
                 if len(tensors[layer]) != (num_blocks + 1) * BLOCK_TOKENS:
-                    moved = self._empty(num_blocks, *tensors[layer].shape[1:])
+                    moved = self._allocate(num_blocks, *tensors[layer].shape[1:])
                     moved[:used_slots] = tensors[layer][:used_slots]
                     tensors[layer] = moved
                     # PyTorch would keep the old one's memory, which fits nothing that comes next.
@@ -103,7 +112,9 @@ class TorchKVCache(PagedKVCache):
 
     def free_memory(self) -> int:
         """Return the free bytes, including allocated blocks that no longer hold any KV."""
-        resident_blocks = self._num_used if self.device.type == "cpu" else self.num_allocated
+        resident_blocks = (
+            self._num_touched_blocks if self.device.type == "cpu" else self.num_allocated
+        )
         idle_blocks = max(0, resident_blocks - sum(self.usage()))
         return free_memory(self.device) + idle_blocks * self.block_format().nbytes
 
@@ -115,13 +126,14 @@ class TorchKVCache(PagedKVCache):
 
     def block_format(self) -> BlockFormat:
         """Describe a serialized block: the keys of all layers, then the values."""
-        nbytes = elements_per_token(self._shapes) * self.dtype.itemsize * BLOCK_TOKENS
-        return BlockFormat(nbytes, f"torch {self.dtype} {self._shapes}")
+        nbytes = count_kv_elements(self._shapes) * self.dtype.itemsize * BLOCK_TOKENS
+        shapes = {cache_id: tuple(shape) for cache_id, shape in self._shapes.items()}
+        return BlockFormat(nbytes, f"torch {self.dtype} {shapes}")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[memoryview]:
         # Pinned memory is copied without an extra buffer in the driver.
         pinned = self.device.type == "cuda"
-        parts = self._as_bytes()
+        parts = self._view_as_bytes()
         widths = [part.shape[1] for part in parts]
         host_blocks = [
             torch.empty(sum(widths), dtype=torch.uint8, pin_memory=pinned) for _ in blocks
@@ -129,18 +141,18 @@ class TorchKVCache(PagedKVCache):
         for block, data in zip(blocks, host_blocks, strict=True):
             for part, target in zip(parts, data.split(widths), strict=True):
                 target.copy_(part[block], non_blocking=True)
-        wait_for(self.device)
+        synchronize(self.device)
         return [data.numpy().data for data in host_blocks]
 
     def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
-        parts = self._as_bytes()
+        parts = self._view_as_bytes()
         widths = [part.shape[1] for part in parts]
         for block, body in zip(blocks, data, strict=True):
             sources = torch.frombuffer(body, dtype=torch.uint8).split(widths)
             for part, source in zip(parts, sources, strict=True):
                 part[block].copy_(source)
 
-    def _as_bytes(self) -> list[torch.Tensor]:
+    def _view_as_bytes(self) -> list[torch.Tensor]:
         """Return views of uint8 ``(blocks, bytes)``: the keys and then the values of every
         layer."""
         return [
@@ -209,20 +221,19 @@ class StatefulTorchKVCache(TorchKVCache):
         """Serialize a request's state. Skipped layers and unfilled windows are padded with 0."""
         data = torch.zeros(self.spec.state_bytes, dtype=torch.uint8)
         state = self.states[request]
-        for layer, name, template, part in self._parts_of(data):
+        for layer, name, template, part in self._split_state_bytes(data):
             if layer in state:
                 tensor_bytes = state[layer][name].to(template.dtype).flatten().view(torch.uint8)
                 part[: len(tensor_bytes)].copy_(tensor_bytes)
         return data.numpy().data
 
     def write_state(self, request: int, data: Buffer) -> None:
-        for layer, name, template, part in self._parts_of(
-            torch.frombuffer(data, dtype=torch.uint8)
-        ):
+        state_data = torch.frombuffer(data, dtype=torch.uint8)
+        for layer, name, template, part in self._split_state_bytes(state_data):
             tensor = part.to(self.device, copy=True).view(template.dtype).view(template.shape)
             self.states[request].setdefault(layer, {})[name] = tensor
 
-    def _parts_of(
+    def _split_state_bytes(
         self, data: torch.Tensor
     ) -> Iterator[tuple[int, str, torch.Tensor, torch.Tensor]]:
         """Yield (layer, name, template, slice of uint8 `data`) for each tensor of a state."""

@@ -15,7 +15,7 @@ from pxd.executors.loading.device_speed import time_call
 
 MIN_POSITIONS = 8
 """For fewer positions, converting the weights takes longer than it saves."""
-CHUNK = 1 << 18
+CHUNK_ELEMENTS = 1 << 18
 """How many weights to convert at a time, so that they stay in the processor's cache."""
 
 
@@ -23,27 +23,27 @@ def linear(
     inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None
 ) -> torch.Tensor:
     """Like `F.linear`: ``(..., in)`` by ``(out, in)`` gives ``(..., out)`` of the same dtype."""
-    if is_slow(weight, inputs.numel() // inputs.shape[-1]):
-        return _in_float32(inputs, weight, bias)
+    if should_upcast(weight, inputs.numel() // inputs.shape[-1]):
+        return _linear_in_float32(inputs, weight, bias)
     return F.linear(inputs, weight, bias)
 
 
-def _in_float32(
+def _linear_in_float32(
     inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None
 ) -> torch.Tensor:
     float_inputs = inputs.float()
     outputs = inputs.new_empty(*inputs.shape[:-1], len(weight))
-    rows_per_chunk = max(1, CHUNK // weight.shape[1])
-    for begin in range(0, len(weight), rows_per_chunk):
-        part = slice(begin, begin + rows_per_chunk)
+    rows_per_chunk = max(1, CHUNK_ELEMENTS // weight.shape[1])
+    for start in range(0, len(weight), rows_per_chunk):
+        part = slice(start, start + rows_per_chunk)
         part_bias = None if bias is None else bias[part].float()
         outputs[..., part] = F.linear(float_inputs, weight[part].float(), part_bias)
     return outputs
 
 
-def is_slow(tensor: torch.Tensor, positions: int) -> bool:
-    """Whether multiplying `positions` rows by `tensor` is slower in its dtype than in float32."""
-    if positions < MIN_POSITIONS or tensor.dtype == torch.float32 or tensor.device.type != "cpu":
+def should_upcast(tensor: torch.Tensor, num_tokens: int) -> bool:
+    """Whether multiplying `num_tokens` rows by `tensor` is faster in float32 than in its dtype."""
+    if num_tokens < MIN_POSITIONS or tensor.dtype == torch.float32 or tensor.device.type != "cpu":
         return False
     return _float32_is_faster(tensor.dtype)
 
@@ -54,7 +54,7 @@ def _float32_is_faster(dtype: torch.dtype) -> bool:
     inputs = torch.ones(4 * MIN_POSITIONS, 1024, dtype=dtype)
     weight = torch.ones(1024, 1024, dtype=dtype)
     # Take the best of three runs each.
-    float32_s = min(time_call(partial(_in_float32, inputs, weight)) for _ in range(3))
+    float32_s = min(time_call(partial(_linear_in_float32, inputs, weight)) for _ in range(3))
     native_s = min(time_call(partial(F.linear, inputs, weight)) for _ in range(3))
     return float32_s < native_s
 
@@ -67,7 +67,7 @@ class Linear(nn.Linear):
         return linear(inputs, self.weight, self.bias)
 
 
-def use_linear(model: nn.Module) -> None:
+def patch_linear_layers(model: nn.Module) -> None:
     """Make all plain linear layers of a model compute with `linear`."""
     for module in model.modules():
         if type(module) is nn.Linear:

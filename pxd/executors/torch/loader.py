@@ -37,24 +37,26 @@ from pxd.executors.loading.stage_memory import (
     stage_weight_bytes,
 )
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
-from pxd.executors.torch.attention import NAME
+from pxd.executors.torch.attention import ATTN_IMPLEMENTATION
 from pxd.executors.torch.describe import NO_TENSOR_PARALLELISM
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.kv_cache import (
+    KVShape,
     KVShapes,
     StatefulTorchKVCache,
     TorchKVCache,
-    elements_per_token,
+    count_kv_elements,
 )
-from pxd.executors.torch.linear import use_linear
-from pxd.executors.torch.quantized_kv import packed_shapes
-from pxd.executors.torch.recurrent import state_bytes, widen_convolutions
+from pxd.executors.torch.linear import patch_linear_layers
+from pxd.executors.torch.partial_model import make_partial_model_class
+from pxd.executors.torch.quantized_kv import get_quantized_kv_shapes
+from pxd.executors.torch.recurrent import state_bytes, upcast_convolutions
 from pxd.executors.torch.repack import pop_quantization, refuse_mlx_layout
 from pxd.executors.torch.runner import TorchRunner
-from pxd.executors.torch.skeleton import make_skeleton, model_class, read_config
-from pxd.executors.torch.split import remembered_plan
-from pxd.executors.torch.stage import TorchStage, stage_class
-from pxd.executors.torch.stage_tensors import StageTensors, language_model_names
+from pxd.executors.torch.skeleton import get_model_class, make_skeleton, read_config
+from pxd.executors.torch.split import plan_stages_cached
+from pxd.executors.torch.stage import TorchStage
+from pxd.executors.torch.stage_tensors import StageTensors, rename_for_model
 from pxd.executors.torch.validation import validate
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.models.describe import ModelFiles
@@ -114,22 +116,22 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
     layers and small sliding windows keep for each request. `context` is the model's max tokens, if
     known.
     """
-    shapes: KVShapes = stage.shapes
+    shapes: KVShapes = stage.kv_shapes
     itemsize = stage.dtype.itemsize
     quantized = spec.variant.kv_bits == 8
     if quantized:
-        shapes = packed_shapes(shapes, stage.dtype, whole_model=stage.first and stage.last)
-    token_bytes = elements_per_token(shapes) * itemsize
+        shapes = get_quantized_kv_shapes(
+            shapes, stage.dtype, whole_model=stage.is_first and stage.is_last
+        )
+    token_bytes = count_kv_elements(shapes) * itemsize
     sizes = CacheSizes(token_bytes, state_bytes(stage.state_layout), stage.hidden_size)
     free_bytes = free_memory(stage.device) - spec.min_working_bytes
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, context)
     if not shapes:
         # No layer stores KV, but the prefix cache still needs blocks to save copies of the state
         # in. Make up a layer 0 whose keys give a block the right size.
-        kv_heads = 1
         key_dim = sizes.block_bytes // BLOCK_TOKENS // itemsize
-        value_dim = 0
-        shapes = {0: (kv_heads, key_dim, value_dim)}
+        shapes = {0: KVShape(num_heads=1, key_dim=key_dim, value_dim=0)}
     is_stateless = max_requests == 0  # Only state limits the number of requests.
     if is_stateless:
         cache = TorchKVCache(shapes, num_blocks, stage.dtype, stage.device)
@@ -139,7 +141,7 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
         )
     # With `sizes`, the engine can resize the cache when its budget changes.
     cache.spec = cache.spec._replace(sizes=sizes)
-    cache.quantized = quantized
+    cache.is_quantized = quantized
     return cache
 
 
@@ -172,35 +174,60 @@ def load_stage(
     skeleton = make_skeleton(config)
     whole_model_names = skeleton.state_dict().keys()
     tensors = StageTensors(directory, model_files, start, end, quantization, progress)
-    tensors.named = language_model_names(tensors.named, whole_model_names)
-    # The dry run's result is reused if this stage was loaded before.
-    split_plan = remembered_plan(skeleton, model_files)
+    tensors.by_name = rename_for_model(tensors.by_name, whole_model_names)
+    split_plan = plan_stages_cached(skeleton, model_files)
     allowed_boundaries = drop_deepstack_splits(split_plan.splits, vision)
     check_cuts(model_files, allowed_boundaries, start, end)
-    if end < split_plan.layers:
+    if end < split_plan.num_layers:
         # Without the last layer, there is no `lm_head` to share the embedding with.
         config = copy.deepcopy(config)
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
-    stage_model_class: Any = stage_class(model_class(config), split_plan, start, end)
+    stage_model_class: Any = make_partial_model_class(
+        get_model_class(config), split_plan, start, end
+    )
     needed_bytes = stage_weight_bytes(model_files, start, end)
     if quantization is not None:
         log.info("quantized weights are dequantized to %s", tensors.dtype)
         # They then take more memory than in the files, so count the parameters instead.
         with torch.device("meta"):
             stage_skeleton = stage_model_class._from_config(
-                config, attn_implementation=NAME, dtype=tensors.dtype
+                config, attn_implementation=ATTN_IMPLEMENTATION, dtype=tensors.dtype
             )
         needed_bytes = sum(weight.nbytes for weight in stage_skeleton.parameters())
     check_weights_fit(needed_bytes, free_memory(device), LOW_MEMORY_ADVICE)
+    model = _load_weights(stage_model_class, config, tensors, model_files, whole_model_names)
+    patch_linear_layers(model)  # for CPUs that multiply 16-bit matrices slowly
+    stage = TorchStage(model.requires_grad_(False).eval().to(device), split_plan, start, end)
+    if device.type == "cpu":
+        for layer in stage.loaded_layers.values():
+            upcast_convolutions(layer)  # to float32, which is faster there
+    else:
+        # PyTorch prefers cuDNN's attention on an H100, but that repeats its setup for every new
+        # sequence length.
+        torch.backends.cuda.enable_cudnn_sdp(False)
+    validate(stage)
+    torch.cuda.empty_cache()  # Cached memory would not count as free.
+    progress(1.0)
+    return stage
+
+
+def _load_weights(
+    stage_model_class: Any,
+    config: Any,
+    tensors: StageTensors,
+    model_files: ModelFiles,
+    whole_model_names: Collection[str],
+) -> Any:
+    """Build the model on the CPU. Raises `ExecutorError` if the tensors do not match it."""
     # Read tensors on demand, to limit peak memory. By default, transformers reads all of them
     # before it merges any, such as a layer's experts.
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
     model, loading_info = stage_model_class.from_pretrained(
         None,  # no path: the weights come from `state_dict`
         config=config,
-        state_dict=tensors.named,
+        state_dict=tensors.by_name,
         dtype=tensors.dtype,
-        attn_implementation=NAME,
+        attn_implementation=ATTN_IMPLEMENTATION,
         ignore_mismatched_sizes=True,  # `check_tensors` refuses them below.
         output_loading_info=True,
     )
@@ -215,16 +242,4 @@ def load_stage(
             if not _belongs_to_other_stage(name, whole_model_names)
         ],
     )
-    use_linear(model)  # for CPUs that multiply 16-bit matrices slowly
-    stage = TorchStage(model.requires_grad_(False).eval().to(device), split_plan, start, end)
-    if device.type == "cpu":
-        for layer in stage.own_layers.values():
-            widen_convolutions(layer)  # to float32, which is faster there
-    else:
-        # PyTorch prefers cuDNN's attention on an H100, but that repeats its setup for every new
-        # sequence length.
-        torch.backends.cuda.enable_cudnn_sdp(False)
-    validate(stage)
-    torch.cuda.empty_cache()  # Cached memory would not count as free.
-    progress(1.0)
-    return stage
+    return model

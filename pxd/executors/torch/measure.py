@@ -1,13 +1,14 @@
 """Measures the speed and memory of the device that PyTorch uses."""
 
 from collections.abc import Callable
+from functools import partial
 
 import psutil
 import torch
 
 from pxd.cluster.records import Device
 from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
-from pxd.executors.torch.device import choose_device, free_memory, is_integrated, wait_for
+from pxd.executors.torch.device import choose_device, free_memory, is_integrated, synchronize
 from pxd.executors.torch.linear import linear
 from pxd.hardware import device_name, gpu_memory_free, memory_available
 
@@ -31,25 +32,13 @@ def measure(executor: str = "torch") -> Device:
         # Ask the system, not CUDA, which would first allocate the context that is measured below.
         free_before = memory_available() if integrated else gpu_memory_free(uuid, memory)
 
-    def product(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
-        """Return a function that runs one matrix product of these sizes, and waits for it."""
-        torch_dtype = getattr(torch, dtype)
-        x = torch.ones(rows, inputs, dtype=torch_dtype, device=device)
-        weight = torch.ones(outputs, inputs, dtype=torch_dtype, device=device)
-        wait_for(device)
-
-        def run() -> None:
-            linear(x, weight)
-            wait_for(device)
-
-        return run
-
-    tflops, bandwidth = measure_speed(product, memory, on_cpu=kind == "cpu")
+    make_matmul = partial(_make_matmul, device)
+    tflops, bandwidth = measure_speed(make_matmul, memory, on_cpu=kind == "cpu")
     num_threads = torch.get_num_threads()
     if kind == "cpu" and num_threads > 1:
         # On a busy machine, threads wait for each other so long that one alone is far faster.
         torch.set_num_threads(1)
-        single_tflops, single_bandwidth = measure_speed(product, memory, on_cpu=True, once=True)
+        single_tflops, single_bandwidth = measure_speed(make_matmul, memory, on_cpu=True, once=True)
         torch.set_num_threads(num_threads)
         tflops = max(tflops, single_tflops)
         bandwidth = max(bandwidth, single_bandwidth)
@@ -68,3 +57,19 @@ def measure(executor: str = "torch") -> Device:
         integrated=integrated,
         uuid=uuid,
     )
+
+
+def _make_matmul(
+    device: torch.device, rows: int, inputs: int, outputs: int, dtype: str
+) -> Callable[[], None]:
+    """Return a function that runs one matrix product of these sizes, and waits for it."""
+    torch_dtype = getattr(torch, dtype)
+    x = torch.ones(rows, inputs, dtype=torch_dtype, device=device)
+    weight = torch.ones(outputs, inputs, dtype=torch_dtype, device=device)
+    synchronize(device)
+
+    def run() -> None:
+        linear(x, weight)
+        synchronize(device)
+
+    return run

@@ -8,14 +8,12 @@ A layer takes one of three paths:
 - A small sliding window reads a ring buffer in the request's state; see `windows.py`.
 - Sparse attention sees only the positions that an indexer has chosen; see `sparse.py`.
 
-A *row* is a run of consecutive tokens of one request; its *sequence* is all of that request's
-tokens up to the row's end. A *decode* is a row of one token, and a *prefill* a longer one.
-*Scratch* is the temporary memory that attention may take.
+Each row of the batch has consecutive tokens of one request: one for a decode, more for a prefill.
 """
 
 from collections.abc import Iterator
 from functools import cached_property, partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -24,40 +22,32 @@ from numpy.typing import NDArray
 
 from pxd.executors.protocol import DEFAULT_SCRATCH_BYTES
 from pxd.executors.runner import ForwardBatch, Indices
-from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim, attention, causal
+from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim
+from pxd.executors.torch.attention_kernels import attention, causal_attention
+from pxd.executors.torch.batch_slots import BatchSlots, Slots, read_slots, to_device_index
+from pxd.executors.torch.cache_ids import indexer_cache_id, window_cache_id
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.quantized_kv import pack, unpack
 from pxd.executors.torch.recurrent import Mixer, RecurrentBatch
-from pxd.executors.torch.sparse import Indexer, extra_key
-from pxd.executors.torch.split_attention import ReadKV, max_keys, split_attention
+from pxd.executors.torch.sparse import Indexer
+from pxd.executors.torch.split_attention import ReadKV, estimate_max_keys, split_attention
 from pxd.executors.torch.tensors import as_bytes, upload
-from pxd.executors.torch.windows import WindowBatch, window_key
+from pxd.executors.torch.windows import WindowBatch, WindowKV
 from pxd.models.vision import Vision
-from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 
-INDEX_BYTES = 512
+INDEXER_BYTES_PER_PAIR = 512
 """The scratch memory per pair of query and key, in an indexer with 64 heads."""
 
-Slots: TypeAlias = torch.Tensor | slice
-"""The slots of whole sequences: int64 ``(rows, max_seq_len)``, or a slice for one whose blocks are
-consecutive."""
 
 _PartialOutput: TypeAlias = tuple[torch.Tensor | slice, torch.Tensor]
 """Some of a batch's tokens, and their output ``(tokens, heads, head_dim)``."""
 
 
-def _index(numbers: Indices, device: torch.device) -> torch.Tensor | slice:
-    """Turn ascending numbers into an index: if possible a slice, which needs no upload."""
-    if numbers[-1] - numbers[0] == len(numbers) - 1:
-        return slice(int(numbers[0]), int(numbers[-1]) + 1)
-    return upload([numbers], device)[0]
-
-
-class _Decodes:
+class _DecodeAttention:
     """Rows of one token that attend together: the batch's `tokens`, in ascending order."""
 
     def __init__(self, positions: torch.Tensor, tokens: Indices) -> None:
-        self._tokens = _index(tokens, positions.device)
+        self._tokens = to_device_index(tokens, positions.device)
         self._positions = positions[self._tokens, None]
         # By (seq_len, window), so that layers can share them.
         self._masks: dict[tuple[int, int | None], torch.Tensor | None] = {}
@@ -79,7 +69,7 @@ class _Decodes:
             return self._tokens, output[:, :, 0]
         mask_key = keys.shape[2], params.window
         if mask_key not in self._masks:
-            self._masks[mask_key] = self._mask(*mask_key, queries.dtype)
+            self._masks[mask_key] = self._make_mask(*mask_key, queries.dtype)
         # The query heads of one KV head pose as a sequence, so that no key is copied for them.
         output = F.scaled_dot_product_attention(
             queries.view(len(queries), keys.shape[1], -1, queries.shape[2]),
@@ -90,7 +80,9 @@ class _Decodes:
         )
         return self._tokens, output.flatten(1, 2)
 
-    def _mask(self, seq_len: int, window: int | None, dtype: torch.dtype) -> torch.Tensor | None:
+    def _make_mask(
+        self, seq_len: int, window: int | None, dtype: torch.dtype
+    ) -> torch.Tensor | None:
         """Return the additive mask ``(rows, 1, 1, seq_len)``, or None if nothing is masked."""
         if len(self._positions) == 1 and (window is None or window >= seq_len):
             return None
@@ -102,14 +94,22 @@ class _Decodes:
         return mask.masked_fill_(masked, -torch.inf)[:, None, None]
 
 
+class _DecodeGroup(NamedTuple):
+    """Decodes that attend in one kernel call, padded to their longest sequence."""
+
+    rows: Indices
+    attention: _DecodeAttention
+    slots: Slots
+
+
 class PagedAttention(TransformersCacheShim):
     """The `AttentionBackend` of one batch. It takes at most about `scratch_bytes`.
 
     Decodes, the rows of one token, attend together as far as that allows, padded to the longest
     sequence. Other rows attend one by one, and to a long context in pieces.
 
-    It brings all that a pass needs to the device at once, also the batch's `body` and
-    `logits_indices`.
+    The constructor uploads all of the batch's arrays in one copy. That includes `body` (the inputs)
+    and `logits_indices`, which only the runner reads.
     """
 
     def __init__(
@@ -123,18 +123,19 @@ class PagedAttention(TransformersCacheShim):
         self.batch = batch
         self._vision = vision
         # For each token, how many later tokens of its image it sees; None if all are causal.
-        self._ahead = None
+        self._lookahead = None
         if batch.images is not None and batch.images.attention_ends is not None:
-            self._ahead = batch.images.attention_ends - batch.positions
+            self._lookahead = batch.images.attention_ends - batch.positions
         self._scratch_bytes = scratch_bytes
         query_lens = np.diff(batch.query_start_loc)
         seq_lens = batch.seq_lens
-        self._key_dim = 0  # The key head_dim of the window that was updated last.
+        # Passed from `update` to `attend`, which the model calls one after the other.
+        self._window_kv: WindowKV | None = None
         self._prefill_rows = np.flatnonzero(query_lens > 1).tolist()
         self._decode_rows = np.flatnonzero(query_lens == 1)
-        # The results of `_decode_groups` and `_slots_of`, which all layers share.
-        self._groups: dict[int, list[tuple[Indices, _Decodes, Slots]]] = {}
-        self._row_slots: dict[int, Slots] = {}
+        self._decode_groups_by_limit: dict[
+            int, list[_DecodeGroup]
+        ] = {}  # computed once for all layers
         arrays: list[NDArray[Any]] = [as_bytes(batch.body), batch.logits_indices, batch.positions]
         arrays += [batch.slot_mapping, batch.block_tables, seq_lens]
         (
@@ -142,64 +143,36 @@ class PagedAttention(TransformersCacheShim):
             self.logits_indices,
             self.positions,
             self._slot_mapping,
-            self._block_tables,
-            self._seq_lens,
+            device_block_tables,
+            device_seq_lens,
         ) = upload(arrays, kv_cache.device)
+        self._slots = BatchSlots(batch, device_block_tables, device_seq_lens, kv_cache.device)
 
-    def _params_of(self, tokens: slice, params: AttentionParams) -> AttentionParams:
+    def _add_image_lookahead(self, tokens: slice, params: AttentionParams) -> AttentionParams:
         """Return `params` for one row's `tokens`, with bidirectional attention in its images."""
-        if self._ahead is None or self._vision is None:
+        if self._lookahead is None or self._vision is None:
             return params
-        ahead = self._ahead[tokens]
-        if not (ahead.any() and self._vision.is_bidirectional(sliding=bool(params.window))):
+        lookahead = self._lookahead[tokens]
+        if not (lookahead.any() and self._vision.is_bidirectional(sliding=bool(params.window))):
             return params
-        return params._replace(ahead=upload([ahead], self.kv_cache.device)[0])
+        return params._replace(lookahead=upload([lookahead], self.kv_cache.device)[0])
 
-    def _tokens_of(self, row: int) -> slice:
+    def _get_token_slice(self, row: int) -> slice:
         """Return the indices of a row's tokens in the batch."""
         return slice(*self.batch.query_start_loc[row : row + 2].tolist())
-
-    def _slots_of(self, row: int) -> Slots:
-        if row not in self._row_slots:
-            self._row_slots[row] = self._slots(np.array([row]))
-        return self._row_slots[row]
-
-    def _as_slice(self, row: int) -> slice | None:
-        """Return the slots of a row's sequence, if its blocks are consecutive."""
-        seq_len = int(self.batch.seq_lens[row])
-        used = self.batch.block_tables[row, : blocks_for(seq_len)]
-        first = int(used[0]) * BLOCK_TOKENS
-        return slice(first, first + seq_len) if (np.diff(used) == 1).all() else None
-
-    def _slots(self, rows: Indices) -> Slots:
-        """Return the slots of the rows' sequences, padded to the longest.
-
-        Padding repeats a row's first slot, because an unwritten slot could hold NaN.
-        """
-        if len(rows) == 1 and (consecutive := self._as_slice(rows[0])):
-            return consecutive
-        device = self.kv_cache.device
-        positions = torch.arange(int(self.batch.seq_lens[rows].max()), device=device)
-        index = _index(rows, device)
-        blocks = self._block_tables[index]
-        # Look up each position's block, and add its offset within that block.
-        slots = blocks[:, positions // BLOCK_TOKENS] * BLOCK_TOKENS + positions % BLOCK_TOKENS
-        if len(rows) == 1:
-            return slots
-        return torch.where(positions < self._seq_lens[index, None], slots, slots[:, :1])
 
     def update(
         self, keys: torch.Tensor, values: torch.Tensor, layer: int, *_args: Any, **_kwargs: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Write keys and values ``(1, kv_heads, tokens, head_dim)``, in the cache's dtype, to their
         slots or windows. Returns them unchanged."""
-        if self.is_window(layer):
-            self._windows.update(layer, torch.cat([keys, values], dim=-1)[0].transpose(0, 1))
-            self._key_dim = keys.shape[3]
+        if self._has_ring_buffer(layer):
+            self._window_kv = None  # Free the previous layer's first.
+            self._window_kv = self._windows.append(layer, keys, values)
             return keys, values
         for pool, new in ((self.kv_cache.keys, keys), (self.kv_cache.values, values)):
             rows = new[0].transpose(0, 1)
-            if self.kv_cache.quantized:
+            if self.kv_cache.is_quantized:
                 rows = pack(rows)
             pool[layer].index_copy_(0, self._slot_mapping, rows)
         return keys, values
@@ -207,10 +180,10 @@ class PagedAttention(TransformersCacheShim):
     def attend(self, layer: int, queries: torch.Tensor, params: AttentionParams) -> torch.Tensor:
         """Attend with queries ``(1, heads, tokens, head_dim)``. Returns ``(tokens, heads,
         head_dim)`` of their dtype."""
-        if params.chosen is not None:
-            return self._attend_sparsely(layer, queries, params, params.chosen)
+        if params.topk_indices is not None:
+            return self._attend_sparsely(layer, queries, params, params.topk_indices)
         queries = queries[0].transpose(0, 1)
-        attend = self._attend_to_windows if self.is_window(layer) else self._attend_to_blocks
+        attend = self._attend_to_windows if self._has_ring_buffer(layer) else self._attend_to_blocks
         parts = list(attend(layer, queries, params))
         _, first_output = parts[0]
         if len(parts) == 1:
@@ -225,147 +198,156 @@ class PagedAttention(TransformersCacheShim):
     ) -> Iterator[_PartialOutput]:
         """Attend with the decodes in groups, then with prefills and very long rows one by one."""
         separate_rows = [*self._prefill_rows]
-        key_limit = max_keys(self._scratch_bytes, queries[:1], self._kv_elements(layer), params)
-        for rows, decodes, slots in self._decode_groups(key_limit):
+        key_limit = estimate_max_keys(
+            self._scratch_bytes, queries[:1], self._count_kv_elements(layer), params
+        )
+        if key_limit not in self._decode_groups_by_limit:
+            self._decode_groups_by_limit[key_limit] = self._group_decodes(key_limit)
+        for group in self._decode_groups_by_limit[key_limit]:
             # A row that exceeds the limit is always alone in its group.
-            if self.batch.seq_lens[rows[0]] > key_limit:
-                separate_rows.append(int(rows[0]))
+            if self.batch.seq_lens[group.rows[0]] > key_limit:
+                separate_rows.append(int(group.rows[0]))
             else:
-                yield decodes.attend(queries, *self._gather(layer, slots, params), params)
+                yield group.attention.attend(
+                    queries, *self._gather_kv(layer, group.slots, params), params
+                )
         for row in separate_rows:
-            tokens = self._tokens_of(row)
-            yield (
-                tokens,
-                self._attend_alone(layer, queries[tokens], row, self._params_of(tokens, params)),
-            )
+            tokens = self._get_token_slice(row)
+            row_params = self._add_image_lookahead(tokens, params)
+            yield tokens, self._attend_single_row(layer, queries[tokens], row, row_params)
 
-    def _decode_groups(self, limit: int) -> list[tuple[Indices, _Decodes, Slots]]:
-        """Divide the decodes by length into groups of one row, or of at most `limit` slots.
+    def _group_decodes(self, max_slots: int) -> list[_DecodeGroup]:
+        """Divide the decodes, longest first, into groups of at most `max_slots` or of one row."""
+        seq_lens = self.batch.seq_lens
+        remaining = self._decode_rows[np.argsort(-seq_lens[self._decode_rows], kind="stable")]
+        groups = []
+        while len(remaining):
+            num_rows = max(1, max_slots // int(seq_lens[remaining[0]]))
+            rows = np.sort(remaining[:num_rows])
+            remaining = remaining[num_rows:]
+            decodes = _DecodeAttention(self.positions, self.batch.query_start_loc[rows])
+            groups.append(_DecodeGroup(rows, decodes, self._slots.compute_slots(rows)))
+        return groups
 
-        Returns for each group its row indices, its `_Decodes`, and the slots of its sequences.
-        """
-        if limit not in self._groups:
-            batch = self.batch
-            groups = self._groups.setdefault(limit, [])
-            rest = self._decode_rows[np.argsort(-batch.seq_lens[self._decode_rows], kind="stable")]
-            while len(rest):
-                size = max(1, limit // int(batch.seq_lens[rest[0]]))
-                rows = np.sort(rest[:size])
-                rest = rest[size:]
-                decodes = _Decodes(self.positions, batch.query_start_loc[rows])
-                groups.append((rows, decodes, self._slots(rows)))
-        return self._groups[limit]
-
-    def _attend_alone(
+    def _attend_single_row(
         self, layer: int, queries: torch.Tensor, row: int, params: AttentionParams
     ) -> torch.Tensor:
         """Attend with a row's `queries` ``(n, heads, head_dim)``; returns their shape and dtype."""
-        slots = self._slots_of(row)
+        slots = self._slots.get_row_slots(row)
 
-        def read(begin: int, end: int) -> tuple[torch.Tensor, torch.Tensor]:
+        def read_kv(start: int, end: int) -> tuple[torch.Tensor, torch.Tensor]:
             if isinstance(slots, slice):
-                return self._gather(layer, slice(slots.start + begin, slots.start + end), params)
-            return self._gather(layer, slots[:, begin:end], params)
+                return self._gather_kv(layer, slice(slots.start + start, slots.start + end), params)
+            return self._gather_kv(layer, slots[:, start:end], params)
 
         seq_len = int(self.batch.seq_lens[row])
-        return self._prefill(queries, read, seq_len, self._kv_elements(layer), params)
+        return self._attend_to_context(
+            queries, read_kv, seq_len, self._count_kv_elements(layer), params
+        )
 
-    def _prefill(
+    def _attend_to_context(
         self,
         queries: torch.Tensor,
-        read: ReadKV,
+        read_kv: ReadKV,
         seq_len: int,
-        sizes: tuple[int, int],
+        kv_sizes: tuple[int, int],
         params: AttentionParams,
     ) -> torch.Tensor:
         """Attend with `queries` ``(n, heads, head_dim)``, which are at the last n of `seq_len`
-        positions, to keys and values of `sizes` elements. Returns their shape and dtype."""
-        key_limit = max_keys(self._scratch_bytes, queries, sizes, params)
+        positions, to keys and values of `kv_sizes` elements. Returns their shape and dtype."""
+        key_limit = estimate_max_keys(self._scratch_bytes, queries, kv_sizes, params)
         head_queries = queries.transpose(0, 1)[None]
         first_position = seq_len - len(queries)
         # The causal kernel needs neither mask nor scores, so it is exempt from the limit. It only
         # fits a row that begins its sequence.
-        if seq_len > key_limit and (first_position > 0 or not params.is_causal(seq_len)):
-            output = split_attention(head_queries, read, params, first_position, key_limit)
+        if seq_len > key_limit and (
+            first_position > 0 or not params.can_use_causal_kernel(seq_len)
+        ):
+            output = split_attention(head_queries, read_kv, params, first_position, key_limit)
         elif first_position > 0:
             positions = torch.arange(first_position, seq_len, device=head_queries.device)
-            output = attention(head_queries, *read(0, seq_len), params, positions[None])
+            output = attention(head_queries, *read_kv(0, seq_len), params, positions[None])
         else:
-            output = causal(head_queries, *read(0, seq_len), params)
+            output = causal_attention(head_queries, *read_kv(0, seq_len), params)
         return output[0].transpose(0, 1)
 
-    def _kv_elements(self, layer: int) -> tuple[int, int]:
+    def _count_kv_elements(self, layer: int) -> tuple[int, int]:
         """Count the elements of a token's keys and of its values, including any unpacked copy."""
         keys = self.kv_cache.keys[layer]
         values = self.kv_cache.values[layer]
         # Each packed element holds `itemsize` 8-bit integers, and unpacks to as many floats.
-        factor = 1 + keys.itemsize if self.kv_cache.quantized else 1
+        factor = 1 + keys.itemsize if self.kv_cache.is_quantized else 1
         return factor * keys.shape[1:].numel(), factor * values.shape[1:].numel()
 
     def _attend_to_windows(
         self, layer: int, queries: torch.Tensor, params: AttentionParams
     ) -> Iterator[_PartialOutput]:
         """Attend to the sliding windows that `update` has just advanced: decodes, then the rest."""
-        windows = self._windows
-        key_dim = self._key_dim
-        if layer != windows.layer:
+        window_kv = self._window_kv
+        if window_kv is None or window_kv.layer != layer:
             raise ValueError(f"a later layer attends to the window of layer {layer}")
-        # A ring holds just the window, and the order of its positions does not matter.
-        unwindowed = params._replace(window=None)
-        if windows.decodes:
-            kv = params.expanded(windows.decode_kv[..., :key_dim], windows.decode_kv[..., key_dim:])
-            yield self._window_decodes.attend(queries, *kv, unwindowed)
-        for (first_token, row), row_kv in zip(
-            windows.others.items(), windows.other_kv, strict=True
-        ):
+        key_dim = window_kv.key_dim
+        if window_kv.decodes is not None:
+            kv = params.expand_kv(
+                window_kv.decodes[..., :key_dim], window_kv.decodes[..., key_dim:]
+            )
+            # A ring holds just the window, and the order of its positions does not matter.
+            yield self._window_decodes.attend(queries, *kv, params._replace(window=None))
+        prefill_rows = self._windows.prefill_rows.items()
+        for (first_token, row), row_kv in zip(prefill_rows, window_kv.prefills, strict=True):
             tokens = slice(first_token, first_token + row.count)
             _, kv_heads, num_keys, key_and_value_dim = row_kv.shape
-            sizes = kv_heads * key_dim, kv_heads * (key_and_value_dim - key_dim)
-            read = partial(_read_window, row_kv, key_dim, params)
-            row_params = self._params_of(tokens, params)
-            yield tokens, self._prefill(queries[tokens], read, num_keys, sizes, row_params)
+            kv_sizes = kv_heads * key_dim, kv_heads * (key_and_value_dim - key_dim)
+            read_kv = partial(_read_window, row_kv, key_dim, params)
+            row_params = self._add_image_lookahead(tokens, params)
+            yield (
+                tokens,
+                self._attend_to_context(queries[tokens], read_kv, num_keys, kv_sizes, row_params),
+            )
 
-    def is_window(self, layer: int) -> bool:
+    def _has_ring_buffer(self, layer: int) -> bool:
         """Whether a layer keeps its KV in the request's state instead of in blocks."""
-        return window_key(layer) in self.kv_cache.state_layout
+        return window_cache_id(layer) in self.kv_cache.state_layout
 
     @cached_property
     def _windows(self) -> WindowBatch:
         return WindowBatch(self.batch.rows, self.kv_cache.states, self.kv_cache.state_layout)
 
     @cached_property
-    def _window_decodes(self) -> _Decodes:
-        return _Decodes(self.positions, np.array([*self._windows.decodes]))
+    def _window_decodes(self) -> _DecodeAttention:
+        return _DecodeAttention(self.positions, np.array([*self._windows.decode_rows]))
 
-    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
-        """See `AttentionBackend.mix` for shapes and dtypes."""
-        return self._recurrent.mix(layer, mixer, hidden)
+    def run_mixer(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+        """See `AttentionBackend.run_mixer` for shapes and dtypes."""
+        return self._recurrent.run_mixer(layer, mixer, hidden)
 
     @cached_property
     def _recurrent(self) -> RecurrentBatch:
         return RecurrentBatch(self.batch.rows, self.kv_cache.states)
 
     @cached_property
-    def _indexer_runs(self) -> list[tuple[slice, torch.Tensor]]:
-        """The batch's tokens in runs that an indexer can process within the scratch memory.
+    def _indexer_chunks(self) -> list[tuple[slice, torch.Tensor]]:
+        """The batch's tokens in chunks that an indexer can process within the scratch memory.
 
-        Each run comes with the slots of its sequence, up to the run's last token.
+        Each chunk comes with the slots of its sequence, up to the chunk's last token.
         """
-        runs = []
+        chunks = []
         for index, row in enumerate(self.batch.rows):
-            tokens = self._tokens_of(index)
-            slots = self._slots_of(index)
+            tokens = self._get_token_slice(index)
+            slots = self._slots.get_row_slots(index)
             if isinstance(slots, slice):
                 slots = torch.arange(slots.start, slots.stop, device=self.kv_cache.device)[None]
-            max_tokens = max(1, self._scratch_bytes // INDEX_BYTES // (row.position + row.count))
-            for begin in range(tokens.start, tokens.stop, max_tokens):
-                end = min(begin + max_tokens, tokens.stop)
-                runs.append((slice(begin, end), slots[0, : row.position + end - tokens.start]))
-        return runs
+            max_tokens = max(
+                1, self._scratch_bytes // INDEXER_BYTES_PER_PAIR // (row.position + row.count)
+            )
+            for start in range(tokens.start, tokens.stop, max_tokens):
+                end = min(start + max_tokens, tokens.stop)
+                chunks.append((slice(start, end), slots[0, : row.position + end - tokens.start]))
+        return chunks
 
-    def index(self, layer: int, indexer: Indexer, _count: int) -> torch.Tensor:
-        """See `AttentionBackend.index` for shapes and dtypes."""
-        cached = self.kv_cache.keys[extra_key(layer)]
+    def run_indexer(self, layer: int, indexer: Indexer, _num_tokens: int) -> torch.Tensor:
+        """See `AttentionBackend.run_indexer` for shapes and dtypes."""
+        cached = self.kv_cache.keys[indexer_cache_id(layer)]
 
         def store(tokens: slice, slots: torch.Tensor, keys: torch.Tensor) -> torch.Tensor:
             cached.index_copy_(0, self._slot_mapping[tokens], keys.transpose(0, 1))
@@ -373,56 +355,48 @@ class PagedAttention(TransformersCacheShim):
 
         parts = [
             indexer(tokens, len(slots), partial(store, tokens, slots))
-            for tokens, slots in self._indexer_runs
+            for tokens, slots in self._indexer_chunks
         ]
         # Padding with position 0 is safe: a part is narrower only if it chose all its positions.
         width = max(part.shape[2] for part in parts)
         return torch.cat([F.pad(part, (0, width - part.shape[2])) for part in parts], dim=1)
 
     def _attend_sparsely(
-        self, layer: int, queries: torch.Tensor, params: AttentionParams, chosen: torch.Tensor
+        self, layer: int, queries: torch.Tensor, params: AttentionParams, topk_indices: torch.Tensor
     ) -> torch.Tensor:
         """Like `attend`, a row at a time. A decode reads and expands only the chosen KV."""
         parts = []
         for index, row in enumerate(self.batch.rows):
-            tokens = self._tokens_of(index)
-            slots = self._slots_of(index)
+            tokens = self._get_token_slice(index)
+            slots = self._slots.get_row_slots(index)
             row_queries = queries[:, :, tokens]
             if row.count > 1:
-                sparse = params._replace(chosen=chosen[:, tokens])
+                sparse = params._replace(topk_indices=topk_indices[:, tokens])
                 parts.append(
-                    self._attend_alone(layer, row_queries[0].transpose(0, 1), index, sparse)
+                    self._attend_single_row(layer, row_queries[0].transpose(0, 1), index, sparse)
                 )
                 continue
             # A sequence shorter than k has chosen all its positions; drop the padding after them.
-            picked = chosen[:, tokens.start, : row.position + 1].long()
+            picked = topk_indices[:, tokens.start, : row.position + 1].long()
             picked_slots = picked + slots.start if isinstance(slots, slice) else slots[0, picked]
-            dense = params._replace(chosen=None)
-            kv = self._gather(layer, picked_slots, params)
+            dense = params._replace(topk_indices=None)
+            kv = self._gather_kv(layer, picked_slots, params)
             output = attention(row_queries, *kv, dense, self.positions[None, tokens])
             parts.append(output[0, :, 0][None])
         return torch.cat(parts)
 
-    def _gather(
+    def _gather_kv(
         self, layer: int, slots: Slots, params: AttentionParams
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the keys and values of sequences, each ``(rows, kv_heads, seq_len, head_dim)``."""
-        kv = (_select(pool[layer], slots) for pool in (self.kv_cache.keys, self.kv_cache.values))
-        if self.kv_cache.quantized:
-            return params.expanded(*map(unpack, kv))
-        return params.expanded(*kv)
+        kv = (read_slots(pool[layer], slots) for pool in (self.kv_cache.keys, self.kv_cache.values))
+        if self.kv_cache.is_quantized:
+            return params.expand_kv(*map(unpack, kv))
+        return params.expand_kv(*kv)
 
 
 def _read_window(
-    kv: torch.Tensor, key_dim: int, params: AttentionParams, begin: int, end: int
+    kv: torch.Tensor, key_dim: int, params: AttentionParams, start: int, end: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """A `ReadKV` for keys and values that lie side by side in ``(1, kv_heads, m, dims)``."""
-    return params.expanded(kv[:, :, begin:end, :key_dim], kv[:, :, begin:end, key_dim:])
-
-
-def _select(cached: torch.Tensor, slots: Slots) -> torch.Tensor:
-    """Read `slots` from a layer's pool, as ``(rows, kv_heads, seq_len, head_dim)``."""
-    if isinstance(slots, slice):
-        return cached[slots].transpose(0, 1)[None]
-    selected = cached.index_select(0, slots.flatten())
-    return selected.view(*slots.shape, *cached.shape[1:]).transpose(1, 2)
+    return params.expand_kv(kv[:, :, start:end, :key_dim], kv[:, :, start:end, key_dim:])

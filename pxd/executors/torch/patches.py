@@ -25,7 +25,7 @@ _DECORATORS = {
 _IS_EXPORTING = Patch("transformers.integrations.hub_kernels:is_torchdynamo_exporting")
 
 
-def without_compiler() -> None:
+def skip_compiler_import() -> None:
     """Keep PyTorch from importing its compiler and its code for several GPUs. Call this before
     transformers is imported.
 
@@ -33,16 +33,16 @@ def without_compiler() -> None:
     them only to decorate functions, and to find out whether this process works with others.
     """
     _DISTRIBUTED.apply(lambda: False)
-    defer_package_init("torch._dynamo", **dict.fromkeys(_DECORATORS, _decorate))
+    defer_package_init("torch._dynamo", **dict.fromkeys(_DECORATORS, _noop_decorator))
 
 
-def _decorate(function: Any = None, *_: object, **__: object) -> Any:
+def _noop_decorator(function: Any = None, *_: object, **__: object) -> Any:
     """Act as a decorator that does nothing, whether it is used with arguments or without."""
-    return function or _decorate
+    return function or _noop_decorator
 
 
 @cache
-def without_library_kernels() -> None:
+def disable_third_party_kernels() -> None:
     """Keep transformers from using the kernels of `fla`, `causal_conv1d` and `mamba_ssm`.
 
     They fail on a CPU, and pxd cannot test them. transformers skips them only while it exports a

@@ -7,31 +7,27 @@ and offloads them like any KV. A layer dequantizes its KV for each pass.
 import torch
 
 from pxd.executors.loading.model_files import KV_QUANT_GROUP_SIZE, check_kv_dims
-from pxd.executors.torch.kv_cache import KVShapes
+from pxd.executors.torch.cache_ids import is_main_cache
+from pxd.executors.torch.kv_cache import KVShape, KVShapes
 
 
-def packed_shapes(shapes: KVShapes, dtype: torch.dtype, *, whole_model: bool) -> KVShapes:
-    """Return each layer's (kv_heads, key_dim, value_dim) after `pack`.
-
-    A negative layer id stands for the keys of a sparse attention's indexer, which are not packed.
-    Raises `ExecutorError` if the head sizes cannot be quantized.
-    """
-    head_dims: list[int] = []
-    for layer_id, (_, key_dim, value_dim) in shapes.items():
-        if layer_id >= 0:
-            head_dims += [key_dim, value_dim]
-    check_kv_dims(head_dims, whole_model=whole_model)
+def get_quantized_kv_shapes(shapes: KVShapes, dtype: torch.dtype, *, whole_model: bool) -> KVShapes:
+    """Return the shapes after `pack`. Raises `ExecutorError` if a head size cannot be quantized."""
     # In elements of `dtype`: one byte for each of a group's values, plus one element for its scale.
     packed_group_size = KV_QUANT_GROUP_SIZE // dtype.itemsize + 1
-    return dict(shapes) | {
-        layer_id: (
-            heads,
-            key_dim // KV_QUANT_GROUP_SIZE * packed_group_size,
-            value_dim // KV_QUANT_GROUP_SIZE * packed_group_size,
+    packed = dict(shapes)
+    head_dims: list[int] = []
+    for cache_id, shape in shapes.items():
+        if not is_main_cache(cache_id):
+            continue  # The keys of a sparse-attention indexer are not quantized.
+        head_dims += [shape.key_dim, shape.value_dim]
+        packed[cache_id] = KVShape(
+            shape.num_heads,
+            key_dim=shape.key_dim // KV_QUANT_GROUP_SIZE * packed_group_size,
+            value_dim=shape.value_dim // KV_QUANT_GROUP_SIZE * packed_group_size,
         )
-        for layer_id, (heads, key_dim, value_dim) in shapes.items()
-        if layer_id >= 0
-    }
+    check_kv_dims(head_dims, whole_model=whole_model)
+    return packed
 
 
 def pack(floats: torch.Tensor) -> torch.Tensor:

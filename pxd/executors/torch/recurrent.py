@@ -4,8 +4,7 @@ A batch has its rows one after the other, as one sequence. That suits every part
 mixer: the gated delta rule, Mamba or a short convolution. So a mixer is called for each row of
 several tokens, and once for all decodes.
 
-A *row* is a run of consecutive tokens of one request, and a *decode* a row of one token.
-`route_mixers` replaces each mixer's `forward`, so that its call reaches `RecurrentBatch.mix`. That
+`route_mixers` replaces each mixer's `forward`, so that its call reaches `RecurrentBatch`. That
 calls the original with a `MixerCache`, which has just the states of that call's requests.
 """
 
@@ -20,7 +19,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pxd.executors.torch.patches import without_library_kernels
+from pxd.executors.torch.patches import disable_third_party_kernels
 from pxd.wire import Row
 
 MAX_TOKENS = 512
@@ -97,7 +96,7 @@ class MixerCache:
         return state
 
 
-class _Call(NamedTuple):
+class _MixerCall(NamedTuple):
     """One call of a mixer. `tokens` index the batch, and are divided evenly among `states`."""
 
     states: list[State]
@@ -108,41 +107,35 @@ class RecurrentBatch:
     """Calls the mixers for the rows of a batch, and advances the `states` of their requests."""
 
     def __init__(self, rows: Sequence[Row], states: Mapping[int, State]) -> None:
-        self._calls: list[_Call] = []
+        self._calls: list[_MixerCall] = []
         decodes: dict[int, State] = {}  # by the token's index in the batch
         num_rows = Counter(row.request for row in rows)
-        begin = 0
+        start = 0
         for row in rows:
             state = states[row.request]
-            end = begin + row.count
+            end = start + row.count
             # To share a call, a decode needs an existing state that no other row advances.
             if row.count == 1 and row.position > 0 and num_rows[row.request] == 1:
-                decodes[begin] = state
+                decodes[start] = state
             else:
                 self._calls += [
-                    _Call([state], slice(first, min(first + MAX_TOKENS, end)))
-                    for first in range(begin, end, MAX_TOKENS)
+                    _MixerCall([state], slice(first, min(first + MAX_TOKENS, end)))
+                    for first in range(start, end, MAX_TOKENS)
                 ]
-            begin = end
+            start = end
         tokens = list(decodes)
         for first in range(0, len(tokens), MAX_DECODES):
             group = tokens[first : first + MAX_DECODES]
             # Prefer a slice: a list of indices makes every layer wait for a copy to the GPU.
             is_consecutive = group[-1] - group[0] < len(group)
             run = slice(group[0], group[-1] + 1) if is_consecutive else group
-            self._calls.append(_Call([decodes[token] for token in group], run))
+            self._calls.append(_MixerCall([decodes[token] for token in group], run))
 
-    def mix(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
-        """See `AttentionBackend.mix` for shapes and dtypes."""
+    def run_mixer(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
+        """See `AttentionBackend.run_mixer` for shapes and dtypes."""
         output = torch.empty_like(hidden)
         for states, tokens in self._calls:
-            layer_states = [state.get(layer, {}) for state in states]
-            cache = MixerCache(
-                {
-                    name: torch.cat([layer_state[name] for layer_state in layer_states])
-                    for name in layer_states[0]
-                }
-            )
+            cache = MixerCache(_stack_states([state.get(layer, {}) for state in states]))
             inputs = hidden[0, tokens].unflatten(0, (len(states), -1))
             output[0, tokens] = mixer(inputs, cache).flatten(0, 1).to(output.dtype)
             for index, state in enumerate(states):
@@ -153,7 +146,12 @@ class RecurrentBatch:
         return output
 
 
-def mixers_of(layer: nn.Module) -> list[Any]:
+def _stack_states(states: Sequence[LayerState]) -> LayerState:
+    """Concatenate the states of several requests along the batch axis."""
+    return {name: torch.cat([state[name] for state in states]) for name in states[0]}
+
+
+def find_mixers(layer: nn.Module) -> list[Any]:
     """Return a decoder layer's mixers: its modules with a convolution and a `layer_idx`."""
     return [
         module
@@ -163,46 +161,50 @@ def mixers_of(layer: nn.Module) -> list[Any]:
     ]
 
 
-def widen_convolutions(layer: nn.Module) -> None:
+def upcast_convolutions(layer: nn.Module) -> None:
     """Make a loaded layer's mixers convolve in float32; they convert their inputs to the weight's
     type. In 16 bits a CPU convolves each channel apart, which takes longer than the whole layer."""
-    for mixer in mixers_of(layer):
+    for mixer in find_mixers(layer):
         for part in mixer.children():
             if isinstance(part, nn.Conv1d):
                 part.float()
 
 
 def route_mixers(layer: nn.Module) -> None:
-    """Make a decoder layer's mixers run through the `mix` of the pass's `AttentionBackend`."""
-    without_library_kernels()
-    for module in mixers_of(layer):
-        module.forward = partial(_forward, module)
+    """Make a decoder layer's mixers run through `AttentionBackend.run_mixer`."""
+    disable_third_party_kernels()
+    for module in find_mixers(layer):
+        module.forward = partial(_forward_through_backend, module)
 
 
-def _forward(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
+def _forward_through_backend(module: Any, *args: Any, **kwargs: Any) -> torch.Tensor:
     """Replace a mixer's `forward`. pxd's backend arrives as the model's cache argument.
 
     Without a cache, as in validation's reference pass, the original runs unchanged.
     """
     # Give the positional arguments their names.
-    kwargs |= zip(_parameters(type(module).forward), args, strict=False)
+    kwargs |= zip(_get_parameter_names(type(module).forward), args, strict=False)
     # The mixer needs no mask, as nothing is padded.
     hidden = kwargs["hidden_states"]
-    backend = kwargs[_cache_argument(module)]
+    backend = kwargs[_get_cache_parameter(module)]
 
     def mixer(inputs: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
-        return type(module).forward(module, inputs, **{_cache_argument(module): cache})
+        return type(module).forward(module, inputs, **{_get_cache_parameter(module): cache})
 
-    return mixer(hidden, None) if backend is None else backend.mix(module.layer_idx, mixer, hidden)
+    return (
+        mixer(hidden, None)
+        if backend is None
+        else backend.run_mixer(module.layer_idx, mixer, hidden)
+    )
 
 
-def _cache_argument(mixer: nn.Module) -> str:
+def _get_cache_parameter(mixer: nn.Module) -> str:
     """Return the name of the parameter in which a mixer takes its cache."""
-    known = _parameters(type(mixer).forward)
-    return "cache_params" if "cache_params" in known else "past_key_values"
+    names = _get_parameter_names(type(mixer).forward)
+    return "cache_params" if "cache_params" in names else "past_key_values"
 
 
 @cache
-def _parameters(forward: Any) -> list[str]:
+def _get_parameter_names(forward: Any) -> list[str]:
     """Return the names of a method's parameters, without `self`."""
     return [*inspect.signature(forward).parameters][1:]

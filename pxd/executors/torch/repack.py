@@ -1,8 +1,8 @@
 """Reads quantized weights for PyTorch, which computes with their dequantized values.
 
-A file stores a quantized weight as several tensors, its *parts*: codes, scales and so on.
-`with_quantized` hides them behind one lazy float tensor, and `pop_quantization` removes the
-settings from the configuration. transformers then loads what looks like an unquantized model.
+A file stores a quantized weight in several parts: codes, scales and so on. `wrap_quantized_weights`
+hides them behind one lazy float tensor, and `pop_quantization` removes the settings from the
+configuration. transformers then loads what looks like an unquantized model.
 """
 
 import math
@@ -14,11 +14,11 @@ import torch
 
 from pxd.executors.loading.model_files import as_executor_error
 from pxd.executors.protocol import ModelRefused
-from pxd.weights.quant_config import QuantConfig, hub_config
+from pxd.weights.quant_config import QuantConfig, parse_quant_config
 from pxd.weights.reader import find_quantized
 from pxd.weights.stored_weight import StoredWeight
 
-CHUNK = 1 << 20
+CHUNK_ELEMENTS = 1 << 20
 """How many elements to dequantize at a time, which limits memory for intermediate results."""
 
 DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
@@ -54,7 +54,7 @@ def pop_quantization(config: Any) -> QuantConfig | None:
     if _pop_settings(config, "quantization") is not None:
         raise ModelRefused(MLX_ONLY)
     settings = _pop_settings(config, "quantization_config")
-    return None if settings is None else hub_config(settings)
+    return None if settings is None else parse_quant_config(settings)
 
 
 def refuse_mlx_layout(config: Any, tensor_names: Iterable[str]) -> None:
@@ -80,14 +80,16 @@ def _pop_settings(config: Any, name: str) -> Mapping[str, Any] | None:
 
 
 @as_executor_error()
-def with_quantized(
+def wrap_quantized_weights(
     tensors: LazyTensors, config: QuantConfig, dtype: torch.dtype
 ) -> dict[str, LazyTensor]:
     """Replace the parts of each quantized weight with a `QuantizedTensor`, for a model that
     computes in `dtype`. Raises `ExecutorError` if they do not match."""
     headers = {name: (t.get_dtype(), tuple(t.get_shape())) for name, t in tensors.items()}
-    quantized, others = find_quantized(headers, lambda name: _to_numpy(tensors[name][...]), config)
-    return {name: tensors[name] for name in others} | {
+    quantized, unquantized_names = find_quantized(
+        headers, lambda name: _to_numpy(tensors[name][...]), config
+    )
+    return {name: tensors[name] for name in unquantized_names} | {
         name: QuantizedTensor(stored, [tensors[part] for part in stored.parts], dtype)
         for name, stored in quantized.items()
     }
@@ -110,7 +112,7 @@ class QuantizedTensor:
     def get_dtype(self) -> str:
         return _DTYPE_NAMES[self._dtype]
 
-    def _has_first_axis(self, part: LazyTensor) -> bool:
+    def _is_indexed_by_row(self, part: LazyTensor) -> bool:
         """Whether a part is indexed by the weight's rows, unlike a scale for the whole weight."""
         return len(part.get_shape()) > 1 and part.get_shape()[0] == self._stored.shape[0]
 
@@ -118,7 +120,7 @@ class QuantizedTensor:
         can_read_rows = self._stored.format in ("mxfp4", "nvfp4")
         if isinstance(index, torch.Tensor) and not can_read_rows:
             return self[...][index]  # Dequantize everything, then pick the rows.
-        parts = (part[index if self._has_first_axis(part) else ...] for part in self._parts)
+        parts = (part[index if self._is_indexed_by_row(part) else ...] for part in self._parts)
         weight = self._stored.decode(*map(_to_numpy, parts))
         *leading_dims, rows, columns = weight.shape
         # `as_stored` is a view of `values` in the file's layout, through which they are filled.
@@ -127,9 +129,9 @@ class QuantizedTensor:
             as_stored = values.mT
         else:
             as_stored = values = torch.empty(weight.shape, dtype=self._dtype)
-        step = max(1, CHUNK // max(1, math.prod(weight.shape[1:])))
-        for start in range(0, len(as_stored), step):
-            chunk = slice(start, start + step)
+        rows_per_chunk = max(1, CHUNK_ELEMENTS // max(1, math.prod(weight.shape[1:])))
+        for start in range(0, len(as_stored), rows_per_chunk):
+            chunk = slice(start, start + rows_per_chunk)
             as_stored[chunk] = torch.from_numpy(weight.take(chunk).dequantize())
         return values
 

@@ -32,8 +32,8 @@ class TorchRunner:
         self.ops = TorchOps(stage.device)
         # No `max_model_len`: transformers also computes positions beyond the trained context.
         self.config = RunnerConfig(
-            first=stage.first,
-            last=stage.last,
+            first=stage.is_first,
+            last=stage.is_last,
             vocab_size=stage.vocab_size,
             hidden_bytes=stage.output_width * stage.dtype.itemsize,
             takes_images=vision is not None,
@@ -51,9 +51,9 @@ class TorchRunner:
         inputs = from_wire(batch.inputs, paged.body, stage.device)
         output = stage.forward(inputs, paged.positions, paged, paged.logits_indices, batch.images)
         # Requests for embeddings (`pooled`) also need the hidden states after the final norm.
-        if not batch.pooled or stage.normed is None:
+        if not batch.pooled or stage.final_hidden is None:
             return ForwardOutput(output)
-        by_row = stage.normed.split([row.count for row in batch.rows])
+        by_row = stage.final_hidden.split([row.count for row in batch.rows])
         normed = {
             index: by_row[index].float().cpu().numpy()
             for index, row in enumerate(batch.rows)

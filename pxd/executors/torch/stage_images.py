@@ -16,7 +16,7 @@ from pxd.executors.torch.tensors import upload
 
 
 @contextmanager
-def images_applied(
+def apply_images(
     images: BatchImages, model: Any, layers: Mapping[int, nn.Module], kwargs: dict[str, Any]
 ) -> Iterator[None]:
     """Apply `images` to the forward pass that runs within the context.
@@ -35,18 +35,23 @@ def images_applied(
             if getattr(text, "hidden_size_per_layer_input", 0):
                 # Gemma 4 gives an image's tokens the per-layer inputs of the padding token.
                 kwargs["input_ids"] = kwargs["input_ids"].index_fill(1, indices, text.pad_token_id)
-            changes = [(model.get_input_embeddings(), torch.Tensor.index_copy_)]
-            changes += [(layer, torch.Tensor.index_add_) for layer in layers.values()]
-            # Not strict: only as many modules get a hook as there are sets of embeddings.
-            for (module, change), rows in zip(changes, embeddings, strict=False):
-                hook = partial(_change_output, change, indices, rows)
-                hooks.enter_context(module.register_forward_hook(hook))
+            replace = partial(_replace_tokens, indices, embeddings[0])
+            hooks.enter_context(model.get_input_embeddings().register_forward_hook(replace))
+            for layer, deepstack in zip(layers.values(), embeddings[1:], strict=False):
+                add = partial(_add_to_tokens, indices, deepstack)
+                hooks.enter_context(layer.register_forward_hook(add))
         yield
 
 
-def _change_output(
-    change: Any, indices: torch.Tensor, rows: torch.Tensor, _module: Any, _args: Any, output: Any
+def _replace_tokens(
+    indices: torch.Tensor, rows: torch.Tensor, _module: Any, _args: Any, output: torch.Tensor
 ) -> None:
-    """Change the tokens `indices` of float ``(1, tokens, hidden)`` by `rows` ``(n, hidden)``. In
-    place, so that it also holds for the output that the stage has captured."""
-    change(output, 1, indices, rows[None].to(output.dtype))
+    """Overwrite the tokens `indices` of ``(1, tokens, hidden)`` with `rows` ``(n, hidden)``."""
+    output.index_copy_(1, indices, rows[None].to(output.dtype))
+
+
+def _add_to_tokens(
+    indices: torch.Tensor, rows: torch.Tensor, _module: Any, _args: Any, output: torch.Tensor
+) -> None:
+    """Add `rows` in place, because the stage may have captured this very tensor as its output."""
+    output.index_add_(1, indices, rows[None].to(output.dtype))

@@ -20,7 +20,7 @@ from pxd.executors.torch.repack import (
     DTYPES,
     LazyTensor,
     LazyTensors,
-    with_quantized,
+    wrap_quantized_weights,
 )
 from pxd.models.describe import ModelFiles
 from pxd.models.gguf.directory import MTP_HEAD
@@ -29,7 +29,7 @@ from pxd.models.vision import is_vision_tensor
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.safetensors import data_offset, read_header
 
-MAX_READ = 1 << 30
+MAX_READ_BYTES = 1 << 30
 """Systems read less than 2 GiB in one call."""
 
 _LANGUAGE_MODEL = r"(model\.)?(language_model|text_model)\.(model\.)?"
@@ -73,7 +73,7 @@ class StageTensors:
         dtype_counts: Counter[str] = Counter()
         # Skip files that are not downloaded, and the separate file of the multi-token predictor.
         for file_name in sorted({*model_files.shards.values()} - {*model_files.missing, MTP_HEAD}):
-            file = _File(directory / file_name)
+            file = _SafetensorsFile(directory / file_name)
             for tensor_name in sorted(file.header):
                 if is_vision_tensor(tensor_name) and not vision:
                     continue
@@ -82,37 +82,36 @@ class StageTensors:
                     stored[tensor_name] = lazy = _FileTensor(file, tensor_name, self._report_read)
                     # Adding 0 lists the dtype of a tensor outside the layers, as a last resort.
                     dtype_counts[lazy.get_dtype()] += 0 if layer is None else 1
-        common_dtype = next(
-            (kind for kind, _ in dtype_counts.most_common() if kind in DTYPES), None
-        )
+        float_dtypes = [DTYPES[name] for name, _ in dtype_counts.most_common() if name in DTYPES]
         # Compute in the layers' most common float type, unless their weights are converted.
-        if common_dtype is None or model_files.upcast or quantization is not None:
+        if not float_dtypes or model_files.upcast or quantization is not None:
             self.dtype: torch.dtype = getattr(torch, model_files.dtype)
         else:
-            self.dtype = DTYPES[common_dtype]
+            self.dtype = float_dtypes[0]
         if quantization is not None:
-            stored = with_quantized(stored, quantization, self.dtype)
-        self.named = stored
+            stored = wrap_quantized_weights(stored, quantization, self.dtype)
+        self.by_name = stored
 
     def _report_read(self, nbytes: int) -> None:
         self._bytes_read += nbytes
         self._progress(min(0.99, self._bytes_read / self._total_bytes))
 
 
-def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[str, LazyTensor]:
-    """Rename a checkpoint's tensors to match the transformers model with the `known` names.
+def rename_for_model(tensors: LazyTensors, model_names: Collection[str]) -> dict[str, LazyTensor]:
+    """Rename a checkpoint's tensors to match a transformers model that has `model_names`.
 
-    That model may be only the language model of a multimodal checkpoint. Nemotron's `backbone` is
+    For example, "language_model.model.norm.weight" becomes "model.norm.weight" for a text-only
+    model, and "model.language_model.norm.weight" for a multimodal one. Nemotron's `backbone` is
     called `model` in transformers.
     """
-    if not any(name.startswith("backbone.") for name in known):
+    if not any(name.startswith("backbone.") for name in model_names):
         tensors = {
             re.sub(r"^backbone\.", "model.", name): tensor for name, tensor in tensors.items()
         }
-    is_multimodal = any("language_model." in name for name in known)
+    is_multimodal = any("language_model." in name for name in model_names)
     target_prefix = "model.language_model." if is_multimodal else "model."
 
-    def renamed(name: str) -> str:
+    def rename(name: str) -> str:
         pattern = _WHOLE_MODEL_PREFIX if is_multimodal else _TEXT_MODEL_PREFIX
         prefix = pattern.match(name)
         if prefix is None:
@@ -120,10 +119,10 @@ def language_model_names(tensors: LazyTensors, known: Collection[str]) -> dict[s
         rest = name[prefix.end() :]
         return rest if rest.startswith("lm_head.") else target_prefix + rest
 
-    return {renamed(name): tensor for name, tensor in tensors.items()}
+    return {rename(name): tensor for name, tensor in tensors.items()}
 
 
-class _File:
+class _SafetensorsFile:
     """A file of weights. It is not mapped: that would hold each tensor in memory twice, and loaded
     weights would change if somebody wrote into it."""
 
@@ -140,9 +139,9 @@ class _File:
         `ExecutorError`. A file that was deleted or replaced stays as it was."""
         data = torch.empty(len(offsets), nbytes, dtype=torch.uint8)
         for offset, row in zip(offsets, data.numpy(), strict=True):
-            for done in range(0, nbytes, MAX_READ):
-                part = row[done : done + MAX_READ].data
-                position = self._data_offset + offset + done
+            for num_read in range(0, nbytes, MAX_READ_BYTES):
+                part = row[num_read : num_read + MAX_READ_BYTES].data
+                position = self._data_offset + offset + num_read
                 if os.preadv(self._descriptor, [part], position) < len(part):
                     raise self._changed_error()
         return data
@@ -165,7 +164,9 @@ class _File:
 class _FileTensor:
     """A tensor in a file, read when it is indexed."""
 
-    def __init__(self, file: _File, name: str, report_read: Callable[[int], None]) -> None:
+    def __init__(
+        self, file: _SafetensorsFile, name: str, report_read: Callable[[int], None]
+    ) -> None:
         self._file = file
         self._name = name
         self._report_read = report_read
@@ -177,7 +178,7 @@ class _FileTensor:
             return self._read_rows(index)
         start, _ = self._info.data_offsets
         data = self._file.read([start], self._info.nbytes)
-        tensor = self._typed(data, self._info.shape)[index]
+        tensor = self._view_as_dtype(data, self._info.shape)[index]
         self._report_read(tensor.nbytes)
         return tensor
 
@@ -188,9 +189,9 @@ class _FileTensor:
         row_bytes = self._info.nbytes // num_rows
         # Indexing a range checks the bounds.
         offsets = [start + row_bytes * range(num_rows)[row] for row in rows.flatten().tolist()]
-        return self._typed(self._file.read(offsets, row_bytes), (*rows.shape, *shape))
+        return self._view_as_dtype(self._file.read(offsets, row_bytes), (*rows.shape, *shape))
 
-    def _typed(self, data: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
+    def _view_as_dtype(self, data: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
         if (dtype := _STORED_DTYPES.get(self._info.dtype)) is None:
             raise ExecutorError(f"{self._name} has the unsupported type {self._info.dtype}")
         return data.view(dtype).view(shape) if data.numel() else torch.empty(shape, dtype=dtype)

@@ -60,7 +60,7 @@ def from_wire(tensor: Tensor, body: Buffer | torch.Tensor, device: torch.device)
     return data.view(_TO_TORCH[tensor.dtype]).reshape(tensor.shape)
 
 
-def dtype_of(array: torch.Tensor) -> DType:
+def get_wire_dtype(array: torch.Tensor) -> DType:
     """Return the wire dtype of a float array of any shape. Raises `TypeError` for a type that the
     wire format does not support."""
     dtype = _FROM_TORCH.get(array.dtype)
@@ -70,8 +70,8 @@ def dtype_of(array: torch.Tensor) -> DType:
 
 
 def to_wire(array: torch.Tensor) -> tuple[Tensor, memoryview]:
-    """Encode float ``(tokens, hidden)``. Raises `TypeError` like `dtype_of`."""
-    dtype = dtype_of(array)
+    """Encode float ``(tokens, hidden)``. Raises `TypeError` like `get_wire_dtype`."""
+    dtype = get_wire_dtype(array)
     shape = tuple(array.shape)
     data = array.contiguous().view(torch.uint8).flatten().cpu().numpy()
     return Tensor(dtype, shape), data.data

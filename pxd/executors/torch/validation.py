@@ -6,7 +6,7 @@ only for a single token. Either would silently give wrong values here.
 One short prompt runs twice: at once with the model's eager attention, which is the reference, and
 in two chunks through pxd's cache. If the outputs differ too much, the layers are compared one by
 one. A layer's error is then weighed against its own sensitivity to rounding, which is measured by
-*nudging* its inputs by their last bit.
+perturbing its inputs by their last bit.
 """
 
 import logging
@@ -30,7 +30,7 @@ from pxd.executors.checks.validate import (
 )
 from pxd.executors.protocol import DEFAULT_SCRATCH_BYTES
 from pxd.executors.runner import ForwardBatch, ForwardOutput
-from pxd.executors.torch.attention import NAME
+from pxd.executors.torch.attention import ATTN_IMPLEMENTATION
 from pxd.executors.torch.kv_cache import StatefulTorchKVCache
 from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.stage import TorchStage
@@ -38,7 +38,7 @@ from pxd.executors.torch.tensors import from_wire
 
 log = logging.getLogger("pxd.executors.torch")
 
-OWN_CODE = "comparison with the model's own code"
+CHECK_NAME = "comparison with the model's own code"
 CHUNKS = (Span(prompt=0, start=0, end=9), Span(prompt=0, start=9, end=12))
 """The prefill chunks. The second is short, as lost state shows most in a chunk's first tokens."""
 
@@ -48,33 +48,40 @@ LayerOutputs = dict[int, torch.Tensor]
 
 def validate(stage: TorchStage) -> None:
     """Compare a chunked prefill with the model's own code. Raises `Mismatch`."""
-    if has_passed(OWN_CODE):  # in an earlier load of this stage
+    if has_passed(CHECK_NAME):  # in an earlier load of this stage
         return
-    reference = _Reference(stage)
+    reference = _EagerReference(stage)
     if reference.is_finite:  # Else steps will report the error.
-        check_once(OWN_CODE, reference.compare)
+        check_once(CHECK_NAME, reference.compare)
 
 
-class _Reference:
+class _EagerReference:
     """What a stage computes for a whole prompt with eager attention and without a cache."""
 
     def __init__(self, stage: TorchStage) -> None:
         self._stage = stage
         stage.model.set_attn_implementation("eager")
         try:
-            with _recorded(stage) as self._layer_outputs:
+            with _record_layer_outputs(stage) as self._expected_layer_outputs:
                 whole = Span(prompt=0, start=0, end=CHUNKS[-1].end)
-                self._outputs = self._validator().run([[whole]], self._forward_uncached)
+                self._expected_outputs = self._make_validator().run(
+                    [[whole]], self._forward_uncached
+                )
         finally:
-            stage.model.set_attn_implementation(NAME)
+            stage.model.set_attn_implementation(ATTN_IMPLEMENTATION)
         # Outputs are keyed by prompt, and only prompt 0 runs.
-        self.is_finite = bool(np.isfinite(self._outputs[0]).all())
+        self.is_finite = bool(np.isfinite(self._expected_outputs[0]).all())
 
-    def _validator(self) -> Validator:
+    def _make_validator(self) -> Validator:
         """Make a validator with a fresh KV cache, which is never quantized."""
         stage = self._stage
         kv_cache = StatefulTorchKVCache(
-            stage.shapes, NUM_BLOCKS, stage.dtype, stage.device, stage.state_layout, max_requests=1
+            stage.kv_shapes,
+            NUM_BLOCKS,
+            stage.dtype,
+            stage.device,
+            stage.state_layout,
+            max_requests=1,
         )
         tolerance = TOLERANCE_FLOAT32 if stage.dtype == torch.float32 else TOLERANCE
         return Validator(TorchRunner(stage, kv_cache, DEFAULT_SCRATCH_BYTES), tolerance)
@@ -89,81 +96,96 @@ class _Reference:
 
     def compare(self) -> None:
         """Prefill the prompt in `CHUNKS`, and compare with the reference. Raises `Mismatch`."""
-        stage = self._stage
-        validator = self._validator()
+        validator = self._make_validator()
         steps = [[chunk] for chunk in CHUNKS]
-        error = validator.max_error(validator.run(steps), self._outputs, CHUNKS)
+        error = validator.max_error(validator.run(steps), self._expected_outputs, CHUNKS)
         if error <= validator.tolerance:
             return
-        # Trained layers can amplify a rounding error tenfold. So compare them one by one, each with
-        # the input that it had in the model's own code.
-        with _recorded(stage, self._layer_outputs) as layers:
+        max_layer_error = self._compare_layer_by_layer(validator, steps)
+        log.info("the stage differs by %.3g, but no layer by over %.3g", error, max_layer_error)
+
+    def _compare_layer_by_layer(self, validator: Validator, steps: list[list[Span]]) -> float:
+        """Check each layer on the input that it had in the reference. Return the largest error.
+
+        This keeps rounding errors from adding up: trained layers can amplify them tenfold.
+        """
+        stage = self._stage
+        with _record_layer_outputs(stage, self._expected_layer_outputs) as layer_outputs:
             outputs = validator.run(steps)
 
         @cache
-        def nudged_layers() -> LayerOutputs:
-            with _recorded(stage, self._layer_outputs) as nudged, _nudged_inputs(stage):
+        def run_perturbed() -> LayerOutputs:
+            with (
+                _record_layer_outputs(stage, self._expected_layer_outputs) as perturbed,
+                _perturb_layer_inputs(stage),
+            ):
                 validator.run(steps)
-            return nudged
+            return perturbed
 
-        def rounding(number: int) -> float:
+        def measure_rounding_error(index: int) -> float:
             """Return how much rounding alone changes the output of a layer."""
             # Gemma 4's attention scores reach 50, which bfloat16 holds in steps of a quarter.
-            return _distance(nudged_layers()[number], layers[number])
+            return _max_chunk_distance(run_perturbed()[index], layer_outputs[index])
 
         message = f"on PyTorch, {{}} of {stage.model.config.model_type} differs from its own code"
         errors = {
-            number: _distance(layers[number], self._layer_outputs[number]) for number in layers
+            index: _max_chunk_distance(layer_outputs[index], self._expected_layer_outputs[index])
+            for index in layer_outputs
         }
-        for number, layer_error in errors.items():
-            part = message.format(f"layer {number}")
-            check_tolerance(part, layer_error, validator.tolerance, partial(rounding, number))
+        for index, layer_error in errors.items():
+            part = message.format(f"layer {index}")
+            check_tolerance(
+                part, layer_error, validator.tolerance, partial(measure_rounding_error, index)
+            )
         # Relative to the output's magnitude: logits with a large mean are rounded coarsely.
-        output_error = _distance(torch.from_numpy(outputs[0]), torch.from_numpy(self._outputs[0]))
-        check_tolerance(message.format("the output"), output_error, validator.tolerance)
-        log.info(
-            "the stage differs by %.3g, but no layer by over %.3g", error, max(errors.values())
+        output_error = _max_chunk_distance(
+            torch.from_numpy(outputs[0]), torch.from_numpy(self._expected_outputs[0])
         )
+        check_tolerance(message.format("the output"), output_error, validator.tolerance)
+        return max(errors.values())
 
 
-def _distance(actual: torch.Tensor, expected: torch.Tensor) -> float:
+def _max_chunk_distance(actual: torch.Tensor, expected: torch.Tensor) -> float:
     """Return the largest `median_relative_error` between two float ``(tokens, hidden)`` in any
     chunk."""
-    ours = actual.flatten(1).float().numpy()
-    theirs = expected.flatten(1).float().numpy()
+    actual_rows = actual.flatten(1).float().numpy()
+    expected_rows = expected.flatten(1).float().numpy()
     return float(
         np.max(
-            [median_relative_error(ours[start:end], theirs[start:end]) for _, start, end in CHUNKS]
+            [
+                median_relative_error(actual_rows[start:end], expected_rows[start:end])
+                for _, start, end in CHUNKS
+            ]
         )
     )
 
 
 @contextmanager
-def _recorded(
+def _record_layer_outputs(
     stage: TorchStage, replacements: LayerOutputs | None = None
 ) -> Iterator[LayerOutputs]:
     """Record the outputs of the stage's layers. If given, `replacements` are passed on instead."""
     outputs: LayerOutputs = {}
 
-    def hook(number: int, _layer: Any, _args: Any, output: Any) -> Any:
+    def hook(index: int, _layer: Any, _args: Any, output: Any) -> Any:
         is_tensor = isinstance(output, torch.Tensor)
         hidden = output if is_tensor else output[0]
         # Append this chunk's tokens to those of earlier chunks, starting from no tokens.
-        before = outputs.get(number, hidden[0, :0].cpu())
-        outputs[number] = torch.cat([before, hidden[0].cpu()])
+        before = outputs.get(index, hidden[0, :0].cpu())
+        outputs[index] = torch.cat([before, hidden[0].cpu()])
         if replacements is not None:
-            positions = slice(len(before), len(outputs[number]))
-            hidden = replacements[number][None, positions].to(stage.device, copy=True)
+            positions = slice(len(before), len(outputs[index]))
+            hidden = replacements[index][None, positions].to(stage.device, copy=True)
         return hidden if is_tensor else (hidden, *output[1:])
 
     with ExitStack() as hooks:
-        for number, layer in stage.own_layers.items():
-            hooks.enter_context(layer.register_forward_hook(partial(hook, number)))
+        for index, layer in stage.loaded_layers.items():
+            hooks.enter_context(layer.register_forward_hook(partial(hook, index)))
         yield outputs
 
 
 @contextmanager
-def _nudged_inputs(stage: TorchStage) -> Iterator[None]:
+def _perturb_layer_inputs(stage: TorchStage) -> Iterator[None]:
     """Move each input of the stage's layers up or down by about its last bit."""
     generator = torch.Generator().manual_seed(0)
 
@@ -175,6 +197,6 @@ def _nudged_inputs(stage: TorchStage) -> Iterator[None]:
         return args[0] * (1 + signs * torch.finfo(stage.dtype).eps), *args[1:]
 
     with ExitStack() as hooks:
-        for layer in stage.own_layers.values():
+        for layer in stage.loaded_layers.values():
             hooks.enter_context(layer.register_forward_pre_hook(hook))
         yield

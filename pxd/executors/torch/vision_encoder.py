@@ -29,7 +29,7 @@ from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, check_weights_
 from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch.device import free_memory
-from pxd.executors.torch.linear import is_slow, linear
+from pxd.executors.torch.linear import linear, should_upcast
 from pxd.executors.torch.repack import pop_quantization
 from pxd.executors.torch.skeleton import read_whole_config
 from pxd.executors.torch.stage_tensors import StageTensors
@@ -38,7 +38,7 @@ from pxd.models.image_inputs import ImageInputs
 from pxd.models.vision import is_vision_tensor
 
 # The prefixes under which files and models have the vision encoder (the "tower").
-_TOWER = re.compile(r"^(model\.)?(visual|vision_tower|vision_model)\.(vision_model\.)?")
+_TOWER_PREFIX = re.compile(r"^(model\.)?(visual|vision_tower|vision_model)\.(vision_model\.)?")
 
 
 class _ReachedDecoder(Exception):
@@ -61,44 +61,18 @@ class TorchVisionEncoder:
         )
         self._device = device
         self._dtype = tensors.dtype
-        skeleton = _make_skeleton(config, tensors.dtype)
-        known = skeleton.state_dict().keys()
-        weights = {
-            _transformers_name(name, known): tensor
-            for name, tensor in tensors.named.items()
-            if is_vision_tensor(name)
-        }
-        if absent := [*filter(is_vision_tensor, model_files.incomplete_tensors)]:
-            raise ModelRefused(f"this node has not fetched {format_names(absent)}")
-        needed_bytes = sum(weight.nbytes for weight in skeleton.parameters())
-        check_weights_fit(needed_bytes, free_memory(device), LOW_MEMORY_ADVICE)
-        self.model, loading_info = type(skeleton).from_pretrained(
-            None,
-            config=config,
-            state_dict=weights,
-            dtype=tensors.dtype,
-            attn_implementation="sdpa",
-            ignore_mismatched_sizes=True,
-            output_loading_info=True,
-        )
-        misshapen = [name for name, *_ in loading_info["mismatched_keys"]]
-        lacking = loading_info["missing_keys"]
-        check_tensors("transformers", model_files, misshapen=misshapen, lacking=lacking, unused=())
-        # Checked here, because `check_tensors` lets all unused vision tensors pass.
-        if unused := [name for name in loading_info["unexpected_keys"] if "inv_freq" not in name]:
-            raise ModelRefused(f"transformers' vision encoder does not use {format_names(unused)}")
-        self.model.requires_grad_(False).eval().to(device)
+        self.model = _load_model(config, tensors, model_files, device)
 
         [self._token_embedding] = (
             tensor
-            for name, tensor in tensors.named.items()
+            for name, tensor in tensors.by_name.items()
             if name.endswith("embed_tokens.weight") and not model_files.is_ignorable(name)
         )
         decoder = self.model.get_decoder()
-        decoder.embed_tokens.register_forward_pre_hook(self._read_rows)
+        decoder.embed_tokens.register_forward_pre_hook(self._load_embedding_rows)
         decoder.register_forward_pre_hook(_stop_at_decoder, with_kwargs=True)
         if (tower := getattr(self.model.base_model, "vision_model", None)) is not None:
-            tower.forward = partial(_tile_by_tile, tower.forward)
+            tower.forward = partial(_encode_tiles_separately, tower.forward)
         self._threads = ThreadCount(torch.get_num_threads())
         self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         if self._stream is not None:
@@ -107,7 +81,7 @@ class TorchVisionEncoder:
     def encode(self, inputs: ImageInputs) -> ImageEmbeddings:
         """Encode one image at a time. Raises what the model raises for inputs that do not fit."""
         decoder_kwargs: dict[str, Any] = {}
-        with torch.inference_mode(), self._beside_steps():
+        with torch.inference_mode(), self._make_background_context():
             arrays = {name: self._upload(array.numpy()) for name, array in inputs.arrays.items()}
             tokens = torch.tensor([inputs.tokens], device=self._device)
             positions = torch.arange(len(inputs.tokens), device=self._device)[None]
@@ -128,11 +102,15 @@ class TorchVisionEncoder:
         # Models cast pixels themselves, some only after they have scaled them.
         return torch.from_numpy(array.copy()).to(self._device)
 
-    def _beside_steps(self) -> AbstractContextManager[Any]:
+    def _make_background_context(self) -> AbstractContextManager[Any]:
         """Return the context in which an image is encoded while the stage runs its steps."""
-        return _OnCpu(self._threads) if self._stream is None else torch.cuda.stream(self._stream)
+        return (
+            _CpuEncodingMode(self._threads)
+            if self._stream is None
+            else torch.cuda.stream(self._stream)
+        )
 
-    def _read_rows(self, embedding: Any, args: tuple[torch.Tensor]) -> torch.Tensor:
+    def _load_embedding_rows(self, embedding: Any, args: tuple[torch.Tensor]) -> torch.Tensor:
         """Give the token embedding just the rows that it is asked for, from the file.
 
         This pre-hook replaces the module's weight, and returns the token ids renumbered to match.
@@ -142,22 +120,57 @@ class TorchVisionEncoder:
         return rows.to(self._device)
 
 
-def why_no_vision_encoder(directory: Path, model_files: ModelFiles) -> str:
+def find_vision_refusal(directory: Path, model_files: ModelFiles) -> str:
     """Return why the vision encoder cannot be loaded, or an empty string.
 
     This looks only at the configuration and the tensor names.
     """
     try:
-        known = _make_skeleton(_read_config(directory), torch.bfloat16).state_dict()
+        model_names = _make_skeleton(_read_config(directory), torch.bfloat16).state_dict()
     except ModelRefused as refusal:
         return str(refusal)
     # Compare modules, since the parts of quantized weights have other names.
     stored = {
-        _transformers_name(name, known) for name in model_files.shards if is_vision_tensor(name)
+        _to_transformers_name(name, model_names)
+        for name in model_files.shards
+        if is_vision_tensor(name)
     }
     modules = {name.rpartition(".")[0] for name in stored}
-    lacking = [name for name in known if name.rpartition(".")[0] not in modules]
+    lacking = [name for name in model_names if name.rpartition(".")[0] not in modules]
     return f"this copy of it lacks {lacking[0]}" if lacking else ""
+
+
+def _load_model(
+    config: Any, tensors: StageTensors, model_files: ModelFiles, device: torch.device
+) -> Any:
+    """Load the vision encoder and projector. Raises `ModelRefused` if the tensors do not match."""
+    skeleton = _make_skeleton(config, tensors.dtype)
+    model_names = skeleton.state_dict().keys()
+    weights = {
+        _to_transformers_name(name, model_names): tensor
+        for name, tensor in tensors.by_name.items()
+        if is_vision_tensor(name)
+    }
+    if absent := [name for name in model_files.incomplete_tensors if is_vision_tensor(name)]:
+        raise ModelRefused(f"this node has not fetched {format_names(absent)}")
+    needed_bytes = sum(weight.nbytes for weight in skeleton.parameters())
+    check_weights_fit(needed_bytes, free_memory(device), LOW_MEMORY_ADVICE)
+    model, loading_info = type(skeleton).from_pretrained(
+        None,
+        config=config,
+        state_dict=weights,
+        dtype=tensors.dtype,
+        attn_implementation="sdpa",
+        ignore_mismatched_sizes=True,
+        output_loading_info=True,
+    )
+    misshapen = [name for name, *_ in loading_info["mismatched_keys"]]
+    lacking = loading_info["missing_keys"]
+    check_tensors("transformers", model_files, misshapen=misshapen, lacking=lacking, unused=())
+    # Checked here, because `check_tensors` lets all unused vision tensors pass.
+    if unused := [name for name in loading_info["unexpected_keys"] if "inv_freq" not in name]:
+        raise ModelRefused(f"transformers' vision encoder does not use {format_names(unused)}")
+    return model.requires_grad_(False).eval().to(device)
 
 
 def _read_config(directory: Path) -> Any:
@@ -175,18 +188,18 @@ def _make_skeleton(config: Any, dtype: torch.dtype) -> Any:
     """Build the model on the meta device, with only the modules that images need."""
     base = AutoModelForImageTextToText._model_mapping[type(config)]
 
-    def make(self: Any, config: Any) -> None:
+    def init(self: Any, config: Any) -> None:
         base.__init__(self, config)
         decoder = self.get_decoder()
         for name in dict(decoder.named_children()).keys() - {"embed_tokens"}:
             delattr(decoder, name)
         del self.lm_head, decoder.embed_tokens.weight
-        # A plain tensor is no parameter, so the loader skips it. `_read_rows` replaces it.
+        # A plain tensor is no parameter, so the loader skips it. It is replaced for each image.
         decoder.embed_tokens.weight = torch.zeros(1, 1)
         decoder.embed_tokens.padding_idx = None
 
     encoder_class: Any = type(
-        base.__name__, (base,), {"__init__": make, "__module__": base.__module__}
+        base.__name__, (base,), {"__init__": init, "__module__": base.__module__}
     )
     try:
         with torch.device("meta"), no_init_weights():
@@ -195,17 +208,20 @@ def _make_skeleton(config: Any, dtype: torch.dtype) -> Any:
         raise ModelRefused(f"transformers cannot build its vision encoder: {error}") from error
 
 
-def _transformers_name(stored: str, known: Collection[str]) -> str:
-    """Return the name in transformers' model of a tensor from its makers' or mlx-vlm's files."""
-    tower = next(match[0] for name in known if (match := _TOWER.match(name)))
-    return "model." + _TOWER.sub(tower, stored).removeprefix("model.")
+def _to_transformers_name(stored: str, model_names: Collection[str]) -> str:
+    """Give a stored tensor's name the prefix that the vision encoder has in `model_names`.
+
+    For Qwen, "vision_tower.blocks.0.norm1.bias" becomes "model.visual.blocks.0.norm1.bias".
+    """
+    tower = next(match[0] for name in model_names if (match := _TOWER_PREFIX.match(name)))
+    return "model." + _TOWER_PREFIX.sub(tower, stored).removeprefix("model.")
 
 
 def _stop_at_decoder(_decoder: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
     raise _ReachedDecoder(kwargs)
 
 
-def _tile_by_tile(
+def _encode_tiles_separately(
     forward: Any, pixel_values: torch.Tensor, patch_attention_mask: torch.Tensor, **kwargs: Any
 ) -> Any:
     """Run SmolVLM's encoder on float ``(tiles, 3, height, width)`` with one tile's memory."""
@@ -217,7 +233,7 @@ def _tile_by_tile(
     return outputs[0]
 
 
-class _OnCpu(TorchFunctionMode):
+class _CpuEncodingMode(TorchFunctionMode):
     """In the calling thread, multiplies in float32 where 16 bits are slow, and with as many
     threads as the steps leave room for."""
 
@@ -233,11 +249,11 @@ class _OnCpu(TorchFunctionMode):
             with adaptive_threads(self._threads, torch.set_num_threads):
                 return linear(*args, **kwargs)
         products = F.scaled_dot_product_attention, F.conv2d, F.conv3d
-        if function in products and is_slow(args[0], args[0].numel()):
-            wide = {name: _widened(value) for name, value in kwargs.items()}
-            return function(*map(_widened, args), **wide).to(args[0].dtype)
+        if function in products and should_upcast(args[0], args[0].numel()):
+            upcast_kwargs = {name: _upcast(value) for name, value in kwargs.items()}
+            return function(*map(_upcast, args), **upcast_kwargs).to(args[0].dtype)
         return function(*args, **kwargs)
 
 
-def _widened(value: Any) -> Any:
+def _upcast(value: Any) -> Any:
     return value.float() if isinstance(value, torch.Tensor) and value.is_floating_point() else value

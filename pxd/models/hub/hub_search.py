@@ -27,7 +27,7 @@ from pxd.models.hub.hub_errors import redact_error
 from pxd.models.hub.hugging_face import is_hub_id
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_from_config
 from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_task
-from pxd.weights.quant_config import hub_config
+from pxd.weights.quant_config import parse_quant_config
 from pxd.wire import DECODE_ERRORS, Count
 
 TIMEOUT_S = 10.0
@@ -140,7 +140,7 @@ def _check_family(config: Config) -> bool:
     """Return whether a model is of a tested family. Raises `ModelError` if no executor runs it."""
     settings = config.get("quantization_config")
     if isinstance(settings, dict) and "quant_method" in settings:
-        hub_config(settings)  # Raises for a quantization that pxd cannot read.
+        parse_quant_config(settings)  # Raises for a quantization that pxd cannot read.
     family = config.get("model_type")
     classes = str(config.get("architectures") or "")
     if not isinstance(family, str):

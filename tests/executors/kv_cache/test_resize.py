@@ -20,13 +20,14 @@ pytestmark = pytest.mark.slow
 
 def test_a_cpu_has_pages_only_for_blocks_in_use() -> None:
     torch = pytest.importorskip("torch")
-    from pxd.executors.torch.kv_cache import TorchKVCache
+    from pxd.executors.torch.kv_cache import KVShape, TorchKVCache
 
     def resident_blocks() -> float:
         return (psutil.Process().memory_info().rss - before) / cache.block_format().nbytes
 
     gc.collect()
-    before, shapes = psutil.Process().memory_info().rss, dict.fromkeys(range(2), (8, 256, 256))
+    before = psutil.Process().memory_info().rss
+    shapes = dict.fromkeys(range(2), KVShape(8, 256, 256))
     cache = TorchKVCache(shapes, 1000, torch.float32, torch.device("cpu"))
     cache.reserve(100)
     for layer in shapes:

@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_leaves  # noqa: E402
 
 from pxd.executors.runner import ForwardBatch  # noqa: E402
 from pxd.executors.torch.attention import AttentionParams  # noqa: E402
-from pxd.executors.torch.kv_cache import TorchKVCache  # noqa: E402
+from pxd.executors.torch.kv_cache import KVShape, TorchKVCache  # noqa: E402
 from pxd.executors.torch.ops import TorchOps  # noqa: E402
 from pxd.executors.torch.paged_attention import PagedAttention  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
@@ -83,7 +83,7 @@ def test_the_largest_step_fills_its_budget(model: Path, kind: str) -> None:
 @pytest.mark.parametrize("softcap", [None, 30.0])
 @pytest.mark.parametrize("spans", [[(4000, 32)], [(4000, 1), *[(n, 1) for n in range(90, 99)]]])
 def test_attention_keeps_to_its_scratch_space(spans, softcap) -> None:
-    cache = TorchKVCache({0: (8, 128, 128)}, 64, torch.bfloat16, CPU)
+    cache = TorchKVCache({0: KVShape(8, 128, 128)}, 64, torch.bfloat16, CPU)
     cache.keys[0].normal_(), cache.values[0].normal_()
     rows = [Row(n, *span, 0) for n, span in enumerate(spans)]
     batch = ForwardBatch.build(rows, [torch.randperm(64).tolist() for _ in rows])
@@ -140,6 +140,6 @@ def test_a_cache_counts_the_memory_of_forgotten_blocks_as_free(
 ) -> None:
     """Or it could not grow to its budget after a new session, in a cgroup that it has filled."""
     monkeypatch.setattr(hardware, "memory_available", lambda: 0)
-    cache = TorchKVCache({0: (2, 16, 16)}, 8, torch.float32, CPU)
+    cache = TorchKVCache({0: KVShape(2, 16, 16)}, 8, torch.float32, CPU)
     cache.reserve(5)
     assert cache.free_memory() == 5 * BLOCK_TOKENS * 2 * 32 * 4

@@ -15,9 +15,9 @@ from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.sglang import describe as describe_module
 from pxd.executors.sglang import required_release
-from pxd.executors.sglang.architectures import CPU_ENGINE, import_sglang
+from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, import_sglang
 from pxd.executors.sglang.passes import split_batch
-from pxd.executors.sglang.stage_view import TIED_LM_HEAD, make_view
+from pxd.executors.sglang.stage_view import TIED_LM_HEAD_FILE, populate_stage_directory
 from pxd.models.catalog import catalog
 from pxd.models.config import read_json
 from pxd.models.describe import describe_files
@@ -62,7 +62,7 @@ def test_every_position_is_computed_once_and_behind_those_before_it(
     for part in passes:
         assert 1 <= len(part.seq_lens) <= max_seqs
         assert not recurrent or len(set(part.requests)) == len(part.requests)
-        sampled.update(zip(part.logits_rows, part.token_indices[part.sampled], strict=True))
+        sampled.update(zip(part.logits_rows, part.token_indices[part.sample_indices], strict=True))
         indices = iter(part.token_indices)
         seqs = zip(part.requests, part.query_lens, part.seq_lens, part.page_tables, strict=True)
         for request, count, end, pages in seqs:
@@ -110,7 +110,9 @@ def test_blocks_lie_behind_the_first_page() -> None:
 
 def view_of(source: Path, target: Path, start: int, end: int) -> tuple[dict[str, str], Any]:
     target.mkdir()
-    make_view(source, target, describe_files(source), start, end, read_json(source / "config.json"))
+    populate_stage_directory(
+        source, target, describe_files(source), start, end, read_json(source / "config.json")
+    )
     index = json.loads((target / INDEX_NAME).read_text())["weight_map"]
     for tensor, file in index.items():
         assert tensor in read_header(target / file)
@@ -144,10 +146,10 @@ def test_a_last_stage_has_a_copy_of_a_tied_embedding(tmp_path: Path) -> None:
     path.write_bytes(data[:begin] + embedding + data[begin + info.nbytes :])
 
     index, config = view_of(source, tmp_path / "last", 2, 3)
-    assert index["lm_head.weight"] == TIED_LM_HEAD
+    assert index["lm_head.weight"] == TIED_LM_HEAD_FILE
     assert config["tie_word_embeddings"] is False
-    copied = (tmp_path / "last" / TIED_LM_HEAD).read_bytes()
-    assert read_header(tmp_path / "last" / TIED_LM_HEAD)["lm_head.weight"].shape == info.shape
+    copied = (tmp_path / "last" / TIED_LM_HEAD_FILE).read_bytes()
+    assert read_header(tmp_path / "last" / TIED_LM_HEAD_FILE)["lm_head.weight"].shape == info.shape
     assert copied.endswith(embedding)
     # Where embedding and projection are in one place they share it.
     index, config = view_of(source, tmp_path / "whole", 0, 3)
@@ -158,7 +160,7 @@ def test_a_last_stage_has_a_copy_of_a_tied_embedding(tmp_path: Path) -> None:
 @pytest.fixture
 def installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(describe_module, "check_version", lambda: None)
-    monkeypatch.delenv(CPU_ENGINE, raising=False)
+    monkeypatch.delenv(CPU_ENGINE_ENV, raising=False)
 
 
 def published(name: str, directory: Path, **changes: Any) -> Path:

@@ -7,8 +7,13 @@ import torch
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.sglang import runtime
-from pxd.executors.sglang.runtime import CPU_ENGINE, PipelineGroupStub, choose_device, parts_of
-from pxd.executors.sglang.weights import check_written
+from pxd.executors.sglang.runtime import (
+    CPU_ENGINE_ENV,
+    PipelineGroupStub,
+    choose_device,
+    partition_layers,
+)
+from pxd.executors.sglang.weights import check_all_loaded
 
 
 @pytest.mark.parametrize(
@@ -18,7 +23,7 @@ from pxd.executors.sglang.weights import check_written
 def test_a_stage_is_one_of_up_to_three_parts(
     start: int, end: int, place: int, parts: list[int]
 ) -> None:
-    assert parts_of(start, end, 6) == (place, parts)
+    assert partition_layers(start, end, 6) == (place, parts)
 
 
 def test_the_pipeline_group_stub_transports_nothing() -> None:
@@ -31,10 +36,10 @@ def test_the_pipeline_group_stub_transports_nothing() -> None:
 
 def test_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    monkeypatch.delenv(CPU_ENGINE, raising=False)
+    monkeypatch.delenv(CPU_ENGINE_ENV, raising=False)
     with pytest.raises(ExecutorError, match="needs an NVIDIA GPU"):
         choose_device()
-    monkeypatch.setenv(CPU_ENGINE, "1")
+    monkeypatch.setenv(CPU_ENGINE_ENV, "1")
     assert choose_device() == "cpu"
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(runtime.torch.version, "hip", None)
@@ -67,7 +72,7 @@ def gone(shape: tuple[int, ...], rows: slice) -> torch.Tensor:
 )
 def test_what_was_never_written_is_named(value: torch.Tensor) -> None:
     with pytest.raises(ExecutorError, match=r"lacks all or parts of bad$"):
-        check_written(model_of(good=torch.ones(4, 4), bad=value))
+        check_all_loaded(model_of(good=torch.ones(4, 4), bad=value))
 
 
 def test_values_of_the_checkpoint_are_not_taken_for_gaps() -> None:
@@ -75,7 +80,7 @@ def test_values_of_the_checkpoint_are_not_taken_for_gaps() -> None:
     poisoned[7] = torch.nan
     scattered = torch.full((4, 8), torch.nan)
     scattered[:, 3] = 1
-    check_written(
+    check_all_loaded(
         model_of(
             poisoned=poisoned,
             scattered=scattered,

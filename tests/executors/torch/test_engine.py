@@ -22,7 +22,7 @@ from pxd.executors.torch import (  # noqa: E402
     validation,
 )
 from pxd.executors.torch.describe import describe  # noqa: E402
-from pxd.executors.torch.kv_cache import TorchKVCache  # noqa: E402
+from pxd.executors.torch.kv_cache import KVShape, TorchKVCache  # noqa: E402
 from pxd.executors.torch.split import plan_split  # noqa: E402
 from tests.tiny_models import make_tiny_model  # noqa: E402
 from tests.torch_models import make_torch_model  # noqa: E402
@@ -149,7 +149,9 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
 
 
 def test_blocks_of_keys_and_values_are_bytes_that_can_be_put_elsewhere() -> None:
-    pool = TorchKVCache({2: (2, 4, 3), 5: (1, 6, 6)}, 3, torch.bfloat16, torch.device("cpu"))
+    pool = TorchKVCache(
+        {2: KVShape(2, 4, 3), 5: KVShape(1, 6, 6)}, 3, torch.bfloat16, torch.device("cpu")
+    )
     tensors = [*pool.keys.values(), *pool.values.values()]
     for tensor in tensors:
         tensor.normal_()
@@ -206,6 +208,10 @@ def test_what_crosses_a_cut_besides_the_hidden_state_forbids_it() -> None:
     plan = plan_split(plain, 4)
     assert plan.splits == (1, 2, 3)
     assert (plan.hidden_size, plan.vocab_size) == (8, 32)
-    assert plan.shapes == dict.fromkeys(range(4), (1, 8, 8))
-    assert (plan.front, plan.back, plan.idle) == (["embed"], ["norm", "head"], ["spare"])
+    assert plan.kv_shapes == dict.fromkeys(range(4), (1, 8, 8))
+    assert (plan.input_modules, plan.output_modules, plan.unused_modules) == (
+        ["embed"],
+        ["norm", "head"],
+        ["spare"],
+    )
     assert plan_split(looks_back, 4).splits == (1, 3)

@@ -107,7 +107,7 @@ def test_logits_are_those_of_transformers(
     monkeypatch.setattr(recurrent, "MAX_TOKENS", 17)
     monkeypatch.setattr(recurrent, "MAX_DECODES", 2)
     monkeypatch.setattr(protocol, "DEFAULT_SCRATCH_BYTES", 200)
-    monkeypatch.setattr(paged_attention, "INDEX_BYTES", 1)
+    monkeypatch.setattr(paged_attention, "INDEXER_BYTES_PER_PAIR", 1)
     monkeypatch.setattr(split_attention, "MIN_KEYS", 29)
     Compared(make(architecture, tmp_path)).load(cuts).mixed_batches()
 

@@ -83,7 +83,7 @@ def test_an_image_sees_itself_in_blocks_and_in_pieces_of_the_context(
     references: References, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split, "MAX_STATE_WINDOW", 4)
-    monkeypatch.setattr(paged_attention, "max_keys", lambda *_: 37)
+    monkeypatch.setattr(paged_attention, "estimate_max_keys", lambda *_: 37)
     reference = references("gemma3")
     pipeline = load(reference.path, ["torch"])
     assert error_of(reference, pipeline) < TOLERANCE

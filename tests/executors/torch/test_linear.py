@@ -6,14 +6,14 @@ from torch import nn
 
 from pxd.executors.torch import linear as module
 from pxd.executors.torch.linear import (
-    CHUNK,
+    CHUNK_ELEMENTS,
     MIN_POSITIONS,
-    use_linear,
+    patch_linear_layers,
 )
 
 
 @pytest.mark.parametrize("bias", [False, True])
-@pytest.mark.parametrize("outputs", [7, CHUNK // 64 + 5])
+@pytest.mark.parametrize("outputs", [7, CHUNK_ELEMENTS // 64 + 5])
 def test_results_are_those_of_pytorch_to_rounding_for_any_number_of_positions(
     outputs: int, bias: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -25,7 +25,7 @@ def test_results_are_those_of_pytorch_to_rounding_for_any_number_of_positions(
         inputs.double(), layer.weight.double(), layer.bias.double() if bias else None
     )
     model = nn.Sequential(layer)
-    use_linear(model)
+    patch_linear_layers(model)
     with torch.inference_mode():
         for count in (1, MIN_POSITIONS - 1, MIN_POSITIONS, 3 * MIN_POSITIONS):
             found = model(inputs[:, :count])

@@ -11,7 +11,7 @@ import torch
 
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.torch.attention import AttentionParams
-from pxd.executors.torch.kv_cache import TorchKVCache
+from pxd.executors.torch.kv_cache import KVShape, TorchKVCache
 from pxd.executors.torch.paged_attention import PagedAttention
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import Row
@@ -49,7 +49,7 @@ def test_rows_attend_to_their_own_blocks(
     pools[:, torch.cat(slots).unique()] = torch.randn(
         2, len(torch.cat(slots).unique()), 2, 16
     ).bfloat16()
-    cache = TorchKVCache({0: (2, 16, 16)}, blocks_for(1), torch.bfloat16, CUDA)
+    cache = TorchKVCache({0: KVShape(2, 16, 16)}, blocks_for(1), torch.bfloat16, CUDA)
     cache.keys[0], cache.values[0] = pools.to(CUDA)
     batch = ForwardBatch.build(rows, tables)
     queries = torch.randn(len(batch.positions), 6, 16).bfloat16()

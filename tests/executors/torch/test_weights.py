@@ -10,7 +10,7 @@ from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.describe import describe_files
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.weights.quant_config import hub_config
+from pxd.weights.quant_config import parse_quant_config
 from pxd.wire import Shard
 
 torch = pytest.importorskip("torch")
@@ -54,9 +54,9 @@ class InMemory:
 
 
 def read(tensors: Tensors, said: dict[str, Any]) -> dict[str, Any]:
-    config = hub_config(said)
+    config = parse_quant_config(said)
     lazy = {name: InMemory(tensor) for name, tensor in tensors.items()}
-    return repack.with_quantized(lazy, config, torch.float32)
+    return repack.wrap_quantized_weights(lazy, config, torch.float32)
 
 
 def random_codes(*shape: int, below: int) -> Any:
@@ -106,7 +106,7 @@ def test_a_quantised_model_is_that_of_its_plain_weights(
 
 
 def test_fp8_blocks_at_the_ends_may_be_smaller(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repack, "CHUNK", 700)  # a few rows at a time
+    monkeypatch.setattr(repack, "CHUNK_ELEMENTS", 700)  # a few rows at a time
     weight, scales = random(100, 70).to(torch.float8_e4m3fn), random(3, 3, seed=1)
     got = read({"w": weight, "w_scale_inv": scales}, FP8)["w"][...]
     for row, column in [(0, 0), (47, 31), (48, 32), (99, 69)]:
@@ -229,7 +229,7 @@ def test_weights_that_are_loaded_do_not_follow_the_file(tmp_path: Path) -> None:
     """As when somebody copies new ones over it while the model is served."""
     directory = shutil.copytree(DEMO_DIRECTORY, tmp_path / "model")
     checkpoint, name = describe_files(directory), "model.layers.3.mlp.up_proj.weight"
-    tensor = StageTensors(directory, checkpoint, 0, 8, None, lambda _: None).named[name][:]
+    tensor = StageTensors(directory, checkpoint, 0, 8, None, lambda _: None).by_name[name][:]
     before = tensor.clone()
     path = directory / "model.safetensors"
     with path.open("r+b") as file:

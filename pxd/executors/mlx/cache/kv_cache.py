@@ -9,7 +9,9 @@ the table of running requests, and delegates the work on arrays:
 
 The scheduler counts only blocks. So this class maintains the following invariant, in tokens:
 
-    allocated blocks + padding of batches + evicted but not yet freed prefix KV <= capacity
+    allocated blocks + padding of batches + garbage <= capacity
+
+Garbage is prefix KV that the scheduler has evicted, but whose array has not been compacted yet.
 """
 
 import math
@@ -128,6 +130,7 @@ class MlxKVCache:
         for new in step.new_requests:
             caches = self._stage.make_caches()
             self._requests[new.request] = RequestCaches(new.request, new.cached, caches)
+        # A block that is evicted, or reused for KV, loses the checkpoint that it may have held.
         self._drop_checkpoint_blocks(step.evicted)
         for allocation in step.new_blocks:
             self._drop_checkpoint_blocks(allocation.blocks)
@@ -223,10 +226,9 @@ class MlxKVCache:
     def usage(self) -> tuple[int, int]:
         """Return the numbers of blocks of running requests, and of ended ones."""
         running_blocks = sum(blocks_for(entry.seq_len) for entry in self._requests.values())
-        return (
-            running_blocks,
-            self._prefix_cache.num_retained_blocks if self._prefix_cache is not None else 0,
-        )
+        if self._prefix_cache is None:
+            return running_blocks, 0
+        return running_blocks, self._prefix_cache.num_retained_blocks
 
     def resize(self, num_blocks: int, max_requests: int) -> None:
         self.spec = self.spec.resized(num_blocks, max_requests)
@@ -246,7 +248,10 @@ class MlxKVCache:
     @contextmanager
     def scratch(self) -> Iterator[int]:
         """Act as an empty cache within the context. Yields a block id to use; any would do."""
-        saved = self._requests, self._prefix_cache, self._enforces_capacity, self._checkpoint_blocks
+        saved_requests = self._requests
+        saved_prefix_cache = self._prefix_cache
+        saved_enforces_capacity = self._enforces_capacity
+        saved_checkpoint_blocks = self._checkpoint_blocks
         self._requests = {}
         self._prefix_cache = None
         self._enforces_capacity = False
@@ -254,9 +259,10 @@ class MlxKVCache:
         try:
             yield 0
         finally:
-            self._requests, self._prefix_cache, self._enforces_capacity, self._checkpoint_blocks = (
-                saved
-            )
+            self._requests = saved_requests
+            self._prefix_cache = saved_prefix_cache
+            self._enforces_capacity = saved_enforces_capacity
+            self._checkpoint_blocks = saved_checkpoint_blocks
 
     # Offloading KV blocks to disk.
 

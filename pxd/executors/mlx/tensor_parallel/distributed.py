@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.tensor_parallel.collective import GroupBroken, Messenger
-from pxd.executors.tensor_parallel.pinned_tls import as_file
+from pxd.executors.tensor_parallel.pinned_tls import expose_as_file
 from pxd.process.worker_socket import enlarge_buffers
 from pxd.wire import CollectiveKind, LinkSpec
 
@@ -91,7 +91,7 @@ class MlxCollective:
 
 def _init_backend(backend: str, rank: int, env_name: str, content: object, **options: Any) -> Any:
     """Start a backend, which reads `content` from the file that an environment variable names."""
-    with as_file(json.dumps(content).encode()) as path:
+    with expose_as_file(json.dumps(content).encode()) as path:
         os.environ |= {"MLX_RANK": str(rank), env_name: path}
         try:
             return mx.distributed.init(strict=True, backend=backend, **options)

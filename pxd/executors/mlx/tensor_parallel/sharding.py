@@ -27,7 +27,7 @@ from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.planning.model import Sharding
-from pxd.weights.quant_config import mlx_group_sizes
+from pxd.weights.quant_config import read_mlx_group_sizes
 from pxd.weights.quantized_weight import MLX_GROUP_SIZES
 
 log = logging.getLogger("pxd.executors.mlx")
@@ -129,7 +129,7 @@ def _estimate_replicated_bytes(
 def _get_quant_group_sizes(config: Config) -> set[int]:
     """Return the sizes that groups of quantized weights may have once they are loaded."""
     if isinstance(config.get("quantization"), dict):
-        return mlx_group_sizes(config["quantization"])
+        return read_mlx_group_sizes(config["quantization"])
     if (settings := config.get("quantization_config")) is None:
         return set()
     is_mx = get_repack_format(config) is None or settings.get("quant_method") == "mxfp4"
