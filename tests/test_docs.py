@@ -11,9 +11,8 @@ from typer.testing import CliRunner
 
 from pxd import docs
 from pxd.api.app import create_app
-from pxd.cli.commands.guide_view import rendered
-from pxd.cli.commands.node.config import checked_option
-from pxd.cli.commands.node.start import config_option
+from pxd.cli.commands.guide_view import render_guide
+from pxd.cli.commands.node.config_file import find_config_option, validate_option
 from pxd.cli.main import app
 from pxd.models.catalog import catalog
 from scripts import docs as generator
@@ -55,12 +54,12 @@ def parse(arguments: list[str], data_dir: Path, *, complete: bool) -> None:
         flags = {flag for each in command.params for flag in (*each.opts, *each.secondary_opts)}
         assert {each for each in rest if re.match(r"--?[a-z]", each)} <= {*flags, "--help"}
         if command.name == "config" and rest:
-            config_option(rest[0])
+            find_config_option(rest[0])
         return
     if {"--help", "--help-all"}.isdisjoint(rest):
         values = command.make_context("pxd", rest).params
         if command.name == "config" and values["name"]:
-            checked_option(data_dir, values["name"], values["value"])
+            validate_option(data_dir, values["name"], values["value"])
 
 
 def test_every_command_in_a_page_exists(tmp_path: Path) -> None:
@@ -143,6 +142,6 @@ def test_help(arguments: str, code: int, expected: str) -> None:
 def test_a_narrow_terminal_loses_no_text(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "60")
     text = docs.read("api")
-    shown = rendered(text)
+    shown = render_guide(text)
     assert "…" not in shown
     assert all(line in shown for block in FENCED.findall(text) for line in block.splitlines())

@@ -46,7 +46,7 @@ def write(root: Path, files: dict[str, str]) -> None:
         path.write_text(text)
 
 
-def groups(root: Path) -> list[tuple[int, int]]:
+def groups(root: Path) -> list[hardware.CgroupMemory]:
     return hardware.cgroup_memory(root / "cgroup", root / "membership")
 
 

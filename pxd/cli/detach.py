@@ -27,7 +27,7 @@ def run_detached(settings: Settings, command: list[str]) -> None:
     if settings.join:
         progress.wait_for_peers(client)
     started = client.control("started", Started)
-    welcome.welcome(settings, started, "`pxd logs` shows its log, and `pxd stop` stops it.")
+    welcome.print_welcome(settings, started, "`pxd logs` shows its log, and `pxd stop` stops it.")
 
 
 def start_detached(settings: Settings, command: list[str]) -> None:
@@ -41,7 +41,7 @@ def start_detached(settings: Settings, command: list[str]) -> None:
         fail(str(error))
     ticket_env = {"PXD_JOIN": settings.join} if settings.join else {}
     settings.files.log.touch(0o600)
-    with settings.files.log.open("a+b") as log, progress.shown() as show:
+    with settings.files.log.open("a+b") as log, progress.open_spinner() as show_progress:
         log_offset = log.tell()
         daemon = subprocess.Popen(
             command,
@@ -52,7 +52,7 @@ def start_detached(settings: Settings, command: list[str]) -> None:
             start_new_session=True,
         )
         try:
-            show("starting the node")
+            show_progress("starting the node")
             while not _is_up(settings.data_dir, daemon.pid):
                 if daemon.poll() is not None:
                     log.seek(log_offset)
@@ -70,13 +70,14 @@ def wait_for_starting_node(data_dir: Path) -> bool:
 
     lock = DataFiles(data_dir).lock
     deadline = time.monotonic() + LOCK_TIMEOUT_S
-    with progress.shown() as show:
+    with progress.open_spinner() as show_progress:
         while lock.exists() and time.monotonic() < deadline:
             with suppress(IdentityError), lock_data_dir(lock):
-                break
+                return False  # The lock is free, so no daemon is starting.
             with suppress(NotRunning):
-                return bool(read_daemon_file(data_dir))
-            show("waiting for the node to start")
+                read_daemon_file(data_dir)
+                return True
+            show_progress("waiting for the node to start")
             time.sleep(POLL_S)
     return False
 

@@ -21,8 +21,8 @@ from pxd.settings import (
 )
 from pxd.wire import DECODE_ERRORS
 
-FOR_ROOT = "pxd is installed as a system service; run this command with `sudo`"
-_ON_ITS_MACHINE = "run this on its machine, as the user who started it, with --data-dir DIR"
+NEEDS_SUDO = "pxd is installed as a system service; run this command with `sudo`"
+_RUN_LOCALLY_HINT = "run this on its machine, as the user who started it, with --data-dir DIR"
 
 
 class NoDaemon(CommandError):
@@ -50,7 +50,7 @@ class DaemonAddress(msgspec.Struct, frozen=True):
     """Overrides PXD_API_KEY. It is not stored in the file."""
 
 
-def is_running(pid: int) -> bool:
+def is_process_running(pid: int) -> bool:
     """Whether a process of that id exists and has not ended."""
     import psutil
 
@@ -70,7 +70,7 @@ def split_http_url(text: str) -> SplitResult | None:
     return parts if valid else None
 
 
-def as_url(node: str) -> str:
+def normalize_node_url(node: str) -> str:
     """Convert a URL or HOST:PORT to a base URL without a trailing `/v1`. Raises `NoDaemon`."""
     parts = split_http_url(node)
     if parts is None:
@@ -90,9 +90,9 @@ def find_daemon(node: str | None, data_dir: Path | None) -> DaemonAddress:
     if node is None and data_dir is None:
         node = os.environ.get("PXD_NODE") or None
     if node is not None:
-        return DaemonAddress(as_url(node))
+        return DaemonAddress(normalize_node_url(node))
     try:
-        return read_daemon_file(data_dir or data_dir_of_environment())
+        return read_daemon_file(data_dir or configured_data_dir())
     except NotRunning:
         if data_dir or os.environ.get("PXD_DATA_DIR"):
             raise
@@ -111,7 +111,7 @@ def _find_system_service() -> DaemonAddress | None:
     return read_daemon_file(SERVICE_DATA_DIR) if os.access(SERVICE_DATA_DIR, os.R_OK) else address
 
 
-def find_controlled(node: str | None, data_dir: Path | None) -> DaemonAddress:
+def find_daemon_with_token(node: str | None, data_dir: Path | None) -> DaemonAddress:
     """Find the daemon as `find_daemon` does, and include its control token.
 
     The token is read from the data directory. Raises `NoDaemon` if it cannot be read, or if `node`
@@ -121,18 +121,20 @@ def find_controlled(node: str | None, data_dir: Path | None) -> DaemonAddress:
     if daemon.token:
         return daemon
     if not (node or data_dir or os.environ.get("PXD_NODE")):
-        raise NoDaemon(FOR_ROOT)
-    root = data_dir or data_dir_of_environment()
+        raise NoDaemon(NEEDS_SUDO)
+    root = data_dir or configured_data_dir()
     try:
         local_daemon = read_daemon_file(root)
     except NoDaemon as error:
-        raise NoDaemon(f"no control token for {daemon.url} ({error}); {_ON_ITS_MACHINE}") from error
+        raise NoDaemon(
+            f"no control token for {daemon.url} ({error}); {_RUN_LOCALLY_HINT}"
+        ) from error
     if local_daemon.url != daemon.url.replace("//localhost:", "//127.0.0.1:"):
-        raise NoDaemon(f"{daemon.url} is not the node that uses {root}; {_ON_ITS_MACHINE}")
+        raise NoDaemon(f"{daemon.url} is not the node that uses {root}; {_RUN_LOCALLY_HINT}")
     return local_daemon
 
 
-def data_dir_of_environment() -> Path:
+def configured_data_dir() -> Path:
     """Return PXD_DATA_DIR or the default data directory. Raises `NoHome` if there is neither."""
     named = os.environ.get("PXD_DATA_DIR")
     return Path(named) if named else default_data_dir()
@@ -143,14 +145,14 @@ def local_data_dir(data_dir: Path | None) -> Path:
 
     Raises `NoDaemon` if the node is the system service and this user is not root.
     """
-    user_dir = expand_home(data_dir or data_dir_of_environment())
+    user_dir = expand_home(data_dir or configured_data_dir())
     if data_dir or os.environ.get("PXD_DATA_DIR") or not SERVICE_UNIT.exists():
         return user_dir
     with suppress(NotRunning):
         read_daemon_file(user_dir)
         return user_dir
     if os.getuid() != 0:
-        raise NoDaemon(FOR_ROOT)
+        raise NoDaemon(NEEDS_SUDO)
     return SERVICE_DATA_DIR
 
 
@@ -187,10 +189,10 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         ) from error
     except DECODE_ERRORS as error:
         raise NoDaemon(f"{path} is corrupt; restart the node with `{start}`") from error
-    if daemon.pid is None or not is_running(daemon.pid):
+    if daemon.pid is None or not is_process_running(daemon.pid):
         raise NotRunning(
             f"the node in {data_dir} (process {daemon.pid}) exited unexpectedly",
             f"see `pxd logs{data_dir_option(data_dir)}`, and start it again with `{start}`",
             data_dir,
         )
-    return msgspec.structs.replace(daemon, url=as_url(daemon.url))
+    return msgspec.structs.replace(daemon, url=normalize_node_url(daemon.url))

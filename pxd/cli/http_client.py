@@ -12,7 +12,7 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
-from pxd.cli.find_daemon import DaemonAddress, find_controlled, find_daemon
+from pxd.cli.find_daemon import DaemonAddress, find_daemon, find_daemon_with_token
 from pxd.cli.options import CommandError
 from pxd.settings import is_loopback
 from pxd.views.progress import Progress
@@ -20,17 +20,17 @@ from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS
 
 TIMEOUT_S = 10.0
-# Notifying every member takes up to 5 s, and three times that where a key is replaced at once. The
-# doctor answers within 10 s, and two may ask at once.
+# The slowest operations are a kick with a key rotation (three broadcasts of up to 5 s each), and
+# a doctor run (10 s) that waits for another one.
 CONTROL_TIMEOUT_S = 30.0
 # A busy daemon sends a comment at least every ten seconds.
 STREAM_TIMEOUT_S = 60.0
-MAX_RESPONSE = 64 << 20
+MAX_RESPONSE_BYTES = 64 << 20
 
 _SHARE_HINT = "; to reach a node from another machine, first run `pxd share` on it"
 _API_KEY_HINT = ". Set PXD_API_KEY to a valid key"
-_WAITING = b": waiting:"
-_PROGRESS = b": progress:"
+_WAITING_COMMENT = b": waiting:"
+_PROGRESS_COMMENT = b": progress:"
 
 ResponseT = TypeVar("ResponseT")
 
@@ -53,7 +53,7 @@ class StreamFailed(CommandError):
 
 
 def _read_error(response: http.client.HTTPResponse, url: str) -> DaemonError:
-    body = response.read(MAX_RESPONSE)
+    body = response.read(MAX_RESPONSE_BYTES)
     header = response.headers.get("Retry-After", "")
     retry_after = float(header) if header.isdecimal() else None
     try:
@@ -65,13 +65,13 @@ def _read_error(response: http.client.HTTPResponse, url: str) -> DaemonError:
         return DaemonError(text, None, retry_after)
 
 
-def _stream_error(error: dict[str, Any], *, began: bool) -> CommandError:
-    """Convert an error chunk. Before the output `began`, it counts as a rejected request."""
+def _stream_error(error: dict[str, Any], *, has_output: bool) -> CommandError:
+    """Convert an error chunk. Before any output, it counts as a rejected request."""
     message = str(error.get("message"))
-    return StreamFailed(message) if began else DaemonError(message, error.get("code"), None)
+    return StreamFailed(message) if has_output else DaemonError(message, error.get("code"), None)
 
 
-def credentials(daemon: DaemonAddress) -> dict[str, str]:
+def build_auth_headers(daemon: DaemonAddress) -> dict[str, str]:
     """Return the headers that authenticate this user to the daemon."""
     headers = {"X-Pxd-Control": daemon.token}
     if key := daemon.api_key or os.environ.get("PXD_API_KEY"):
@@ -94,14 +94,18 @@ def _send_request(
 ) -> Iterator[http.client.HTTPResponse]:
     """Send a POST with `body`, or a GET if it is None, and yield the open response."""
     parts = urlsplit(daemon.url)
-    secure = parts.scheme == "https"
+    is_https = parts.scheme == "https"
     host = parts.hostname or ""
     connection = (
         http.client.HTTPSConnection(host, parts.port, timeout=timeout, context=tls_context(daemon))
-        if secure
+        if is_https
         else http.client.HTTPConnection(host, parts.port, timeout=timeout)
     )
-    headers = {"Content-Type": "application/json", "X-Pxd-Notices": "1", **credentials(daemon)}
+    headers = {
+        "Content-Type": "application/json",
+        "X-Pxd-Notices": "1",
+        **build_auth_headers(daemon),
+    }
     try:
         if body is None:
             connection.request("GET", parts.path + path, headers=headers)
@@ -119,9 +123,9 @@ def _send_request(
         connection.close()
 
 
-def _parse(raw: bytes, kind: type[ResponseT], url: str) -> ResponseT:
+def _decode_json(raw: bytes, response_type: type[ResponseT], url: str) -> ResponseT:
     try:
-        return msgspec.json.decode(raw, type=kind)
+        return msgspec.json.decode(raw, type=response_type)
     except DECODE_ERRORS as error:
         text = f"the server at {url} is not a pxd node, or runs a different version ({error})"
         raise DaemonUnreachable(text) from error
@@ -157,12 +161,17 @@ class Client:
         return msgspec.structs.replace(daemon, api_key=self._api_key)
 
     def get(
-        self, path: str, kind: type[ResponseT], body: object = None, *, no_timeout: bool = False
+        self,
+        path: str,
+        response_type: type[ResponseT],
+        body: object = None,
+        *,
+        no_timeout: bool = False,
     ) -> ResponseT:
         """Call a route that needs no control token: by GET, or by POST if there is a `body`."""
         daemon = self._find_daemon()
         with _send_request(daemon, path, body, None if no_timeout else TIMEOUT_S) as response:
-            return _parse(response.read(MAX_RESPONSE), kind, daemon.url)
+            return _decode_json(response.read(MAX_RESPONSE_BYTES), response_type, daemon.url)
 
     def model(self, name: str) -> ModelEntry:
         """Look up a model by its name, alias or short name.
@@ -175,42 +184,51 @@ class Client:
         return self.get("/cluster/status", ClusterStatus)
 
     def control(
-        self, path: str, kind: type[ResponseT], body: object = None, *, no_timeout: bool = False
+        self,
+        path: str,
+        response_type: type[ResponseT],
+        body: object = None,
+        *,
+        no_timeout: bool = False,
     ) -> ResponseT:
-        """Call `/cluster/{path}` with the control token, and decode the response as `kind`."""
-        daemon = find_controlled(self._node, self._data_dir)
+        """Call `/cluster/{path}` with the control token, and decode the response as
+        `response_type`."""
+        daemon = find_daemon_with_token(self._node, self._data_dir)
         timeout = None if no_timeout else CONTROL_TIMEOUT_S
         with _send_request(daemon, f"/cluster/{path}", body, timeout) as response:
-            return _parse(response.read(MAX_RESPONSE), kind, daemon.url)
+            return _decode_json(response.read(MAX_RESPONSE_BYTES), response_type, daemon.url)
 
     def chat(self, request: dict[str, Any]) -> Generator[dict[str, Any], None, None]:
         """Yield the chunks of a streamed chat completion. Closing the iterator cancels the request.
 
-        `{"waiting": REASON}` says why the request waits, or is a `Progress`. It is empty once that
-        is over. After the first other chunk, it raises only `StreamFailed`.
+        While the request waits, there are extra chunks `{"waiting": reason}`. The reason is text
+        or a `Progress`, and is "" once the wait is over. After the first regular chunk, all errors
+        are raised as `StreamFailed`.
         """
         daemon = self._find_daemon()
         body = {**request, "stream": True}
-        began = False
+        has_output = False
         try:
             with _send_request(daemon, "/v1/chat/completions", body, STREAM_TIMEOUT_S) as response:
-                while (line := response.readline(MAX_RESPONSE)) != b"data: [DONE]\n":
+                while (line := response.readline(MAX_RESPONSE_BYTES)) != b"data: [DONE]\n":
                     if not line:
                         raise StreamFailed("the node closed the connection during the response")
-                    if line.startswith(_WAITING):
-                        yield {"waiting": line.removeprefix(_WAITING).decode().strip()}
-                    elif line.startswith(_PROGRESS):
+                    if line.startswith(_WAITING_COMMENT):
+                        yield {"waiting": line.removeprefix(_WAITING_COMMENT).decode().strip()}
+                    elif line.startswith(_PROGRESS_COMMENT):
                         yield {
-                            "waiting": _parse(line.removeprefix(_PROGRESS), Progress, daemon.url)
+                            "waiting": _decode_json(
+                                line.removeprefix(_PROGRESS_COMMENT), Progress, daemon.url
+                            )
                         }
                     elif line.startswith(b"data: "):
                         chunk = json.loads(line.removeprefix(b"data: "))
                         if "error" in chunk:
-                            raise _stream_error(chunk["error"], began=began)
-                        began = True
+                            raise _stream_error(chunk["error"], has_output=has_output)
+                        has_output = True
                         yield chunk
         except DaemonUnreachable as error:
-            if began:
+            if has_output:
                 raise StreamFailed(f"lost the connection during the response: {error}") from error
             raise
         except ValueError as error:

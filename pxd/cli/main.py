@@ -26,8 +26,9 @@ from pxd.cli.commands.cluster import (
 )
 from pxd.cli.commands.models import listing, pin, pull, search, settings
 from pxd.cli.commands.node import config, installation, logs, restart, service, start, stop
-from pxd.cli.options import CommandError, PlainHelp, fail, with_examples
-from pxd.cli.other_names import check_known, translated
+from pxd.cli.commands.node.start_options import BriefHelp
+from pxd.cli.ollama_compat import reject_unsupported, translate_arguments
+from pxd.cli.options import CommandError, PlainHelp, build_help, fail
 from pxd.patches import hide_torch
 from pxd.settings import NoHome
 from pxd.views.formats import clean
@@ -89,7 +90,9 @@ COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
 """The commands in each section of `pxd --help`: (name, function or group, summary, full help)."""
 
 
-class _Pxd(TyperGroup):
+class _RootGroup(TyperGroup):
+    """Adds sections to the help, accepts Ollama's spellings, and prints errors as one line."""
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
         width = max(map(len, self.commands))
         for title, commands in COMMANDS.items():
@@ -98,8 +101,8 @@ class _Pxd(TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if not ctx.resilient_parsing:
-            check_known(args[0], args[1:])
-        return super().resolve_command(ctx, translated(args[0], args[1:]))
+            reject_unsupported(args[0], args[1:])
+        return super().resolve_command(ctx, translate_arguments(args[0], args[1:]))
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -111,13 +114,13 @@ class _Pxd(TyperGroup):
 
 
 app = typer.Typer(
-    cls=_Pxd,
+    cls=_RootGroup,
     name="pxd",
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
-    help=with_examples(
+    help=build_help(
         "Run large language models on one machine or across several. Each machine runs a node, and "
         "every node serves the API.",
         ("pxd search", "see which models fit"),
@@ -136,7 +139,7 @@ def _print_version(wanted: bool) -> None:
 
 
 @app.callback()
-def _options(
+def _declare_global_options(
     _: Annotated[
         bool,
         typer.Option(
@@ -147,17 +150,23 @@ def _options(
     pass
 
 
-_EXTRAS: dict[str, dict[str, Any]] = {
-    "start": {"cls": start.BriefHelp},
+_TYPER_OVERRIDES: dict[str, dict[str, Any]] = {
+    "start": {"cls": BriefHelp},
     "config": {"context_settings": {"ignore_unknown_options": True}},  # Values may be negative.
 }
-for section in COMMANDS.values():
-    for name, command, summary, text in section:
-        if isinstance(command, typer.Typer):
-            app.add_typer(command, name=name, help=summary)
-        else:
-            extras = {"cls": PlainHelp} | _EXTRAS.get(name, {})
-            app.command(name, help=text or summary, short_help=summary, **extras)(command)
+
+
+def _register_commands() -> None:
+    for section in COMMANDS.values():
+        for name, command, summary, text in section:
+            if isinstance(command, typer.Typer):
+                app.add_typer(command, name=name, help=summary)
+            else:
+                extras = {"cls": PlainHelp} | _TYPER_OVERRIDES.get(name, {})
+                app.command(name, help=text or summary, short_help=summary, **extras)(command)
+
+
+_register_commands()
 
 
 def main() -> None:

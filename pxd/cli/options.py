@@ -83,7 +83,7 @@ class PlainHelp(TyperCommand):
         return "Options"
 
 
-def duration_option(text: str, flag: str) -> float:
+def parse_duration_option(text: str, flag: str) -> float:
     """Parse an option such as `--for 2h` into seconds. Raises `UsageError`."""
     try:
         return parse_duration(text)
@@ -91,7 +91,7 @@ def duration_option(text: str, flag: str) -> float:
         raise UsageError(f"{flag}: {error}") from error
 
 
-def with_examples(summary: str, *examples: tuple[str, str]) -> str:
+def build_help(summary: str, *examples: tuple[str, str]) -> str:
     """Build a help text from a summary and examples, given as (command line, what it does)."""
     column = min(35, max(len(command) for command, _ in examples)) + 2
     lines = []
@@ -103,7 +103,7 @@ def with_examples(summary: str, *examples: tuple[str, str]) -> str:
         lines += textwrap.wrap(
             description, 74, initial_indent=prefix, subsequent_indent=" " * column
         )
-    # The character \b keeps the lines as they are.
+    # The character \b tells Typer not to rewrap the paragraph.
     return f"{summary}\n\n\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
 
 
@@ -121,7 +121,7 @@ def print_json(content: object) -> None:
     print(msgspec.json.format(msgspec.json.encode(content), indent=2).decode())
 
 
-def say(result: object, text: str, *, as_json: bool) -> None:
+def print_result(result: object, text: str, *, as_json: bool) -> None:
     """Print `result` as JSON, or `text` for people."""
     if as_json:
         print_json(result)
@@ -138,6 +138,7 @@ def _wrap_lines(text: str, output: TextIO) -> str:
     """Break lines that are too long for a terminal between words, but not within commands."""
     if not output.isatty():
         return text
+    # Turn the spaces within backticks into NULs for now, so that textwrap does not break there.
     protected = re.sub("`[^`]+`", lambda command: command[0].replace(" ", "\0"), text)
     wrapper = textwrap.TextWrapper(
         shutil.get_terminal_size().columns, break_long_words=False, break_on_hyphens=False

@@ -6,7 +6,11 @@ from rich.console import Console, Group, RenderableType
 
 from pxd.views.tables import PIPE_WIDTH
 
-_ASCII = str.maketrans(dict(zip("●◐○✓✗·◀━╌─…", "*~o+X-<=-..", strict=True)) | {"→": "->", "–": "-"})
+_ASCII = str.maketrans({
+    "●": "*", "◐": "~", "○": "o", "✓": "+", "✗": "X", "·": "-", "◀": "<",
+    "━": "=", "╌": "-", "─": ".", "…": ".", "→": "->", "–": "-",
+})  # fmt: skip
+"""Replacements for terminals without Unicode."""
 
 
 def has_unicode() -> bool:

@@ -22,21 +22,21 @@ from pxd.views.progress import Progress
 from pxd.views.status_types import ClusterStatus, NodeView
 from pxd.views.tables import BLUE, GREY, bar
 
-EVERY_S = 0.5
-QUIET_S = 1.0
+POLL_INTERVAL_S = 0.5
+SPINNER_DELAY_S = 1.0
 """Shorter waits show nothing, since nobody could read it."""
 
 GIVE_UP_AFTER_S = 5.0
 """The plan takes a moment to reflect a command, so `CannotProceed` is ignored for this long."""
 
-CONNECTS_S = 30.0
+CONNECT_TIMEOUT_S = 30.0
 """How long a node that has just joined may take to connect to a member."""
 
 NoWait = Annotated[
     bool, typer.Option("--no-wait", help="Do not wait; `pxd status` shows the progress.")
 ]
 
-NUMBERS_EVERY_S = 30.0
+LOG_INTERVAL_S = 30.0
 """Without a terminal, a line in which only numbers changed is printed at most this often."""
 
 _NUMBERS = re.compile(r"[\d.]+")
@@ -44,9 +44,9 @@ _NUMBERS = re.compile(r"[\d.]+")
 BAR_COLUMNS = 16
 NOTE_COLUMNS = 26
 
-Show = Callable[[str | Progress], None]
-Left = Callable[[ClusterStatus], str | Progress]
-"""Returns what is still pending in a status, or "" if nothing is. May raise `CannotProceed`."""
+ProgressCallback = Callable[[str | Progress], None]
+PendingCheck = Callable[[ClusterStatus], str | Progress | None]
+"""Returns what is still pending in a status, or None if nothing is. May raise `CannotProceed`."""
 
 
 class CannotProceed(Exception):
@@ -66,8 +66,8 @@ def spinner_text(state: str | Progress, width: int) -> Text:
 
 
 @contextlib.contextmanager
-def shown(*, quiet: bool = False) -> Iterator[Show]:
-    """Show progress on stderr: beside a spinner on a terminal, else line by line."""
+def open_spinner(*, quiet: bool = False) -> Iterator[ProgressCallback]:
+    """Yield a function that shows progress on stderr. Without a terminal, it prints lines."""
     if quiet:
         yield lambda _: None
         return
@@ -77,24 +77,30 @@ def shown(*, quiet: bool = False) -> Iterator[Show]:
             # Given an empty text, rich keeps the last one.
             yield lambda state: spinner.update(spinner_text(state, console.width) or " ")
         return
-    last_text = ""
-    last_topic = ""
-    printed_at = -math.inf
+    yield _ProgressLog().update
 
-    def show(state: str | Progress) -> None:
-        nonlocal last_text, last_topic, printed_at
+
+class _ProgressLog:
+    """Prints progress line by line, without flooding a log file with changing percentages."""
+
+    def __init__(self) -> None:
+        self._last_text = ""
+        self._last_activity = ""
+        self._printed_at = -math.inf
+
+    def update(self, state: str | Progress) -> None:
         text = clean(str(state))
-        topic = _NUMBERS.sub("", state) if isinstance(state, str) else state.label
-        is_due = text != last_text and time.monotonic() - printed_at >= NUMBERS_EVERY_S
-        if text and (topic != last_topic or is_due):
-            # If both go to one file, earlier output must come first.
+        # "loading, 10%" and "loading, 20%" are the same activity.
+        activity = _NUMBERS.sub("", state) if isinstance(state, str) else state.label
+        elapsed_s = time.monotonic() - self._printed_at
+        is_update_due = text != self._last_text and elapsed_s >= LOG_INTERVAL_S
+        if text and (activity != self._last_activity or is_update_due):
+            # If stdout and stderr go to one file, earlier output must come first.
             sys.stdout.flush()
             print(f"  {text}", file=sys.stderr, flush=True)
-            last_text = text
-            last_topic = topic
-            printed_at = time.monotonic()
-
-    yield show
+            self._last_text = text
+            self._last_activity = activity
+            self._printed_at = time.monotonic()
 
 
 @contextlib.contextmanager
@@ -106,31 +112,32 @@ def exit_on_ctrl_c() -> Iterator[None]:
         raise typer.Exit(130) from None
 
 
-def wait(client: Client, pending: Left, *, quiet: bool) -> ClusterStatus:
-    """Poll the status until `pending` returns "", and return that status.
+def poll_until_done(client: Client, pending: PendingCheck, *, quiet: bool) -> ClusterStatus:
+    """Poll the status until `pending` returns None, and return that status.
 
     Shows the progress unless `quiet`. Ends the command if the wait stays blocked, if the daemon
     goes away, and at Ctrl-C.
     """
     blocked_since = None
-    with exit_on_ctrl_c(), shown(quiet=quiet) as show:
+    with exit_on_ctrl_c(), open_spinner(quiet=quiet) as show_progress:
         while True:
             try:
                 status = client.status()
                 text = pending(status)
                 blocked_since = None
             except CannotProceed as error:
-                blocked_since = blocked_since or time.monotonic()
+                if blocked_since is None:
+                    blocked_since = time.monotonic()
                 if time.monotonic() - blocked_since > GIVE_UP_AFTER_S:
                     fail(str(error))
                 text = "planning"
             if not text:
                 return status
-            show(text)
-            time.sleep(EVERY_S)
+            show_progress(text)
+            time.sleep(POLL_INTERVAL_S)
 
 
-def others(status: ClusterStatus) -> list[str]:
+def list_peer_names(status: ClusterStatus) -> list[str]:
     """Return the names of the other nodes that are alive."""
     alive = (node for node in status.nodes if node.state == "alive")
     return [clean(node.name) for node in alive if node.id != status.self_id]
@@ -138,11 +145,11 @@ def others(status: ClusterStatus) -> list[str]:
 
 def wait_for_peers(client: Client) -> None:
     """Wait until a node that has just joined is connected with a member, and say with whom."""
-    deadline = time.monotonic() + CONNECTS_S
+    deadline = time.monotonic() + CONNECT_TIMEOUT_S
 
-    def pending(status: ClusterStatus) -> str:
-        if others(status):
-            return ""
+    def pending(status: ClusterStatus) -> str | None:
+        if list_peer_names(status):
+            return None
         if time.monotonic() > deadline:
             why = "; ".join(map(clean, status.hints)) or "run `pxd doctor` to find out why"
             raise CannotProceed(
@@ -151,26 +158,28 @@ def wait_for_peers(client: Client) -> None:
             )
         return "connecting to the other nodes"
 
-    status = wait(client, pending, quiet=False)
-    print(f"Joined the cluster with {listed(others(status))}.")
+    status = poll_until_done(client, pending, quiet=False)
+    print(f"Joined the cluster with {listed(list_peer_names(status))}.")
 
 
 @contextlib.contextmanager
-def while_waiting(client: Client, describe: Left, *, quiet: bool) -> Iterator[None]:
+def poll_in_background(
+    client: Client, describe: Callable[[ClusterStatus], str | Progress], *, quiet: bool
+) -> Iterator[None]:
     """Show `describe(status)` from a thread while the `with` block waits for the daemon."""
     began = time.monotonic()
     done = threading.Event()
 
     def watch() -> None:
-        if done.wait(QUIET_S):
+        if done.wait(SPINNER_DELAY_S):
             return
-        with shown(quiet=quiet) as show:
-            while not done.wait(EVERY_S):
+        with open_spinner(quiet=quiet) as show_progress:
+            while not done.wait(POLL_INTERVAL_S):
                 # Off a terminal every change prints a line, so leave the time out.
                 elapsed = f" ({time.monotonic() - began:.0f} s)" if sys.stderr.isatty() else ""
                 with contextlib.suppress(CommandError):
                     state = describe(client.status())
-                    show(state + elapsed if isinstance(state, str) else state)
+                    show_progress(state + elapsed if isinstance(state, str) else state)
 
     watcher = threading.Thread(target=watch)
     watcher.start()
@@ -182,8 +191,8 @@ def while_waiting(client: Client, describe: Left, *, quiet: bool) -> Iterator[No
         watcher.join()
 
 
-def loading(status: ClusterStatus) -> str:
-    """List the stages that are loading, with their progress; by model."""
+def append_loading_stages(text: str, status: ClusterStatus) -> str:
+    """Return `text`, followed by any loading stages: "...; qwen3:8b: ben 1–16 loading, 40%"."""
     by_model: dict[str, list[str]] = {}
     for node in status.nodes:
         for stage in node.stages:
@@ -191,7 +200,8 @@ def loading(status: ClusterStatus) -> str:
                 by_model.setdefault(clean(stage.model), []).append(
                     _format_loading_stage(node, stage)
                 )
-    return "; ".join(f"{model}: {', '.join(parts)}" for model, parts in by_model.items())
+    descriptions = [f"{model}: {', '.join(parts)}" for model, parts in by_model.items()]
+    return "; ".join([text, *descriptions])
 
 
 def _format_loading_stage(node: NodeView, stage: StageReport) -> str:

@@ -62,7 +62,7 @@ def test_list_and_open_start_a_node(
     def start_detached(*_: object) -> None:
         write_daemon_file(default_instance, server.url)
 
-    monkeypatch.setattr("pxd.cli.commands.cluster.join.start_detached", start_detached)
+    monkeypatch.setattr("pxd.cli.autostart.start_detached", start_detached)
     result = pxd(*arguments)
     assert result.exit_code == 0
     assert "Started a node" in result.stderr
@@ -201,7 +201,7 @@ def test_stop_does_not_wait_forever(
     server: LiveServer, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_daemon_file(default_instance, server.url)
-    monkeypatch.setattr(stop_module, "GOODBYE_S", 0.2)
+    monkeypatch.setattr(stop_module, "EXIT_GRACE_S", 0.2)
     server.daemon.ends_when_stopped = False
     result = pxd("stop", "--now")
     assert server.daemon.at_once
@@ -213,7 +213,7 @@ def test_stop_says_what_is_waited_for(
     server: LiveServer, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_daemon_file(default_instance, server.url)
-    monkeypatch.setattr(stop_module, "GOODBYE_S", -19.5)
+    monkeypatch.setattr(stop_module, "EXIT_GRACE_S", -19.5)
     server.daemon.ends_when_stopped = False
     server.daemon.cluster = msgspec.structs.replace(
         serving_status(), waits_for="others to load demo"

@@ -11,7 +11,7 @@ import pytest
 import typer
 
 from pxd.cli import detach
-from pxd.cli.commands.cluster.join import start_if_needed
+from pxd.cli.autostart import start_if_needed
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import read_daemon_file
 from pxd.identity import lock_data_dir

@@ -8,9 +8,9 @@ from pxd.cli.find_daemon import (
     DaemonAddress,
     NoDaemon,
     NotRunning,
-    as_url,
-    find_controlled,
     find_daemon,
+    find_daemon_with_token,
+    normalize_node_url,
 )
 from pxd.process.notify import publish_daemon_address
 from pxd.settings import DataFiles, default_data_dir
@@ -29,13 +29,13 @@ from tests.cli.tools import ended_pid, write_daemon_file
     ],
 )
 def test_a_node_is_named_by_url_or_host_and_port(node: str, url: str) -> None:
-    assert as_url(node) == url
+    assert normalize_node_url(node) == url
 
 
 @pytest.mark.parametrize("node", ["", "ftp://x", "http://", "x:99999", "x:0", "[::1:8470", ":80"])
 def test_what_is_no_url(node: str) -> None:
     with pytest.raises(NoDaemon, match="something like http://"):
-        as_url(node)
+        normalize_node_url(node)
 
 
 def test_the_order(tmp_path: Path, default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,8 +82,8 @@ def test_the_service_of_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert find_daemon(None, None) == DaemonAddress("http://127.0.0.1:1")
         assert (tmp_path / "daemon.json").stat().st_mode & 0o777 == 0o644
         with pytest.raises(NoDaemon, match="sudo"):
-            find_controlled(None, None)
+            find_daemon_with_token(None, None)
         monkeypatch.setattr("pxd.cli.find_daemon.SERVICE_DATA_DIR", service.root)
-        assert find_controlled(None, None).token == "secret"
+        assert find_daemon_with_token(None, None).token == "secret"
         write_daemon_file(default_data_dir(), "http://127.0.0.1:2")
         assert find_daemon(None, None).url == "http://127.0.0.1:2"

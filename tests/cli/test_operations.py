@@ -266,10 +266,10 @@ def test_what_takes_long_is_waited_for_and_explained(
         return msgspec.structs.replace(serving_status(), describing="other: taking its time")
 
     monkeypatch.setattr(Client, "status", status)
-    monkeypatch.setattr(progress, "QUIET_S", 0.0)
-    monkeypatch.setattr(progress, "EVERY_S", 0.0)
+    monkeypatch.setattr(progress, "SPINNER_DELAY_S", 0.0)
+    monkeypatch.setattr(progress, "POLL_INTERVAL_S", 0.0)
 
-    with progress.while_waiting(Client(None), lambda status: status.describing, quiet=False):
+    with progress.poll_in_background(Client(None), lambda status: status.describing, quiet=False):
         assert answered.wait(60)
     assert capsys.readouterr().err == "  other: taking its time\n"
 

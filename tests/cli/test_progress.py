@@ -11,9 +11,9 @@ def test_changed_numbers_alone_are_rarely_worth_a_line(
 ) -> None:
     now = 0.0
     monkeypatch.setattr(progress.time, "monotonic", lambda: now)
-    with progress.shown() as show:
+    with progress.open_spinner() as show:
         for percent in range(100):
-            now = percent * progress.NUMBERS_EVERY_S / 50
+            now = percent * progress.LOG_INTERVAL_S / 50
             show(f"ben loads demo, {percent}% done")
         show("ben is ready")
         show("ben is ready")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from trio.testing import MockClock
 
-from pxd.cli.commands.plan_inputs import in_bytes, query_from_file
+from pxd.cli.commands.plan_inputs import apply_byte_budget, query_from_file
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_acceptance import find_plan_error
@@ -198,7 +198,7 @@ def test_each_gpu_of_a_cluster_file_gets_a_stage(tmp_path: Path) -> None:
     file = tmp_path / "cluster.json"
     file.write_text(json.dumps({"nodes": [{"id": "a", "machine": "rtx-4090", "num_gpus": 2}]}))
     query = query_from_file(file, "demo", by_ratios=False)
-    nodes = to_json(make_report(in_bytes(query, 0), "auto", []))["nodes"]
+    nodes = to_json(make_report(apply_byte_budget(query, 0), "auto", []))["nodes"]
     assert [(node["id"], node["device"], int(node["memory_gib"])) for node in nodes] == [
         ("a", "cuda:0", 23),
         ("a", "cuda:1", 23),

@@ -304,7 +304,7 @@ def _commands() -> Iterator[Target]:
     for answered in (ClusterStatus, DoctorReport):
         yield Target(
             f"response {answered.__name__}",
-            lambda data, kind=answered: http_client._parse(data, kind, URL),
+            lambda data, kind=answered: http_client._decode_json(data, kind, URL),
             (DaemonUnreachable,),
             [msgspec.json.encode(example(answered))],
         )

@@ -11,10 +11,10 @@ import typer
 
 from pxd.cli import progress
 from pxd.cli.commands import doctor_view
-from pxd.cli.commands.models.options import resolved_model
-from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled
+from pxd.cli.commands.models.options import resolve_model_source
+from pxd.cli.find_daemon import NotRunning, configured_data_dir, find_daemon_with_token
 from pxd.cli.http_client import Client, DaemonUnreachable
-from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, print_json, with_examples
+from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, build_help, print_json
 from pxd.doctor.findings import DoctorReport, Finding, problem
 from pxd.settings import (
     DEMO_MODEL,
@@ -27,7 +27,7 @@ from pxd.settings import (
     expand_home,
 )
 
-HELP = with_examples(
+HELP = build_help(
     "Run diagnostics on this machine and its connections, and suggest fixes: reachability, "
     "multicast, and mismatched keys, versions or model files. Takes up to ten seconds. If no "
     "node is running, it checks only the machine. Exits with 1 if it finds a problem.",
@@ -58,7 +58,7 @@ def _examine_without_daemon(
 def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
     """Ask the daemon, or examine this machine alone if its daemon does not run or answer."""
     try:
-        daemon = find_controlled(node, data_dir)
+        daemon = find_daemon_with_token(node, data_dir)
     except NotRunning as error:
         remedy = f"start it:\npxd start{data_dir_option(error.data_dir)}"
         return _examine_without_daemon(error.data_dir, problem("node", error.problem, remedy))
@@ -66,7 +66,7 @@ def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
         return Client(node, data_dir).control("doctor", DoctorReport)
     except DaemonUnreachable:
         text = f"the node (process {daemon.pid}) is running but does not respond at {daemon.url}"
-        directory = data_dir or data_dir_of_environment()
+        directory = data_dir or configured_data_dir()
         remedy = (
             "it may be suspended, or the machine overloaded. If this continues, kill it and "
             f"start it again:\nkill {daemon.pid}\npxd start{data_dir_option(directory)}"
@@ -80,19 +80,19 @@ def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> D
     from pxd.identity import IdentityError
     from pxd.models.errors import ModelError
 
-    directory = expand_home(data_dir or data_dir_of_environment())
+    directory = expand_home(data_dir or configured_data_dir())
     local_model = None
     if model and model != DEMO_MODEL:
         try:
-            local_model = find_on_disk(resolved_model(model), DataFiles(directory))
+            local_model = find_on_disk(resolve_model_source(model), DataFiles(directory))
         except (ModelError, IdentityError) as error:
             raise CommandError(str(error)) from error
     # Treat these signals like Ctrl-C, so that the test nodes stop and the report is written.
     for signum in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(signum) != signal.SIG_IGN:
             signal.signal(signum, signal.default_int_handler)
-    with progress.shown() as show:
-        return examine_fully(local_model, executor, show)
+    with progress.open_spinner() as show_progress:
+        return examine_fully(local_model, executor, show_progress)
 
 
 def doctor(
@@ -129,8 +129,8 @@ def doctor(
         if full:
             report = _examine_fully(model, executor, data_dir)
         else:
-            with progress.shown(quiet=not sys.stderr.isatty()) as show:
-                show("running diagnostics; this takes a few seconds")
+            with progress.open_spinner(quiet=not sys.stderr.isatty()) as show_progress:
+                show_progress("running diagnostics; this takes a few seconds")
                 report = _examine(node, data_dir)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None

@@ -18,20 +18,22 @@ _COLORS = {"ok": GREEN, "note": BLUE, "warning": AMBER, "problem": RED}
 
 def show(report: DoctorReport) -> None:
     """Write the report to standard output."""
-    output.show(_heading(report), Text(), _table(report), Text(), _summary(report))
+    output.show(
+        _render_heading(report), Text(), _render_table(report), Text(), _render_summary(report)
+    )
 
 
-def _heading(report: DoctorReport) -> Text:
-    alone = "" if report.daemon else "  no node responded; checked only this machine"
+def _render_heading(report: DoctorReport) -> Text:
+    no_node_note = "" if report.daemon else "  no node responded; checked only this machine"
     return Text.assemble(
         ("pxd doctor", f"bold {BLUE}"),
         (f"  {clean(report.node)}", "bold"),
         (f"  pxd {clean(report.version)}", GREY),
-        (alone, AMBER),
+        (no_node_note, AMBER),
     )
 
 
-def _table(report: DoctorReport) -> Table:
+def _render_table(report: DoctorReport) -> Table:
     table = Table.grid(padding=(0, 1, 0, 0))
     table.add_column(no_wrap=True)
     table.add_column(no_wrap=True)
@@ -44,37 +46,38 @@ def _table(report: DoctorReport) -> Table:
         table.add_row(
             Text(_SYMBOLS[finding.level], f"bold {color}"),
             Text(clean(label), GREY),
-            _body(finding),
+            _render_body(finding),
         )
     return table
 
 
-def _body(finding: Finding) -> Group:
-    loud = finding.level in ("warning", "problem")
-    color = _COLORS[finding.level] if loud else ""
+def _render_body(finding: Finding) -> Group:
+    is_severe = finding.level in ("warning", "problem")
+    color = _COLORS[finding.level] if is_severe else ""
     parts: list[Text | Padding] = [Text(clean(finding.text), color)]
     parts += [Padding.indent(Text(clean(line), GREY), 2) for line in finding.details]
     if finding.remedy:
-        parts.append(Padding.indent(_remedy(finding.remedy, loud=loud), 2))
+        parts.append(Padding.indent(_render_remedy(finding.remedy, is_severe=is_severe), 2))
     return Group(*parts)
 
 
-def _remedy(remedy: str, *, loud: bool) -> Table:
+def _render_remedy(remedy: str, *, is_severe: bool) -> Table:
     """Draw a remedy. Its first line is an instruction, and the others are commands to copy."""
     instruction, *commands = remedy.split("\n")
     grid = Table.grid()
     grid.add_column(no_wrap=True)
     grid.add_column()
-    text = Text(clean(instruction), "" if loud else GREY)
-    grid.add_row(Text("→ ", "bold" if loud else GREY), text)
+    text = Text(clean(instruction), "" if is_severe else GREY)
+    grid.add_row(Text("→ ", "bold" if is_severe else GREY), text)
     for command in commands:
         grid.add_row("", Text(f"  {clean(command)}", BLUE))
     return grid
 
 
-def _summary(report: DoctorReport) -> Text:
-    counts = Counter(finding.level for finding in report.findings)
-    worst = next((level for level in ("problem", "warning") if counts[level]), "ok")
-    parts = [plural(counts[level], level) for level in ("problem", "warning") if counts[level]]
+def _render_summary(report: DoctorReport) -> Text:
+    counts: Counter[str] = Counter(finding.level for finding in report.findings)
+    levels = [level for level in ("problem", "warning") if counts[level]]
+    worst = levels[0] if levels else "ok"
+    parts = [plural(counts[level], level) for level in levels]
     text = Text(", ".join(parts) or "no problems found", f"bold {_COLORS[worst]}")
     return text.append(f"  {report.seconds:.1f} s", GREY)

@@ -33,7 +33,7 @@ class _Guide(Markdown):
     }
 
 
-def rendered(markdown: str) -> str:
+def render_guide(markdown: str) -> str:
     console = Console(width=min(MAX_WIDTH, Console().width))
     with console.capture() as captured:
         console.print(_Guide(markdown, hyperlinks=False), crop=False)

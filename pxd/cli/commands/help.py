@@ -11,10 +11,10 @@ from typing import Annotated, Any
 import typer
 
 from pxd import docs
-from pxd.cli.options import UsageError, with_examples
+from pxd.cli.options import UsageError, build_help
 from pxd.cli.output import has_unicode, show
 
-HELP = with_examples(
+HELP = build_help(
     "Read a guide, show a command's help, or search the guides. A running node also serves them "
     "at http://127.0.0.1:8470/docs.",
     ("pxd help", "list the guides and commands"),
@@ -75,11 +75,11 @@ def _show_guide(markdown: str) -> None:
     if not sys.stdout.isatty():
         sys.stdout.write(text)
         return
-    from pxd.cli.commands.guide_view import rendered
+    from pxd.cli.commands.guide_view import render_guide
 
     pager = shlex.split(os.environ.get("PAGER", "less"))
     if pager and shutil.which(pager[0]) and has_unicode():
         # As git does: keep colors, and do not page what fits the screen.
-        subprocess.run(pager, input=rendered(text).encode(), env={"LESS": "FRX", **os.environ})
+        subprocess.run(pager, input=render_guide(text).encode(), env={"LESS": "FRX", **os.environ})
     else:
-        sys.stdout.write(rendered(text))
+        sys.stdout.write(render_guide(text))

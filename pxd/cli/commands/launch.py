@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from pxd.cli import progress
-from pxd.cli.find_daemon import NoDaemon, data_dir_of_environment, find_daemon
+from pxd.cli.find_daemon import DaemonAddress, NoDaemon, configured_data_dir, find_daemon
 from pxd.cli.http_client import Client, ModelEntry
 from pxd.cli.options import (
     CommandError,
@@ -20,9 +20,9 @@ from pxd.cli.options import (
     Json,
     Node,
     UsageError,
+    build_help,
     print_json,
     warn,
-    with_examples,
 )
 from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles, NoHome
@@ -32,7 +32,7 @@ from pxd.views.operation_types import SharingStatus
 from pxd.views.status_types import ModelView
 from pxd.views.tables import Column, table
 
-HELP = with_examples(
+HELP = build_help(
     f"Start a coding agent that uses this cluster: {', '.join(AGENTS)}. The address, model and "
     "key are passed as environment variables and arguments, so the agent's own configuration is "
     "not changed. Without AGENT, show which ones are installed.",
@@ -87,7 +87,7 @@ def launch(
     if will_start and program is None:
         raise CommandError(f"{agent.title} is not installed; install it with `{agent.install}`")
     key = os.environ.get("PXD_API_KEY") or _request_api_key(
-        Client(node, data_dir), starts=will_start
+        Client(node, data_dir), will_start=will_start
     )
     client = Client(node, data_dir, key)
     daemon = find_daemon(node, data_dir)
@@ -103,15 +103,7 @@ def launch(
     recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *(arguments or ())])
     variables = recipe.variables(os.environ)
 
-    warnings = []
-    if loaded is None:
-        warnings.append(
-            f"{model_id} is not loaded, so these settings do not include its context length."
-        )
-    elif warning := context_warning(agent.title, loaded):
-        warnings.append(warning)
-    if daemon.token and daemon.url.startswith("https:"):
-        warnings.append(_TLS_WARNING.format(url=daemon.url))
+    warnings = _collect_warnings(name, model_id, loaded, daemon)
     if as_json:
         details = {"model": model_id, "context": context or None, "warnings": warnings}
         print_json({"env": variables, "command": recipe.command, "files": recipe.files} | details)
@@ -126,6 +118,22 @@ def launch(
         typer.confirm("Start anyway?", default=True, abort=True, err=True)
     paths = {name: str(_write_settings(text, data_dir)) for name, text in recipe.files.items()}
     _exec_agent(program, recipe.command, variables | paths)
+
+
+def _collect_warnings(
+    agent_name: str, model_id: str, loaded: ModelView | None, daemon: DaemonAddress
+) -> list[str]:
+    agent = AGENTS[agent_name]
+    warnings = []
+    if loaded is None:
+        warnings.append(
+            f"{model_id} is not loaded, so these settings do not include its context length."
+        )
+    elif warning := context_warning(agent.title, loaded):
+        warnings.append(warning)
+    if daemon.token and daemon.url.startswith("https:"):
+        warnings.append(_TLS_WARNING.format(url=daemon.url))
+    return warnings
 
 
 def _list_agents(*, as_json: bool) -> None:
@@ -148,14 +156,14 @@ def _find_program(name: str) -> str | None:
     )
 
 
-def _request_api_key(client: Client, *, starts: bool) -> str:
+def _request_api_key(client: Client, *, will_start: bool) -> str:
     """Return an API key for the agent, or the placeholder `NO_KEY`.
 
-    An agent that `starts` gets a key even if none is needed yet, so that it keeps working after a
-    later `pxd share`.
+    An agent that will start now gets a key even if none is needed yet, so that it keeps working
+    after a later `pxd share`.
     """
     try:
-        if starts or client.control("sharing", SharingStatus).needs_key:
+        if will_start or client.control("sharing", SharingStatus).needs_key:
             return client.control("api-keys/launch", dict[str, str], {})["key"]
     except NoDaemon:
         pass  # It is not this user's node. The next request says what is missing.
@@ -186,7 +194,7 @@ def _load_model(client: Client, name: str) -> ModelView:
 
     Raises `CommandError` if the model does not load.
     """
-    with progress.exit_on_ctrl_c(), progress.shown() as show_progress:
+    with progress.exit_on_ctrl_c(), progress.open_spinner() as show_progress:
         request = {"model": name, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
         for chunk in client.chat(request):
             if "waiting" in chunk:
@@ -203,7 +211,7 @@ def _write_settings(text: str, data_dir: Path | None) -> Path:
     """
     name = f"{hashlib.sha256(text.encode()).hexdigest()[:16]}.json"
     try:
-        path = DataFiles(data_dir or data_dir_of_environment()).agent_settings / name
+        path = DataFiles(data_dir or configured_data_dir()).agent_settings / name
         path.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.parent.mkdir(exist_ok=True)
         path.write_text(text, encoding="utf-8")
@@ -213,7 +221,8 @@ def _write_settings(text: str, data_dir: Path | None) -> Path:
 
 
 def _exec_agent(program: str, command: list[str], variables: dict[str, str]) -> NoReturn:
-    """Become the agent, so that it has the terminal, the signals and the exit code."""
+    """Replace this process with the agent, which takes over the terminal, the signals and the exit
+    code."""
     # Python ignores these, and the agent would inherit that.
     for signum in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(signum, signal.SIG_DFL)

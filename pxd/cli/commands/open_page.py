@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
-from pxd.cli.commands.cluster.join import start_if_needed
-from pxd.cli.find_daemon import as_url, find_controlled
-from pxd.cli.options import DataDir, Node, with_examples
+from pxd.cli.autostart import start_if_needed
+from pxd.cli.find_daemon import find_daemon_with_token, normalize_node_url
+from pxd.cli.options import DataDir, Node, build_help
 
-HELP = with_examples(
+HELP = build_help(
     "Open the web page in your browser, signed in as the owner, so that you can manage models, "
     "machines and API keys. If this machine has no browser, print a single-use link instead.",
     ("pxd open", ""),
@@ -34,7 +34,7 @@ def open_page(
     data_dir: DataDir = None,
 ) -> None:
     client = start_if_needed(node, data_dir)
-    base = as_url(url) if url else find_controlled(node, data_dir).url
+    base = normalize_node_url(url) if url else find_daemon_with_token(node, data_dir).url
     path = client.control("sign-in", dict[str, str], {})["path"]
     # Where there is no desktop, Python may start a browser that takes the terminal.
     desktop = sys.platform == "darwin" or os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY"}

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from pxd.cli.commands.models.options import Context, WithVision, context_tokens
+from pxd.cli.commands.models.options import Context, WithVision, parse_context_option
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, UsageError, print_json, with_examples
+from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_json
 from pxd.cli.output import screen_width, show
 from pxd.planning.machines import MACHINES, MachineSpec, find_machine
 from pxd.planning.result import Strategy
@@ -15,7 +15,7 @@ from pxd.views.tables import Column, table
 
 MAX_WHAT_IF = 8
 
-HELP = with_examples(
+HELP = build_help(
     "Show how a model would be split across machines, how much memory is missing if it does not "
     "fit, and what one more machine would change. Nothing is loaded or moved. Speeds are "
     "estimates for one coding agent's session.\n\n"
@@ -82,29 +82,29 @@ def plan(
         _list_machines(as_json=as_json)
         return
     from pxd.cli.commands.plan_inputs import (
-        in_bytes,
+        apply_byte_budget,
+        apply_memory_ratios,
+        apply_vision_option,
         query_from_daemon,
         query_from_file,
-        with_shares,
-        with_vision_choice,
     )
     from pxd.views.plan import PlanView
     from pxd.views.plan_report import make_report, to_json
 
     extra_machines = _parse_what_if(what_if or [])
-    tokens = context_tokens(context or "auto")
+    tokens = parse_context_option(context or "auto")
     by_ratios = strategy != "auto" or param_ratio is not None or kv_ratio is not None
     if cluster is not None:
         query = query_from_file(cluster, model, by_ratios=by_ratios)
     else:
         query = query_from_daemon(Client(node, data_dir), model)
-    if not (by_ratios or query.order):
-        query = in_bytes(query, tokens)
-    elif not tokens:
-        query = with_shares(query, param_ratio, kv_ratio)
+    if by_ratios or query.order:
+        if tokens:
+            raise UsageError("--context needs --strategy auto, without ratios or water_fill_only")
+        query = apply_memory_ratios(query, param_ratio, kv_ratio)
     else:
-        raise UsageError("--context needs --strategy auto, without ratios or water_fill_only")
-    report = make_report(with_vision_choice(query, vision), strategy, extra_machines)
+        query = apply_byte_budget(query, tokens)
+    report = make_report(apply_vision_option(query, vision), strategy, extra_machines)
     if as_json:
         print_json(to_json(report))
     else:

@@ -1,12 +1,17 @@
-"""Reads the model and the cluster for `pxd plan`, from files or from a daemon."""
+"""Builds the planner's input for `pxd plan`, from files or from a running daemon.
+
+`query_from_file` and `query_from_daemon` create a `PlanQuery`, and the `apply_` functions then
+adjust it to the command's options. A vision model has two costs, with and without its encoder:
+`query.inputs.model` is the one being planned, and `query.other_cost` is the alternative.
+"""
 
 import os
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
@@ -27,6 +32,12 @@ from pxd.views.plan_report import PlanQuery
 from pxd.wire import MAX_DEVICES
 
 
+class _ModelCosts(NamedTuple):
+    text_only: ModelCost
+    with_vision: ModelCost | None = None
+    why_no_images: str = ""
+
+
 def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQuery:
     """Build the query for the machines in a cluster file. Raises `UsageError`.
 
@@ -38,17 +49,16 @@ def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQu
         cluster = parse_cluster(_read_limited(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
-    replace = msgspec.structs.replace
     if by_ratios or cluster.order:
         query = _build_query(model, [], all_mlx=cluster.all_mlx)
         inputs = replace(query.inputs, offers=cluster.offers, links=cluster.links)
     else:
-        query = _build_query(model, _imagined_nodes(cluster), all_mlx=cluster.all_mlx)
+        query = _build_query(model, _make_node_records(cluster), all_mlx=cluster.all_mlx)
         inputs = replace(query.inputs, links=cluster.links)
     return replace(query, inputs=inputs, machines=cluster.machines, order=cluster.order)
 
 
-def _imagined_nodes(cluster: ClusterSpec) -> list[NodeRecord]:
+def _make_node_records(cluster: ClusterSpec) -> list[NodeRecord]:
     """Make a record for each node of a cluster file. Raises `UsageError`."""
     gpu_counts = [node.num_gpus for node in cluster.nodes.values()]
     if max(gpu_counts) >= MAX_DEVICES or sum(gpu_counts) > MAX_NODES:
@@ -67,11 +77,14 @@ def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) 
     """Build the query for a model. A catalog name gets the files that `pxd pull` would choose."""
     entry = find_catalog_entry(model)
     if entry is None:
-        cost, with_vision = _read_model_costs(model, all_mlx=all_mlx)
-        query = PlanQuery(
-            model, inputs_from_records(model, cost, nodes), labels=offer_labels(nodes)
+        costs = _read_model_costs(model, all_mlx=all_mlx)
+        return PlanQuery(
+            model,
+            inputs_from_records(model, costs.text_only, nodes),
+            labels=offer_labels(nodes),
+            other_cost=costs.with_vision,
+            why_no_images=costs.why_no_images,
         )
-        return _with_vision_cost(query, with_vision)
     choice = choose_files(entry, nodes)
     repository = choice.repository
     query = PlanQuery(
@@ -96,28 +109,32 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
             "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
         )
     if model is None or (live.model and model == live.model):
-        spec = live.spec
-        cause = live.why_no_images
-        other_cost = spec.cost if live.inputs.model.vision else spec.cost_with_vision
-        return PlanQuery(
-            live.model,
-            live.inputs,
-            names,
-            labels=live.labels,
-            measured=dict(live.measured),
-            other_cost=None if cause and cause.code == "vision-not-fetched" else other_cost,
-            why_no_images=explain(cause, live.model, {}) if spec.has_vision_encoder else "",
-            vision=live.options.vision,
-            kv_bits=live.options.kv_bits,
-            replicas=live.options.replicas or 1,
-        )
+        return _query_for_loaded_model(live, names)
     sources = {stored.name: stored.source or stored.name for stored in client.status().stored}
     stored_name = None if os.path.exists(model) else resolve_model_name(model, sources)
     source = sources[stored_name] if stored_name else _resolve_local_model(model)
     query = _build_query(source, live.nodes)
     if stored_name in live.kv_8_bit and query.kv_bits == 16:
         query = _with_8_bit_kv(query)
-    return msgspec.structs.replace(query, model=model, names=names, measured={})
+    return replace(query, model=model, names=names, measured={})
+
+
+def _query_for_loaded_model(live: Planning, names: dict[str, str]) -> PlanQuery:
+    spec = live.spec
+    cause = live.why_no_images
+    other_cost = spec.cost if live.inputs.model.vision else spec.cost_with_vision
+    return PlanQuery(
+        live.model,
+        live.inputs,
+        names,
+        labels=live.labels,
+        measured=dict(live.measured),
+        other_cost=None if cause and cause.code == "vision-not-fetched" else other_cost,
+        why_no_images=explain(cause, live.model, {}) if spec.has_vision_encoder else "",
+        vision=live.options.vision,
+        kv_bits=live.options.kv_bits,
+        replicas=live.options.replicas or 1,
+    )
 
 
 def _resolve_local_model(name: str) -> str:
@@ -134,50 +151,42 @@ def _resolve_local_model(name: str) -> str:
 
 
 def _with_8_bit_kv(query: PlanQuery) -> PlanQuery:
-    inputs = msgspec.structs.replace(query.inputs, model=with_kv_bits(query.inputs.model, 8))
+    inputs = replace(query.inputs, model=with_kv_bits(query.inputs.model, 8))
     other = with_kv_bits(query.other_cost, 8) if query.other_cost else None
-    return msgspec.structs.replace(query, inputs=inputs, other_cost=other, kv_bits=8)
+    return replace(query, inputs=inputs, other_cost=other, kv_bits=8)
 
 
-def _with_vision_cost(query: PlanQuery, with_vision: ModelCost | str) -> PlanQuery:
-    """Add the model's cost with its vision encoder or, for a string, why it takes no images."""
-    if isinstance(with_vision, str):
-        return msgspec.structs.replace(query, why_no_images=with_vision)
-    return msgspec.structs.replace(query, other_cost=with_vision)
-
-
-def with_vision_choice(query: PlanQuery, wanted: bool | None) -> PlanQuery:
+def apply_vision_option(query: PlanQuery, wants_vision: bool | None) -> PlanQuery:
     """Return the query with or without the vision encoder.
 
-    If `wanted` is None, decide as a leader does. Raises `UsageError` if the encoder is wanted but
-    unavailable.
+    If `wants_vision` is None, keep the encoder unless the model fits only without it. Raises
+    `UsageError` if the encoder is wanted but unavailable.
     """
-    replace = msgspec.structs.replace
     current = query.inputs.model
     other = query.other_cost
     if other is None:
-        if wanted:
+        if wants_vision:
             raise UsageError(f"cannot use --vision: {query.why_no_images or NO_ENCODER}")
         return query
     text_only, with_vision = (other, current) if current.vision else (current, other)
-    if wanted is None and query.vision != "auto":
-        wanted = query.vision == "on"
+    if wants_vision is None and query.vision != "auto":
+        wants_vision = query.vision == "on"
     inputs = replace(query.inputs, model=text_only)
     fits_with_vision = can_hold_model(replace(inputs, model=with_vision))
     fits_as_text = can_hold_model(inputs)
     fits_only_as_text = fits_as_text and not fits_with_vision
-    if wanted or (wanted is None and not fits_only_as_text):
+    if wants_vision or (wants_vision is None and not fits_only_as_text):
         return replace(
             query, inputs=replace(inputs, model=with_vision), other_cost=text_only, why_no_images=""
         )
     saved = f"that saves {gib(with_vision.vision_bytes)}"
     why = f"its vision encoder is switched off, and {saved}"
-    if wanted is None:
+    if wants_vision is None:
         why = f"its vision encoder is left out to make room, and {saved}; --vision keeps it"
     return replace(query, inputs=inputs, other_cost=with_vision, why_no_images=why)
 
 
-def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
+def apply_byte_budget(query: PlanQuery, context: int) -> PlanQuery:
     """Make the query budget memory in bytes, as a leader does. A `context` of 0 means auto."""
     from pxd.planning.cost.config import with_windows_as_state
 
@@ -185,12 +194,12 @@ def in_bytes(query: PlanQuery, context: int) -> PlanQuery:
     settings = query.inputs.settings
     if context:
         settings = make_plan_settings(cost, context)
-    inputs = msgspec.structs.replace(query.inputs, model=cost, settings=settings)
+    inputs = replace(query.inputs, model=cost, settings=settings)
     other = with_windows_as_state(query.other_cost) if query.other_cost else None
-    return msgspec.structs.replace(query, inputs=inputs, other_cost=other)
+    return replace(query, inputs=inputs, other_cost=other)
 
 
-def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> PlanQuery:
+def apply_memory_ratios(query: PlanQuery, weights: float | None, kv: float | None) -> PlanQuery:
     """Make the query budget fixed fractions of memory for weights and KV cache.
 
     None selects the default fraction. Raises `UsageError` for invalid ones.
@@ -203,32 +212,30 @@ def with_shares(query: PlanQuery, weights: float | None, kv: float | None) -> Pl
     kv = defaults.kv_share if kv is None else kv
     if weights + kv > 1:
         raise UsageError(f"--param-ratio {weights:g} and --kv-ratio {kv:g} add up to more than 1")
-    shares = msgspec.structs.replace(defaults, weight_share=weights, kv_share=kv)
+    shares = replace(defaults, weight_share=weights, kv_share=kv)
     # The memory outside these two fractions covers all overheads.
-    offers = (
-        msgspec.structs.replace(offer, reserved=0, overhead=0) for offer in query.inputs.offers
-    )
-    inputs = msgspec.structs.replace(query.inputs, settings=shares, offers=tuple(offers))
-    return msgspec.structs.replace(query, inputs=inputs)
+    offers = (replace(offer, reserved=0, overhead=0) for offer in query.inputs.offers)
+    inputs = replace(query.inputs, settings=shares, offers=tuple(offers))
+    return replace(query, inputs=inputs)
 
 
-def _read_model_costs(name: str, *, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
+def _read_model_costs(name: str, *, all_mlx: bool) -> _ModelCosts:
     """Return a model's text-only cost, and its cost with vision or why it has none."""
     path = Path(name)
     try:
-        cost, with_vision = (
-            _file_cost(path, all_mlx)
-            if path.suffix == ".json"
-            else _stored_cost(_resolve_local_model(name))
-        )
+        if path.suffix == ".json":
+            costs = _read_costs_from_json(path, all_mlx)
+        else:
+            costs = _read_costs_from_metadata(_resolve_local_model(name))
     except (ValueError, ModelError) as error:
         raise UsageError(f"{name}: {error}") from error
-    if not cost.layers:
+    if not costs.text_only.layers:
         raise UsageError(f"{name}: the model has no layers")
-    return cost, with_vision
+    return costs
 
 
-def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
+def _read_costs_from_metadata(name: str) -> _ModelCosts:
+    """Read a GGUF file, a directory or a Hugging Face model, without downloading weights."""
     from pxd.models.gguf.hub_copy import read_headers, store_headers
     from pxd.models.gguf.linked_directory import temporary_model_directory
     from pxd.models.hub.hugging_face import fetch_metadata, hub_gguf_source
@@ -245,12 +252,15 @@ def _stored_cost(name: str) -> tuple[ModelCost, ModelCost | str]:
             else:
                 directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
             cost = read_cost(directory)
-            return cost, read_cost_with_vision(directory, cost)
+            cost_or_reason = read_cost_with_vision(directory, cost)
+            if isinstance(cost_or_reason, str):
+                return _ModelCosts(cost, why_no_images=cost_or_reason)
+            return _ModelCosts(cost, with_vision=cost_or_reason)
     except ModelError as error:
         raise UsageError(str(error)) from error
 
 
-def _file_cost(path: Path, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
+def _read_costs_from_json(path: Path, all_mlx: bool) -> _ModelCosts:
     """Read a Hugging Face config.json or plain cost fields."""
     from pxd.models.vision import add_vision_cost
     from pxd.planning.cost.config import cost_from_config
@@ -259,8 +269,8 @@ def _file_cost(path: Path, all_mlx: bool) -> tuple[ModelCost, ModelCost | str]:
     content = decode_json(_read_limited(path), dict[str, Any])
     if "model_type" in content:
         cost = cost_from_config(content)
-        return cost, add_vision_cost(cost, content) or ""
-    return to_model_cost(read_cost_fields(content), mlx=all_mlx), ""
+        return _ModelCosts(cost, add_vision_cost(cost, content))
+    return _ModelCosts(to_model_cost(read_cost_fields(content), mlx=all_mlx))
 
 
 def _read_limited(path: Path) -> bytes:

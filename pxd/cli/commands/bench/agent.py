@@ -21,36 +21,41 @@ from pxd.cli.options import CommandError, print_json
 from pxd.views.formats import plural, short_time
 from pxd.views.tables import AMBER, Column, table
 
-NAMES = {"first": "first prompt", "read": "reading", "tool": "tool call", "edit": "editing"}
+TURN_LABELS = {"first": "first prompt", "read": "reading", "tool": "tool call", "edit": "editing"}
 """The label for each kind of turn."""
-MIN_COPIED = 0.3
-"""A real edit repeats its function, so at least this fraction of it is lines of the prompt."""
+MIN_COPIED_FRACTION = 0.3
+"""An editing turn rewrites a function, so at least this share of it must come from the prompt."""
 
 
-def print_session(server: ChatServer, options: BenchOptions) -> int:
+def run_agent_benchmark(server: ChatServer, options: BenchOptions) -> int:
     """Replay a session, print its times, and return the exit code. Raises `CommandError`."""
     results: list[TurnResult] = []
 
-    async def replay(warm: WarmServer, context: int, show: progress.Show) -> None:
+    async def replay(
+        warm: WarmServer, context: int, show_progress: progress.ProgressCallback
+    ) -> None:
         """Append to `results` turn by turn, so that they survive an error or Ctrl-C."""
         turns = await build_calibrated_session(warm, context, options.timeout)
-        show(f"turn 1 of {len(turns)}: {NAMES['first']}")
+        show_progress(f"turn 1 of {len(turns)}: {TURN_LABELS['first']}")
         async for result in replay_session(warm, turns, options.timeout):
             results.append(result)
             num_done = len(results)
             if num_done < len(turns):
-                show(f"turn {num_done + 1} of {len(turns)}: {NAMES[turns[num_done].kind]}")
+                show_progress(
+                    f"turn {num_done + 1} of {len(turns)}: {TURN_LABELS[turns[num_done].kind]}"
+                )
 
-    with progress.shown() as show:
-        warm = wait_until_warm(server, options, show)
-        limit = trio.run(fetch_context_length, warm, options.timeout)
-        context = min(filter(None, (limit, options.context, MAX_SESSION_CONTEXT)))
+    with progress.open_spinner() as show_progress:
+        warm = wait_until_warm(server, options, show_progress)
+        server_limit = trio.run(fetch_context_length, warm, options.timeout)
+        limits = (server_limit, options.context, MAX_SESSION_CONTEXT)
+        context = min(num_tokens for num_tokens in limits if num_tokens)
         if context < MIN_SESSION_CONTEXT:
             raise CommandError(
                 f"the server's context ({context:,} tokens) is too small for --agent"
             )
         try:
-            trio.run(replay, warm, context, show)
+            trio.run(replay, warm, context, show_progress)
         except RequestFailed as error:
             remedy = f"--context makes the session smaller than {context:,} tokens"
             raise CommandError(
@@ -85,7 +90,7 @@ def _print_results(
         Text(f"{model or 'The model'} at {url}: an agent's session in a context of {context:,}"),
         "",
         table(
-            Column("turn", [*(NAMES[kind] for kind in medians), "total"]),
+            Column("turn", [*(TURN_LABELS[kind] for kind in medians), "total"]),
             Column(
                 "time",
                 [short_time(seconds) for seconds in (*medians.values(), total_s)],
@@ -111,13 +116,16 @@ def _describe_sizes(results: Sequence[TurnResult], kinds: Sequence[str]) -> list
 
 def session_notes(results: Sequence[TurnResult]) -> Iterator[str]:
     """Yield the caveats that apply to a session's times."""
-    if num_short := sum(result.output_tokens < result.planned_output_tokens for result in results):
+    num_short = sum(result.output_tokens < result.planned_output_tokens for result in results)
+    if num_short:
         yield f"{plural(num_short, 'answer')} ended early; times are scaled to the full length"
-    if num_uncopied := sum(
-        result.kind == "edit" and result.copied < MIN_COPIED for result in results
-    ):
+    num_uncopied = sum(
+        result.kind == "edit" and result.copied < MIN_COPIED_FRACTION for result in results
+    )
+    if num_uncopied:
         turns = plural(num_uncopied, "editing turn")
         yield f"in {turns}, the model did not write out the function"
     # The first turn has nothing to reuse.
-    if num_cache_misses := sum(result.cached_tokens == 0 for result in results[1:]):
+    num_cache_misses = sum(result.cached_tokens == 0 for result in results[1:])
+    if num_cache_misses:
         yield f"{plural(num_cache_misses, 'turn')} got nothing from the prefix cache"

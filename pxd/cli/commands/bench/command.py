@@ -7,16 +7,16 @@ from typing import Annotated
 import typer
 
 from pxd.cli.commands.bench.options import (
-    DURATION_S,
+    DEFAULT_DURATION_S,
+    DEFAULT_OUTPUT_TOKENS,
+    DEFAULT_PROMPT_TOKENS,
     MIN_SESSION_CONTEXT,
-    OUTPUT_TOKENS,
-    PROMPT_TOKENS,
     BenchOptions,
 )
-from pxd.cli.options import DataDir, Json, Node, with_examples
+from pxd.cli.options import DataDir, Json, Node, build_help
 from pxd.wire import MAX_CONTEXT
 
-HELP = with_examples(
+HELP = build_help(
     "Measure throughput, time to first token (TTFT) and inter-token latency (ITL) of this "
     "cluster or any OpenAI-compatible server. By default it runs one stream, several streams and "
     "a long prompt, which takes about a minute. Ctrl-C prints the results so far. Exits with 1 "
@@ -30,42 +30,48 @@ HELP = with_examples(
 )
 
 
-def _positive(value: float | None) -> float | None:
+def _require_positive(value: float | None) -> float | None:
     if value is not None and not 0 < value < math.inf:
         raise typer.BadParameter("must be greater than 0")
     return value
 
 
-def _count(text: str, *aliases: str, maximum: int = MAX_CONTEXT) -> typer.models.OptionInfo:
+def _int_option(text: str, *aliases: str, maximum: int = MAX_CONTEXT) -> typer.models.OptionInfo:
     option: typer.models.OptionInfo = typer.Option(
         *aliases, metavar="N", min=1, max=maximum, help=text
     )
     return option
 
 
-def _number(metavar: str, text: str) -> typer.models.OptionInfo:
-    option: typer.models.OptionInfo = typer.Option(metavar=metavar, callback=_positive, help=text)
+def _float_option(metavar: str, text: str) -> typer.models.OptionInfo:
+    option: typer.models.OptionInfo = typer.Option(
+        metavar=metavar, callback=_require_positive, help=text
+    )
     return option
 
 
 def bench(
-    streams: Annotated[int | None, _count("Concurrent requests. Default: 1.", maximum=1024)] = None,
-    rate: Annotated[
-        float | None, _number("R", "Requests per second (Poisson arrivals), instead of --streams.")
+    streams: Annotated[
+        int | None, _int_option("Concurrent requests. Default: 1.", maximum=1024)
     ] = None,
-    requests: Annotated[int | None, _count("Total number of requests.")] = None,
+    rate: Annotated[
+        float | None,
+        _float_option("R", "Requests per second (Poisson arrivals), instead of --streams."),
+    ] = None,
+    requests: Annotated[int | None, _int_option("Total number of requests.")] = None,
     duration: Annotated[
         float | None,
-        _number("S", f"Send requests for S seconds. Default: {DURATION_S:g}."),
+        _float_option("S", f"Send requests for S seconds. Default: {DEFAULT_DURATION_S:g}."),
     ] = None,
     prompt_tokens: Annotated[
-        int | None, _count(f"Tokens per prompt. Default: {PROMPT_TOKENS}.")
+        int | None, _int_option(f"Tokens per prompt. Default: {DEFAULT_PROMPT_TOKENS}.")
     ] = None,
     output_tokens: Annotated[
-        int | None, _count(f"Tokens per response. Default: {OUTPUT_TOKENS}.")
+        int | None, _int_option(f"Tokens per response. Default: {DEFAULT_OUTPUT_TOKENS}.")
     ] = None,
     prefix_tokens: Annotated[
-        int | None, _count("Start all prompts with the same N tokens, to test the prefix cache.")
+        int | None,
+        _int_option("Start all prompts with the same N tokens, to test the prefix cache."),
     ] = None,
     conversations: Annotated[
         Path | None,
@@ -88,7 +94,7 @@ def bench(
             help="Context length for --agent. Default: the server's.",
         ),
     ] = None,
-    timeout: Annotated[float, _number("S", "Request timeout in seconds.")] = 600.0,
+    timeout: Annotated[float, _float_option("S", "Request timeout in seconds.")] = 600.0,
     model: Annotated[str, typer.Option(metavar="MODEL", help="The model to benchmark.")] = "",
     url: Annotated[
         str | None,

@@ -20,19 +20,24 @@ from pxd.bench.standard_loads import run_standard_loads
 from pxd.bench.timed_request import BenchRequest
 from pxd.bench.warm_up import WarmServer
 from pxd.cli import progress
-from pxd.cli.commands.bench.options import DURATION_S, OUTPUT_TOKENS, PROMPT_TOKENS, BenchOptions
+from pxd.cli.commands.bench.options import (
+    DEFAULT_DURATION_S,
+    DEFAULT_OUTPUT_TOKENS,
+    DEFAULT_PROMPT_TOKENS,
+    BenchOptions,
+)
 
-INTERRUPTED = 130
+EXIT_INTERRUPTED = 130
 """The exit code after Ctrl-C: 128 + SIGINT."""
 
 
-def measure(
+def measure_loads(
     warm: WarmServer, options: BenchOptions, conversations: Sequence[BenchRequest]
 ) -> Iterator[LoadResult]:
     """Yield each load's result. Its progress line is gone by then, so the caller can print."""
-    if options.names_a_load:
-        with progress.shown() as show:
-            result = _run_custom_load(warm, options, conversations, show)
+    if options.has_custom_load:
+        with progress.open_spinner() as show_progress:
+            result = _run_custom_load(warm, options, conversations, show_progress)
         yield result
     else:
         yield from _measure_standard_loads(warm, options.timeout)
@@ -42,13 +47,13 @@ class _ProgressLine:
     """Shows the progress of consecutive loads, each on a line that is erased when it ends."""
 
     def __init__(self) -> None:
-        self._show: progress.Show = lambda _: None
+        self._show: progress.ProgressCallback = lambda _: None
 
     @contextmanager
     def visible(self) -> Iterator[None]:
         """Put a new line on the screen, to which `update` writes until the block ends."""
-        with progress.shown() as show:
-            self._show = show
+        with progress.open_spinner() as show_progress:
+            self._show = show_progress
             yield
 
     def update(self, run: LoadRun) -> None:
@@ -70,12 +75,12 @@ def _run_custom_load(
     warm: WarmServer,
     options: BenchOptions,
     conversations: Sequence[BenchRequest],
-    show: progress.Show,
+    show_progress: progress.ProgressCallback,
 ) -> LoadResult:
     """Run the one load that the options describe, with `conversations` or else random prompts."""
 
     def show_run(run: LoadRun) -> None:
-        show(_format_progress(run))
+        show_progress(_format_progress(run))
 
     num_requests = options.requests
     duration = options.duration
@@ -83,7 +88,7 @@ def _run_custom_load(
         if conversations:
             num_requests = len(conversations)
         else:
-            duration = DURATION_S
+            duration = DEFAULT_DURATION_S
     pattern = LoadPattern(
         streams=None if options.rate else (options.streams or 1),
         rate=options.rate,
@@ -94,11 +99,11 @@ def _run_custom_load(
     if conversations:
         run = run_load(warm.server, replay(conversations), pattern, show_run)
         return summarize(run)
-    prompt_tokens = options.prompt_tokens or PROMPT_TOKENS
+    prompt_tokens = options.prompt_tokens or DEFAULT_PROMPT_TOKENS
     requests = random_requests(
         warm.sizer,
         prompt_tokens,
-        options.output_tokens or OUTPUT_TOKENS,
+        options.output_tokens or DEFAULT_OUTPUT_TOKENS,
         prefix_tokens=options.prefix_tokens or 0,
     )
     if options.prefix_tokens:
@@ -106,7 +111,9 @@ def _run_custom_load(
         # because a server may keep a recurrent state only where it has seen prompts diverge.
         short_requests = (msgspec.structs.replace(request, max_tokens=1) for request in requests)
         priming = LoadPattern(streams=1, requests=2, timeout_s=options.timeout)
-        run = run_load(warm.server, short_requests, priming, lambda _: show("caching the prefix"))
+        run = run_load(
+            warm.server, short_requests, priming, lambda _: show_progress("caching the prefix")
+        )
         if run.interrupted:
             raise KeyboardInterrupt
     run = run_load(warm.server, requests, pattern, show_run)

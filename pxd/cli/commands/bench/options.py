@@ -5,10 +5,10 @@ from pathlib import Path
 
 from pxd.cli.options import UsageError
 
-PROMPT_TOKENS = 512
-OUTPUT_TOKENS = 128
+DEFAULT_PROMPT_TOKENS = 512
+DEFAULT_OUTPUT_TOKENS = 128
 CONVERSATION_OUTPUT_TOKENS = 256
-DURATION_S = 30.0
+DEFAULT_DURATION_S = 30.0
 MIN_SESSION_CONTEXT = 2048
 MAX_SESSION_CONTEXT = 65_536
 
@@ -38,7 +38,7 @@ class BenchOptions:
     def __post_init__(self) -> None:
         if self.streams and self.rate:
             raise UsageError("use either --streams or --rate")
-        if self.agent and self.names_a_load:
+        if self.agent and self.has_custom_load:
             raise UsageError(
                 "--agent cannot be used with other workload options; set its size with --context"
             )
@@ -50,12 +50,12 @@ class BenchOptions:
             raise UsageError(
                 "--conversations cannot be used with --prompt-tokens or --prefix-tokens"
             )
-        prompt_tokens = self.prompt_tokens or PROMPT_TOKENS
+        prompt_tokens = self.prompt_tokens or DEFAULT_PROMPT_TOKENS
         if self.prefix_tokens and self.prefix_tokens > prompt_tokens:
             raise UsageError(f"--prefix-tokens cannot exceed --prompt-tokens ({prompt_tokens})")
 
     @property
-    def names_a_load(self) -> bool:
+    def has_custom_load(self) -> bool:
         """Whether any option describes a custom load, which replaces the standard loads."""
         timing_options = (self.streams, self.rate, self.requests, self.duration)
         content_options = (

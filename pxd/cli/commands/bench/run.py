@@ -1,4 +1,4 @@
-"""Runs `pxd bench`: prints the results of its loads."""
+"""Runs `pxd bench`, and prints the result of each load as it finishes."""
 
 import sys
 from collections.abc import Iterator
@@ -13,8 +13,8 @@ from pxd.bench.conversations import BadConversations, read_conversations
 from pxd.bench.metrics import LoadResult
 from pxd.bench.timed_request import BenchRequest
 from pxd.cli import output, progress
-from pxd.cli.commands.bench.agent import print_session
-from pxd.cli.commands.bench.loads import INTERRUPTED, measure
+from pxd.cli.commands.bench.agent import run_agent_benchmark
+from pxd.cli.commands.bench.loads import EXIT_INTERRUPTED, measure_loads
 from pxd.cli.commands.bench.options import CONVERSATION_OUTPUT_TOKENS, BenchOptions
 from pxd.cli.commands.bench.server import find_server, wait_until_warm
 from pxd.cli.options import UsageError, print_json
@@ -29,23 +29,23 @@ def run_bench(options: BenchOptions) -> int:
         conversations = _load_conversations(options)
         server = find_server(options)
         if options.agent:
-            return print_session(server, options)
-        return _print_loads(server, options, conversations)
+            return run_agent_benchmark(server, options)
+        return _run_and_print_loads(server, options, conversations)
     except* KeyboardInterrupt:
         print("pxd: interrupted", file=sys.stderr)
-    return INTERRUPTED
+    return EXIT_INTERRUPTED
 
 
-def _print_loads(
+def _run_and_print_loads(
     server: ChatServer, options: BenchOptions, conversations: list[BenchRequest]
 ) -> int:
-    with progress.shown() as show:
-        warm = wait_until_warm(server, options, show)
+    with progress.open_spinner() as show_progress:
+        warm = wait_until_warm(server, options, show_progress)
     if not options.as_json:
         output.show(Text(f"{warm.model or 'The model'} at {server.url}"))
     results = []
     try:
-        for result in measure(warm, options, conversations):
+        for result in measure_loads(warm, options, conversations):
             results.append(result)
             if not options.as_json:
                 output.show("", *_render_result(result))
@@ -55,7 +55,7 @@ def _print_loads(
         elif any(map(wording.format_latency_rows, results)):
             output.show("", Text(wording.LEGEND, GREY))
     if any(result.interrupted for result in results):
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     return 1 if any(result.failed for result in results) else 0
 
 

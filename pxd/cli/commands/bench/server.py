@@ -14,7 +14,7 @@ from pxd.bench.warm_up import WarmServer, warm_up
 from pxd.cli.commands.bench.options import BenchOptions
 from pxd.cli.commands.chat.command import NOT_READY_TIMEOUT_S
 from pxd.cli.find_daemon import find_daemon, split_http_url
-from pxd.cli.http_client import credentials, tls_context
+from pxd.cli.http_client import build_auth_headers, tls_context
 from pxd.cli.options import CommandError, UsageError
 
 RETRY_S = 1.0
@@ -29,10 +29,10 @@ def find_server(options: BenchOptions) -> ChatServer:
     if options.url is None:
         daemon = find_daemon(options.node, options.data_dir)
         url = f"{daemon.url}/v1"
-        headers = credentials(daemon)
+        headers = build_auth_headers(daemon)
         tls = tls_context(daemon) if url.startswith("https:") else None
     else:
-        url = base_url(options.url)
+        url = parse_base_url(options.url)
         headers = {"Authorization": f"Bearer {options.api_key}"} if options.api_key else {}
         tls = ssl.create_default_context() if url.startswith("https:") else None
     if not url.isascii():
@@ -44,7 +44,7 @@ def find_server(options: BenchOptions) -> ChatServer:
     return ChatServer(url, headers, options.model, tls=tls)
 
 
-def base_url(text: str) -> str:
+def parse_base_url(text: str) -> str:
     """Accept HOST:PORT, a base URL, or the URL of the route. Raises `UsageError`."""
     parts = split_http_url(text)
     if parts is None or not _VISIBLE_ASCII.fullmatch(text):
@@ -56,24 +56,26 @@ def base_url(text: str) -> str:
 
 
 def wait_until_warm(
-    server: ChatServer, options: BenchOptions, show: Callable[[str], None]
+    server: ChatServer, options: BenchOptions, show_progress: Callable[[str], None]
 ) -> WarmServer:
     """Wait for a server that is still loading, as `pxd run` does. Raises `CommandError`."""
     # At a terminal, the user sees the wait and can press Ctrl-C.
     deadline = time.monotonic() + (math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S)
-    show("warming up")
+    show_progress("warming up")
     while True:
         try:
             return trio.run(warm_up, server, options.timeout)
         except RequestFailed as error:
             is_loading = isinstance(error, ErrorResponse) and error.status == 503
             if not is_loading or time.monotonic() > deadline:
-                raise CommandError(f"{server.url}: {error}{_remedy(error, options)}") from error
-            show(f"waiting: {error}")
+                raise CommandError(
+                    f"{server.url}: {error}{_suggest_fix(error, options)}"
+                ) from error
+            show_progress(f"waiting: {error}")
         time.sleep(RETRY_S)
 
 
-def _remedy(error: RequestFailed, options: BenchOptions) -> str:
+def _suggest_fix(error: RequestFailed, options: BenchOptions) -> str:
     if isinstance(error, ServerUnreachable):
         return "; is the server running at this address?"
     if not isinstance(error, ErrorResponse):

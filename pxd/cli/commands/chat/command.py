@@ -5,26 +5,28 @@ import math
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 from rich.console import Console
 
-from pxd.cli import progress
+from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.chat.conversation import Conversation
-from pxd.cli.commands.chat.user_message import AttachedImage, UserMessage, read_image, with_images
-from pxd.cli.commands.cluster.join import start_if_needed
-from pxd.cli.commands.models.options import known_model, resolved_model
-from pxd.cli.commands.models.pull import fetch
+from pxd.cli.commands.chat.plain_output import stream_to_stdout
+from pxd.cli.commands.chat.user_message import (
+    AttachedImage,
+    UserMessage,
+    build_user_message,
+    read_image,
+)
+from pxd.cli.commands.models.options import absolutize_if_path, resolve_model_source
+from pxd.cli.commands.models.pull import pull_model
 from pxd.cli.http_client import Client, DaemonError, ModelEntry
-from pxd.cli.options import DataDir, Node, UsageError, with_examples
+from pxd.cli.options import DataDir, Node, UsageError, build_help
 from pxd.cluster.model_settings import Reasoning
-from pxd.views.progress import Progress
 from pxd.views.tables import GREY
 
-HELP = with_examples(
+HELP = build_help(
     "Chat with a model, or print its response to one prompt. Pulls the model and starts a node if "
     "needed. The model is unloaded when idle.",
     ("pxd run qwen3:8b", "chat until Ctrl-D"),
@@ -36,7 +38,6 @@ HELP = with_examples(
 
 # How long a program waits for a cluster that is not ready. A person can press Ctrl-C.
 NOT_READY_TIMEOUT_S = 60.0
-REASONING_CHARS = 60
 
 
 def run(
@@ -89,26 +90,36 @@ def run(
         "temperature": temperature,
         "seed": seed,
         "keep_alive": keep_alive,
-        "response_format": output_format and _response_format(output_format),
+        "response_format": output_format and _parse_response_format(output_format),
     }
     # Read the arguments first, so that a mistyped path starts no node.
-    source = resolved_model(name) if name else None
-    first = first_message(prompt, images, read_piped())
+    source = resolve_model_source(name) if name else None
+    piped = read_piped()
+    attached = _attach_images(images or ())
+    message = _build_message(" ".join(prompt or ()), piped, attached)
     client = start_if_needed(node, data_dir)
-    if name and (offline := _find_offline(client, name)):
-        options["model"] = offline  # The node waits for its machine, or says which one it is.
+    offline_model = _find_offline_model(client, name) if name else None
+    if offline_model:
+        # Do not download it again. The node waits for the machine that has it, or names it.
+        options["model"] = offline_model
     elif name and source:
         model = _pull_if_missing(client, name, source)
         options["model"] = model.id
         if not model.can_chat and "embedding" in model.capabilities:
-            _print_embedding(client, {"model": model.id, "keep_alive": keep_alive}, first)
+            _print_embedding(client, {"model": model.id, "keep_alive": keep_alive}, message)
             return
     conversation = Conversation(client, options, system)
     if reasoning:
         conversation.set_reasoning(reasoning)
     conversation.is_verbose = verbose
     conversation.shows_reasoning = not hide_reasoning
-    _complete_or_chat(conversation, first, data_dir)
+    if message is not None:
+        _print_completion(conversation, message)
+        return
+    # Imported late, because prompt_toolkit would slow down the start of all other commands.
+    from pxd.cli.commands.chat.session import ChatSession
+
+    ChatSession(conversation, data_dir, attached).run()
 
 
 def _looks_like_prompt(argument: str) -> bool:
@@ -119,7 +130,7 @@ def _looks_like_prompt(argument: str) -> bool:
     return not is_path
 
 
-def _response_format(text: str) -> dict[str, object]:
+def _parse_response_format(text: str) -> dict[str, object]:
     if text == "json":
         return {"type": "json_object"}
     try:
@@ -131,7 +142,7 @@ def _response_format(text: str) -> dict[str, object]:
         raise UsageError(f"--format must be `json` or a JSON schema: {error}") from error
 
 
-def _find_offline(client: Client, name: str) -> str | None:
+def _find_offline_model(client: Client, name: str) -> str | None:
     """Return the full name of the model called `name`, if only offline machines have it."""
     status = client.status()
     if not status.offline_models:
@@ -139,7 +150,7 @@ def _find_offline(client: Client, name: str) -> str | None:
     # The catalog is slow to import, and most runs do not need it.
     from pxd.models.catalog import match_model_name
 
-    name = status.aliases.get(name, known_model(name))
+    name = status.aliases.get(name, absolutize_if_path(name))
     available = {model.name: model.source for model in status.stored if model.complete}
     return (
         None if match_model_name(name, available) else match_model_name(name, status.offline_models)
@@ -149,15 +160,15 @@ def _find_offline(client: Client, name: str) -> str | None:
 def _pull_if_missing(client: Client, name: str, source: str) -> ModelEntry:
     """Return the model called `name`, after pulling it if no machine has it."""
     try:
-        return client.model(known_model(name))
+        return client.model(absolutize_if_path(name))
     except DaemonError as error:
         if error.code != "model_not_found":
             raise
-    return client.model(fetch(client, {"model": source}, wait=True, quiet=False).name)
+    return client.model(pull_model(client, {"model": source}, wait=True, quiet=False).name)
 
 
-def _print_embedding(client: Client, request: dict[str, Any], message: object) -> None:
-    if not isinstance(message, UserMessage) or message.images:
+def _print_embedding(client: Client, request: dict[str, Any], message: UserMessage | None) -> None:
+    if message is None or message.images:
         raise UsageError(f"{request['model']} is an embedding model; give it a text to embed")
     body = request | {"input": message.text}
     response = client.get("/v1/embeddings", dict[str, Any], body, no_timeout=True)
@@ -166,98 +177,47 @@ def _print_embedding(client: Client, request: dict[str, Any], message: object) -
 
 def read_piped() -> str:
     """Return the text on stdin, or "" for a terminal. Raises `UsageError` for binary input."""
+    if sys.stdin.isatty():
+        return ""
     try:
-        return "" if sys.stdin.isatty() else sys.stdin.read().strip().encode().decode()
+        text = sys.stdin.read().strip()
+        text.encode()  # Fails if Python has replaced invalid bytes with surrogates.
+        return text
     except UnicodeError as error:
         raise UsageError("stdin is not text; use --image to attach an image") from error
 
 
-def first_message(
-    parts: Sequence[str] | None, images: Sequence[str] | None, piped: str
-) -> UserMessage | list[AttachedImage]:
-    """Build the user's message from the command line and stdin.
+def _attach_images(paths: Sequence[str]) -> list[AttachedImage]:
+    images = [read_image(path) for path in paths]
+    for image in images:
+        _print_note(f"Attached {image}")
+    return images
 
-    If there is no prompt and stdin is a terminal, return only the images for an interactive chat.
+
+def _build_message(typed: str, piped: str, attached: list[AttachedImage]) -> UserMessage | None:
+    """Combine the command line and stdin into a message. Returns None for an interactive chat.
+
     Paths in `piped` are never opened, because that text may be untrusted.
 
     Raises `UsageError` if an image cannot be read or a prompt is missing.
     """
-    attached = [read_image(path) for path in images or ()]
-    for image in attached:
-        _note(f"Attached {image}")
-    typed = " ".join(parts or ())
     if not typed and not piped:
         if sys.stdin.isatty():
-            return attached
+            return None
         if not attached:
             raise UsageError("no prompt: pass one as an argument or on stdin")
-    message = with_images(typed, attached, _note)
+    message = build_user_message(typed, attached, _print_note)
     return message._replace(text="\n\n".join(filter(None, (message.text, piped))))
 
 
-def _note(text: str) -> None:
+def _print_note(text: str) -> None:
     Console(stderr=True, highlight=False, markup=False, soft_wrap=True).print(text, style=GREY)
 
 
-def _complete_or_chat(
-    conversation: Conversation, first: UserMessage | list[AttachedImage], data_dir: Path | None
-) -> None:
-    """Print the reply to a `first_message`, or hold a conversation."""
-    if not isinstance(first, UserMessage):
-        # Other commands and single questions start faster without what a conversation needs.
-        from pxd.cli.commands.chat.session import ChatSession
-
-        ChatSession(conversation, data_dir, first).run()
-        return
-    _stream_completion(
-        conversation, first, math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S
-    )
+def _print_completion(conversation: Conversation, message: UserMessage) -> None:
+    timeout = math.inf if sys.stderr.isatty() else NOT_READY_TIMEOUT_S
+    stream_to_stdout(conversation, message, timeout)
     if conversation.is_verbose:
-        _note(conversation.summary.in_full())
+        _print_note(conversation.last_stats.format_verbose())
     elif sys.stdout.isatty():
-        Console(highlight=False).print(str(conversation.summary), style=GREY)
-
-
-def _stream_completion(conversation: Conversation, question: UserMessage, timeout: float) -> None:
-    """Stream the completion, and show progress until its first token.
-
-    Raises what `Client.chat` raises, and KeyboardInterrupt.
-    """
-    last_piece = recent_reasoning = ""
-    is_waiting = True
-    with ExitStack() as spinner_stack:
-        show = spinner_stack.enter_context(progress.shown())
-
-        def add_reasoning(reasoning: str) -> None:
-            nonlocal recent_reasoning
-            recent_reasoning = (recent_reasoning + reasoning)[-REASONING_CHARS:]
-            show(f"thinking: {' '.join(recent_reasoning.split())}")
-
-        def wait(reason: str | Progress) -> None:
-            nonlocal show, is_waiting
-            if str(reason) and not is_waiting:
-                # On a terminal the notice needs its own line. In a file the reply stays whole.
-                if sys.stdout.isatty() and not last_piece.endswith("\n"):
-                    print(flush=True)
-                is_waiting = True
-                show = spinner_stack.enter_context(progress.shown())
-            if is_waiting:
-                show(reason)
-
-        if sys.stderr.isatty():
-            conversation.on_reasoning = add_reasoning
-        conversation.on_wait = wait
-        pieces = conversation.ask_when_ready(question, timeout)
-        try:
-            with closing(pieces):
-                for last_piece in pieces:
-                    is_waiting = False
-                    spinner_stack.close()
-                    print(last_piece, end="", flush=True)
-        except KeyboardInterrupt:
-            last_piece = last_piece or "^C"
-            raise
-        finally:
-            spinner_stack.close()
-            if last_piece and not last_piece.endswith("\n"):
-                print(flush=True)
+        Console(highlight=False).print(str(conversation.last_stats), style=GREY)

@@ -4,97 +4,24 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import ClassVar, Self
+from typing import Self
 
-from markdown_it import MarkdownIt
-from pygments.token import Token
-from rich.console import Console, ConsoleOptions, Group, JustifyMethod, RenderableType, RenderResult
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
-from rich.markdown import CodeBlock, Heading, Markdown, MarkdownElement
 from rich.segment import Segment, SegmentLines
 from rich.spinner import Spinner
-from rich.style import Style
-from rich.syntax import ANSISyntaxTheme, Syntax
 from rich.text import Text
-from rich.theme import Theme
 
+from pxd.cli.commands.chat.terminal_markdown import THEME, ChatMarkdown, split_blocks
 from pxd.cli.progress import spinner_text
 from pxd.views.formats import seconds
 from pxd.views.progress import Progress
-from pxd.views.tables import AMBER, BLUE, GREEN, GREY
+from pxd.views.tables import BLUE, GREY
 
 REDRAW_INTERVAL_S = 0.1
 REASONING_CHARS = 400
-RENDER_S = 2.0
+RENDER_TIMEOUT_S = 2.0
 """CPU time limit for rendering one block. Some of Pygments' lexers take exponential time."""
-
-# Inline code has a black background otherwise, which a light terminal turns into bars.
-THEME = Theme(
-    {"markdown.code": f"bold {BLUE}"}
-    | dict.fromkeys(
-        [
-            f"markdown.{part}"
-            for part in ("list", "item.number", "link", "link_url", "table.header", "table.border")
-        ],
-        BLUE,
-    )
-)
-CODE_THEME = ANSISyntaxTheme(
-    {
-        Token.Comment: Style.parse(GREY),
-        Token.Keyword: Style.parse("bold"),
-        Token.Name.Function: Style.parse(BLUE),
-        Token.Name.Class: Style.parse(BLUE),
-        Token.Literal.String: Style.parse(GREEN),
-        Token.Literal.Number: Style.parse(AMBER),
-    }
-)
-
-_PARSER = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"])
-
-
-class _Heading(Heading):
-    LEVEL_ALIGN: ClassVar[dict[str, JustifyMethod]] = {}
-    """Empty, so that no heading is centered."""
-
-
-class _CodeBlock(CodeBlock):
-    """A code block without Rich's padding, which would indent code that users copy."""
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        yield Syntax(str(self.text).rstrip(), self.lexer_name, theme=self.theme, word_wrap=True)
-
-
-class _Markdown(Markdown):
-    """Markdown that hides nothing of the model's output.
-
-    Line breaks are kept, HTML tags are shown as text, and links show their target.
-    """
-
-    elements: ClassVar[dict[str, type[MarkdownElement]]] = {
-        **Markdown.elements,
-        "heading_open": _Heading,
-        "fence": _CodeBlock,
-        "code_block": _CodeBlock,
-    }
-
-    def __init__(self, text: str) -> None:
-        # Rich accepts a theme object, although its annotation asks for a name.
-        super().__init__(text, code_theme=CODE_THEME, hyperlinks=False)  # type: ignore[arg-type]
-        self.parsed = _PARSER.parse(text)
-        for part in (child for token in self.parsed for child in token.children or ()):
-            if part.type == "softbreak":
-                part.type = "hardbreak"
-
-
-def blocks(text: str) -> list[str]:
-    """Split Markdown into top-level blocks. Appending lines can change only the last block."""
-    first_lines = [token.map[0] for token in _PARSER.parse(text) if token.map and not token.level]
-    lines = text.split("\n")
-    ends = [*first_lines[1:], len(lines)]
-    # What comes before the first block, such as blank lines, belongs to it.
-    starts = [0, *first_lines[1:]]
-    return ["\n".join(lines[start:end]) for start, end in zip(starts, ends, strict=True)]
 
 
 def _strip_padding(line: list[Segment]) -> list[Segment]:
@@ -104,16 +31,16 @@ def _strip_padding(line: list[Segment]) -> list[Segment]:
     return [*line[:-1], Segment(line[-1].text.rstrip(), line[-1].style)] if line else []
 
 
-class _TooSlow(BaseException):
+class _RenderTimeout(BaseException):
     """Rendering timed out. This is not an `Exception`, so that libraries do not catch it."""
 
 
 @contextmanager
 def _time_limit(seconds: float) -> Iterator[None]:
-    """Raise `_TooSlow` after `seconds` of CPU time, even within `re`. Main thread only."""
+    """Raise `_RenderTimeout` after `seconds` of CPU time, even within `re`. Main thread only."""
 
     def interrupt(*_: object) -> None:
-        raise _TooSlow
+        raise _RenderTimeout
 
     signal.signal(signal.SIGVTALRM, interrupt)
     signal.setitimer(signal.ITIMER_VIRTUAL, seconds)
@@ -137,7 +64,7 @@ class CompletionView:
         self._reasoning = ""
         self._text = ""
         """The completion, without the finished blocks that are already printed."""
-        self._reasoning_since = 0.0
+        self._reasoning_started_at: float | None = None
         self._drawn_at = 0.0
         self._num_printed_lines = 0
         """Lines of `_text` that are printed permanently."""
@@ -160,7 +87,7 @@ class CompletionView:
     def __exit__(self, *_: object) -> None:
         self._fold_reasoning()
         self._print_finished_blocks(self._text)
-        rest = self._render_lines()[self._num_printed_lines :]
+        rest = self._render_lines(self._text)[self._num_printed_lines :]
         self._text = ""
         self._live.stop()
         self._print(rest)
@@ -173,7 +100,8 @@ class CompletionView:
 
     def add_reasoning(self, reasoning: str) -> None:
         self._wait_reason = ""
-        self._reasoning_since = self._reasoning_since or time.monotonic()
+        if self._reasoning_started_at is None:
+            self._reasoning_started_at = time.monotonic()
         self._reasoning = (self._reasoning + reasoning)[-REASONING_CHARS:]
 
     def add(self, piece: str) -> None:
@@ -184,10 +112,11 @@ class CompletionView:
             self._redraw()
 
     def _redraw(self) -> None:
-        self._print_finished_blocks(self._text.rpartition("\n")[0])
-        lines = self._render_lines()
-        # The last lines may change, for example while a table grows.
-        num_overflowing = len(lines) - self._max_lines
+        complete_lines, _, _ = self._text.rpartition("\n")
+        self._print_finished_blocks(complete_lines)
+        lines = self._render_lines(self._text)
+        # Keep as many lines live as fit on the screen: they may still change, as in a table.
+        num_overflowing = len(lines) - self._max_live_lines
         if num_overflowing > self._num_printed_lines:
             self._live_lines = lines[num_overflowing:]
             self._print(lines[self._num_printed_lines : num_overflowing])
@@ -197,7 +126,7 @@ class CompletionView:
 
     def _print_finished_blocks(self, text: str) -> None:
         """Print all but the last block of `text`, a prefix of `_text`, and drop them from it."""
-        for block in blocks(text)[:-1]:
+        for block in split_blocks(text)[:-1]:
             lines = self._render_lines(block)
             self._text = self._text[len(block) + 1 :]
             self._live_lines = []
@@ -206,24 +135,27 @@ class CompletionView:
             self._is_first_block = False
 
     @property
-    def _max_lines(self) -> int:
+    def _max_live_lines(self) -> int:
         return max(1, self._console.height - 2)
 
-    def _render_lines(self, text: str | None = None) -> list[list[Segment]]:
-        lines = [
-            _strip_padding(line) for line in self._render(self._text if text is None else text)
-        ]
+    def _render_lines(self, text: str) -> list[list[Segment]]:
+        """Render a block, with exactly one blank line between it and the previous block."""
+        lines = [_strip_padding(line) for line in self._render(text)]
         nonblank_rows = [row for row, line in enumerate(lines) if line]
-        lines = lines[nonblank_rows[0] : nonblank_rows[-1] + 1] if nonblank_rows else []
-        return lines if self._is_first_block or not lines else [[], *lines]
+        if not nonblank_rows:
+            return []
+        lines = lines[nonblank_rows[0] : nonblank_rows[-1] + 1]
+        if not self._is_first_block:
+            lines.insert(0, [])
+        return lines
 
     def _render(self, text: str) -> list[list[Segment]]:
         if not self._is_plain:
             try:
-                with _time_limit(RENDER_S):
-                    return self._console.render_lines(_Markdown(text))
-            except _TooSlow:
-                # Plain text has other lines, so this block begins again.
+                with _time_limit(RENDER_TIMEOUT_S):
+                    return self._console.render_lines(ChatMarkdown(text))
+            except _RenderTimeout:
+                # Plain text wraps differently, so print this block again from its start.
                 self._is_plain = True
                 self._num_printed_lines = 0
         return self._console.render_lines(Text(text))
@@ -233,9 +165,10 @@ class CompletionView:
             self._console.print(SegmentLines(lines, new_lines=True), end="")
 
     def _fold_reasoning(self) -> None:
-        if self._reasoning_since:
-            text = f"reasoned for {seconds(time.monotonic() - self._reasoning_since)}"
-            self._reasoning_since = 0.0
+        """Replace the reasoning on the screen with a line that says how long it took."""
+        if self._reasoning_started_at is not None:
+            text = f"reasoned for {seconds(time.monotonic() - self._reasoning_started_at)}"
+            self._reasoning_started_at = None
             self._reasoning = ""
             self._console.print(text, style=f"{GREY} italic")
 
@@ -243,7 +176,7 @@ class CompletionView:
         activity = "thinking" if self._reasoning else ""
         text = spinner_text(self._wait_reason or activity, self._console.width)
         if self._text:
-            # One line, for which `_max_lines` leaves room.
+            # One line, for which `_max_live_lines` leaves room.
             text.truncate(self._console.width - 2, overflow="ellipsis")
         self._spinner.text = text
         if self._text:

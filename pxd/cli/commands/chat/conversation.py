@@ -43,7 +43,7 @@ class CompletionStats(msgspec.Struct):
             parts.append("hit max tokens")
         return " · ".join(parts)
 
-    def in_full(self) -> str:
+    def format_verbose(self) -> str:
         """Format the statistics for `--verbose`."""
         prompt = f"{plural(self.prompt_tokens, 'token')} ({self.cached_tokens} cached)"
         return f"prompt: {prompt}\noutput: {self}\ntotal:  {short_time(self.total)}"
@@ -63,7 +63,7 @@ class Conversation:
         self.system = system
         self._history: list[tuple[UserMessage, str]] = []
         """Each message with its reply."""
-        self.summary = CompletionStats()
+        self.last_stats = CompletionStats()
         self.is_verbose = False
         self.shows_reasoning = True
         self.on_reasoning: Callable[[str], None] = lambda _: None
@@ -80,16 +80,18 @@ class Conversation:
         else:
             self.options["reasoning_effort"] = level
 
-    def forget(self) -> None:
+    def clear_history(self) -> None:
         """Start over; the system message stays."""
         self._history = []
 
     def transcript(self) -> str:
         """Return the conversation as Markdown."""
-        turns = self._messages(UserMessage.markdown)
+        turns = self._build_messages(UserMessage.markdown)
         return "\n".join(f"## {turn['role']}\n\n{turn['content']}\n" for turn in turns)
 
-    def _messages(self, get_content: Callable[[UserMessage], object]) -> list[dict[str, object]]:
+    def _build_messages(
+        self, get_content: Callable[[UserMessage], object]
+    ) -> list[dict[str, object]]:
         turns: list[tuple[str, object]] = [("system", self.system)] if self.system else []
         for question, reply in self._history:
             turns += [("user", get_content(question)), ("assistant", reply)]
@@ -100,20 +102,20 @@ class Conversation:
 
         Raises what `Client.chat` raises. Closing the iterator cancels the request on all nodes.
         """
-        self.summary = CompletionStats()
+        self.last_stats = CompletionStats()
         message = {"role": "user", "content": question.content()}
         pieces: list[str] = []
-        began = time.monotonic()
+        started_at = time.monotonic()
         request: dict[str, Any] = {
             "default_temperature": DEFAULT_TEMPERATURE,
             **self.options,
-            "messages": [*self._messages(UserMessage.content), message],
+            "messages": [*self._build_messages(UserMessage.content), message],
             "stream_options": {"include_usage": True},
         }
         try:
             with closing(self.client.chat(request)) as chunks:
                 for chunk in chunks:
-                    text = self._process_chunk(chunk, began)
+                    text = self._process_chunk(chunk, started_at)
                     if text:
                         pieces.append(text)
                         yield text
@@ -127,26 +129,26 @@ class Conversation:
             if pieces:
                 self._history.append((question, "".join(pieces)))
 
-    def _process_chunk(self, chunk: dict[str, Any], began: float) -> str:
+    def _process_chunk(self, chunk: dict[str, Any], started_at: float) -> str:
         """Update the statistics, run the callbacks, and return the chunk's output text."""
         if "waiting" in chunk:
             state = chunk["waiting"]
             if state and not isinstance(state, Progress):
                 state = f"waiting: {state}"
             self.on_wait(state)
-        summary = self.summary
-        summary.total = time.monotonic() - began
+        stats = self.last_stats
+        stats.total = time.monotonic() - started_at
         if usage := chunk.get("usage"):
-            summary.tokens = int(usage["completion_tokens"])
-            summary.prompt_tokens = int(usage["prompt_tokens"])
-            summary.cached_tokens = usage.get("prompt_tokens_details", {}).get("cached_tokens", 0)
+            stats.tokens = int(usage["completion_tokens"])
+            stats.prompt_tokens = int(usage["prompt_tokens"])
+            stats.cached_tokens = usage.get("prompt_tokens_details", {}).get("cached_tokens", 0)
         text = reasoning = ""
         for choice in chunk.get("choices", ()):
             reasoning += choice["delta"].get("reasoning_content") or ""
             text += choice["delta"].get("content") or ""
-            summary.finish = choice.get("finish_reason") or summary.finish
-        if (reasoning or text) and not summary.ttft:
-            summary.ttft = summary.total
+            stats.finish = choice.get("finish_reason") or stats.finish
+        if (reasoning or text) and not stats.ttft:
+            stats.ttft = stats.total
         if reasoning and self.shows_reasoning:
             self.on_reasoning(clean_output(reasoning))
         return clean_output(text)

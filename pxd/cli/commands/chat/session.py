@@ -21,13 +21,13 @@ from pxd.cli.commands.chat.completion_view import CompletionView
 from pxd.cli.commands.chat.conversation import Conversation
 from pxd.cli.commands.chat.image_paths import find_file, find_images
 from pxd.cli.commands.chat.user_message import (
-    AS_TEXT,
+    PLAIN_TEXT_HINT,
     AttachedImage,
     UserMessage,
+    build_user_message,
     read_image,
-    with_images,
 )
-from pxd.cli.find_daemon import data_dir_of_environment
+from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import CommandError
 from pxd.cluster.model_settings import Reasoning
 from pxd.settings import DEMO_MODEL, DataFiles, NoHome
@@ -54,20 +54,20 @@ _QUOTES = '"""'
 def _open_history(data_dir: Path | None) -> History:
     """Open the input history, in a file that only this user can read."""
     try:
-        path = DataFiles(data_dir or data_dir_of_environment()).chat_history
+        path = DataFiles(data_dir or configured_data_dir()).chat_history
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.touch(mode=0o600)
     except (OSError, NoHome) as error:
-        _note(f"Input history will not be saved: {error}")
+        _print_note(f"Input history will not be saved: {error}")
         return InMemoryHistory()
     return FileHistory(path)
 
 
-def _note(text: str, style: str = GREY) -> None:
+def _print_note(text: str, style: str = GREY) -> None:
     Console(highlight=False, markup=False).print(text, style=style)
 
 
-def _prompt_session(data_dir: Path | None) -> PromptSession[str]:
+def _create_prompt_session(data_dir: Path | None) -> PromptSession[str]:
     keys = KeyBindings()
 
     @keys.add("escape", "enter")
@@ -95,19 +95,30 @@ def _read_message(prompt: PromptSession[str]) -> str:
     return text.replace(_QUOTES, "", 2).strip()
 
 
+def _print_commands() -> None:
+    grid = Table.grid(padding=(0, 2, 0, 0))
+    for name, description in COMMANDS.items():
+        grid.add_row(Text(name, BLUE), description)
+    Console(highlight=False, markup=False).print(grid)
+
+
 class ChatSession:
+    """The read-and-reply loop of `pxd run`, with its slash commands."""
+
     def __init__(
         self, conversation: Conversation, data_dir: Path | None, images: list[AttachedImage]
     ) -> None:
         self._conversation = conversation
         self._data_dir = data_dir
-        self._images = images
+        self._pending_images = images
         """The images to attach to the next message."""
 
     def run(self) -> None:
         """Chat until the end of the input."""
-        self._greet()
-        prompt = _prompt_session(self._data_dir)
+        status = self._conversation.client.status()
+        model_name = self._select_initial_model(status)
+        self._print_greeting(status, model_name)
+        prompt = _create_prompt_session(self._data_dir)
         while True:
             print()
             try:
@@ -115,7 +126,7 @@ class ChatSession:
             except EOFError:
                 return
             except KeyboardInterrupt:
-                _note("(press Ctrl-D to exit)")
+                _print_note("(press Ctrl-D to exit)")
                 continue
             try:
                 if command := _COMMAND.match(message):
@@ -123,14 +134,14 @@ class ChatSession:
                         return
                     self._run_command(command[0], message[command.end() :].strip())
                 elif message:
-                    self._ask(message)
+                    self._send_message(message)
             except KeyboardInterrupt:
-                _note("(stopped)")
+                _print_note("(stopped)")
             except CommandError as error:
-                _note(clean(str(error)), RED)
+                _print_note(clean(str(error)), RED)
 
-    def _greet(self) -> None:
-        status = self._conversation.client.status()
+    def _select_initial_model(self, status: ClusterStatus) -> str:
+        """Fix the model for this chat if necessary, and return its name."""
         models = chat_models(status)
         options = self._conversation.options
         default_model = next(iter(models), "")
@@ -140,8 +151,10 @@ class ChatSession:
         if default_model and not is_pinned and not options.get("model"):
             # Else each message would go to the model that anybody has used last.
             options["model"] = default_model
-        model_name = str(options.get("model") or default_model)
-        state = models.get(status.aliases.get(model_name, model_name))
+        return str(options.get("model") or default_model)
+
+    def _print_greeting(self, status: ClusterStatus, model_name: str) -> None:
+        state = chat_models(status).get(status.aliases.get(model_name, model_name))
         model_label = clean(model_name) + (f" ({state})" if state else "")
         node_name = next(
             (clean(node.name) for node in status.nodes if node.id == status.self_id), ""
@@ -149,14 +162,16 @@ class ChatSession:
         heading = Text.assemble(("pxd ", f"bold {BLUE}"), (model_label or "no model yet", "bold"))
         Console(highlight=False).print(heading.append(f" at {node_name}"))
         if model_name == DEMO_MODEL:
-            _note("demo is a tiny test model that can only do sums. `pxd search` finds real ones.")
-        _note("Ctrl-C stops a response, Alt-Enter adds a line, /help lists the commands.")
+            _print_note(
+                "demo is a tiny test model that can only do sums. `pxd search` finds real ones."
+            )
+        _print_note("Ctrl-C stops a response, Alt-Enter adds a line, /help lists the commands.")
         if status.aliases.get(model_name, model_name) in vision_models(status):
-            _note("This model accepts images: drag one here, or type its path.")
+            _print_note("This model accepts images: drag one here, or type its path.")
 
-    def _ask(self, typed: str) -> None:
+    def _send_message(self, typed: str) -> None:
         conversation = self._conversation
-        message = with_images(typed, self._images, _note)
+        message = build_user_message(typed, self._pending_images, _print_note)
         if message.images:
             self._check_vision()
         print()
@@ -165,11 +180,11 @@ class ChatSession:
             conversation.on_wait = view.wait
             with closing(conversation.ask_when_ready(message, math.inf)) as pieces:
                 for piece in pieces:
-                    self._images = []  # They are in the history now.
+                    self._pending_images = []  # They are in the history now.
                     view.add(piece)
-        self._images = []
-        summary = conversation.summary
-        _note(f"\n{summary.in_full() if conversation.is_verbose else summary}")
+        self._pending_images = []
+        stats = conversation.last_stats
+        _print_note(f"\n{stats.format_verbose() if conversation.is_verbose else stats}")
 
     def _check_vision(self) -> None:
         """Raise `CommandError` if the model is known to lack vision, before it gets loaded."""
@@ -182,7 +197,7 @@ class ChatSession:
                 if with_vision
                 else "`pxd search` recommends some that can"
             )
-            undo = "`/image` removes the attached ones" if self._images else AS_TEXT
+            undo = "`/image` removes the attached ones" if self._pending_images else PLAIN_TEXT_HINT
             raise CommandError(f"{model_name} cannot see images; {remedy}. {undo}.")
 
     def _current_model(self, status: ClusterStatus) -> str:
@@ -192,56 +207,58 @@ class ChatSession:
     def _attach(self, text: str) -> None:
         """Handle `/image`. If `text` has a message beside its paths, send that right away."""
         if not text:
-            _note(f"{plural(len(self._images), 'image')} removed; /image PATH attaches one.")
-            self._images = []
+            _print_note(
+                f"{plural(len(self._pending_images), 'image')} removed; /image PATH attaches one."
+            )
+            self._pending_images = []
             return
         parsed = find_images(text)
         if find_file(text) or not parsed.paths:
             message = UserMessage("", [read_image(text)])
-            _note(f"Attached {message.images[0]}")
+            _print_note(f"Attached {message.images[0]}")
         elif parsed.text():
-            self._ask(text)
+            self._send_message(text)
             return
         else:
-            message = with_images(text, (), _note)
-        self._images += message.images
+            message = build_user_message(text, (), _print_note)
+        self._pending_images += message.images
         self._check_vision()
 
     def _run_command(self, command: str, text: str) -> None:
         conversation = self._conversation
         match command:
             case "/help" | "/?":
-                grid = Table.grid(padding=(0, 2, 0, 0))
-                for name, description in COMMANDS.items():
-                    grid.add_row(Text(name, BLUE), description)
-                Console(highlight=False, markup=False).print(grid)
+                _print_commands()
             case "/model" | "/load":
                 self._choose_model(text)
             case "/image":
                 self._attach(text)
             case "/system":
                 conversation.system = text
-                _note(
+                _print_note(
                     "System prompt set." if text else "System prompt reset to the model's default."
                 )
             case "/clear":
-                conversation.forget()
-                self._images = []
-                _note("Started a new conversation.")
+                conversation.clear_history()
+                self._pending_images = []
+                _print_note("Started a new conversation.")
             case "/save":
-                path = Path(text or time.strftime("chat-%Y-%m-%d-%H%M%S.md"))
-                try:
-                    with path.expanduser().open("x", encoding="utf-8") as file:
-                        file.write(conversation.transcript())
-                except (OSError, RuntimeError) as error:
-                    raise CommandError(f"cannot write {path}: {error}") from error
-                _note(f"Saved as {path}")
+                self._save_transcript(text)
             case "/think":
                 self._set_reasoning(text or "on")
             case "/set" | "/show":
                 self._run_ollama_command([command, *text.split()])
             case _:
                 raise CommandError(f"unknown command {command}; see /help")
+
+    def _save_transcript(self, file_name: str) -> None:
+        path = Path(file_name or time.strftime("chat-%Y-%m-%d-%H%M%S.md"))
+        try:
+            with path.expanduser().open("x", encoding="utf-8") as file:
+                file.write(self._conversation.transcript())
+        except (OSError, RuntimeError) as error:
+            raise CommandError(f"cannot write {path}: {error}") from error
+        _print_note(f"Saved as {path}")
 
     def _run_ollama_command(self, words: list[str]) -> None:
         match words:
@@ -261,7 +278,7 @@ class ChatSession:
         if level not in get_args(Reasoning):
             raise CommandError(f"/think takes one of {', '.join(get_args(Reasoning))}")
         self._conversation.set_reasoning(level)
-        _note(f"Thinking set to {level}, for models that support it.")
+        _print_note(f"Thinking set to {level}, for models that support it.")
 
     def _choose_model(self, name: str) -> None:
         client = self._conversation.client
@@ -273,4 +290,4 @@ class ChatSession:
         with_vision = vision_models(status)
         for model, state in chat_models(status).items():
             vision = ", vision" if model in with_vision else ""
-            _note(f"{'●' if model == current else ' '} {clean(model)} ({state}{vision})")
+            _print_note(f"{'●' if model == current else ' '} {clean(model)} ({state}{vision})")

@@ -12,7 +12,7 @@ from pxd.cli.options import UsageError
 from pxd.views import formats
 from pxd.views.formats import clean
 
-AS_TEXT = "To send a file name as plain text, put it in backticks"
+PLAIN_TEXT_HINT = "To send a file name as plain text, put it in backticks"
 
 _SIGNATURE = re.compile(
     rb"(?P<png>\x89PNG)|(?P<jpeg>\xff\xd8\xff)|(?P<gif>GIF8[79]a)|(?P<webp>RIFF....WEBP)", re.DOTALL
@@ -33,7 +33,7 @@ class AttachedImage(NamedTuple):
     def name(self) -> str:
         return _format_path(self.path)
 
-    def part(self) -> dict[str, Any]:
+    def to_content_part(self) -> dict[str, Any]:
         """Return the image as a Chat Completions content part."""
         url = f"data:{self.media_type};base64,{base64.b64encode(self.data).decode()}"
         return {"type": "image_url", "image_url": {"url": url}}
@@ -48,7 +48,7 @@ class UserMessage(NamedTuple):
         if not self.images:
             return self.text
         text = [{"type": "text", "text": self.text}] if self.text else []
-        return [*(image.part() for image in self.images), *text]
+        return [*(image.to_content_part() for image in self.images), *text]
 
     def markdown(self) -> str:
         images = [f"![image]({image.path.absolute().as_uri()})" for image in self.images]
@@ -59,11 +59,11 @@ def _format_path(path: Path) -> str:
     return clean(formats.path(path).replace("\u202f", " "))
 
 
-def read_image(written: str) -> AttachedImage:
+def read_image(typed_path: str) -> AttachedImage:
     """Read the image at a path, whatever its suffix. Raises `UsageError`."""
-    path = find_file(written)
+    path = find_file(typed_path)
     if path is None:
-        raise UsageError(f"there is no file {clean(written)}")
+        raise UsageError(f"there is no file {clean(typed_path)}")
     return _read_image_file(path)
 
 
@@ -86,8 +86,8 @@ def _read_image_file(path: Path) -> AttachedImage:
     return AttachedImage(path, f"image/{signature.lastgroup}", data)
 
 
-def with_images(
-    typed: str, attached: Sequence[AttachedImage], note: Callable[[str], None]
+def build_user_message(
+    typed: str, attached: Sequence[AttachedImage], on_notice: Callable[[str], None]
 ) -> UserMessage:
     """Build a message with the `attached` images and those whose paths the user typed.
 
@@ -100,11 +100,11 @@ def with_images(
     """
     parsed = find_images(typed)
     if parsed.missing:
-        raise UsageError(f"there is no file {clean(parsed.missing[0])}. {AS_TEXT}")
+        raise UsageError(f"there is no file {clean(parsed.missing[0])}. {PLAIN_TEXT_HINT}")
     images = [_read_image_file(path) for path in parsed.paths]
     for image in images:
-        note(f"Attached {image}")
+        on_notice(f"Attached {image}")
     if parsed.unknown:
         names = formats.listed(map(clean, dict.fromkeys(parsed.unknown)))
-        note(f"Not attached (file not found): {names}")
+        on_notice(f"Not attached (file not found): {names}")
     return UserMessage(parsed.text(len(attached)) if images else typed, [*attached, *images])

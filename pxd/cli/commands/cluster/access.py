@@ -5,17 +5,25 @@ from typing import Annotated
 import typer
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, UsageError, duration_option, say, with_examples
+from pxd.cli.options import (
+    DataDir,
+    Json,
+    Node,
+    UsageError,
+    build_help,
+    parse_duration_option,
+    print_result,
+)
 from pxd.views.formats import clean, plural, seconds
 from pxd.views.operation_types import Confirmations, KeyRotation, KickResult
 
-TICKET_HELP = with_examples(
+TICKET_HELP = build_help(
     "Print a ticket for joining this cluster. Unlike a code from `pxd invite`, it is reusable "
     "and does not expire. It contains the cluster key, so keep it secret.",
     ("pxd ticket", ""),
     ("pxd start --join TICKET", "run this on the other machine"),
 )
-ROTATE_HELP = with_examples(
+ROTATE_HELP = build_help(
     "Replace the cluster key on all nodes, without a restart. During the grace period, offline "
     "nodes can rejoin with the old key and get the new one. After that, the old key and old "
     "tickets are rejected.",
@@ -24,7 +32,7 @@ ROTATE_HELP = with_examples(
     ("pxd cluster-key rotate --grace 0", "revoke the old key at once, for example after a leak"),
     ("pxd ticket", "print a ticket with the new key"),
 )
-KICK_HELP = with_examples(
+KICK_HELP = build_help(
     "Ban a node: all other nodes disconnect it and reject it from then on. It still has the "
     "cluster key, so its owner could rejoin under a new identity. Add --rotate unless you trust "
     "them.",
@@ -51,9 +59,9 @@ def rotate(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    body = {"grace": duration_option(grace, "--grace")}
+    body = {"grace": parse_duration_option(grace, "--grace")}
     result = Client(node, data_dir).control("key/rotate", KeyRotation, body)
-    say(result, _format_rotation(result), as_json=as_json)
+    print_result(result, _format_rotation(result), as_json=as_json)
 
 
 def _format_rotation(rotation: KeyRotation) -> str:
@@ -77,10 +85,10 @@ def _format_rotation(rotation: KeyRotation) -> str:
             "The previous grace period has ended too: nodes that have been offline since the "
             "last rotation need a new ticket."
         )
-    return "\n".join([*lines, confirmed_by(rotation.confirmations, remedy)]).strip()
+    return "\n".join([*lines, format_confirmations(rotation.confirmations, remedy)]).strip()
 
 
-def confirmed_by(
+def format_confirmations(
     result: Confirmations,
     remedy: str = "They will get the update when they reconnect.",
 ) -> str:
@@ -95,11 +103,11 @@ def confirmed_by(
 
 
 def kick(
-    who: Annotated[
+    target: Annotated[
         str | None, typer.Argument(metavar="NODE", help="A name, a peer id or an id prefix.")
     ] = None,
     undo: Annotated[bool, typer.Option("--undo", help="Lift the ban.")] = False,
-    show: Annotated[bool, typer.Option("--list", help="List the banned nodes.")] = False,
+    list_bans: Annotated[bool, typer.Option("--list", help="List the banned nodes.")] = False,
     rotate: Annotated[
         bool,
         typer.Option("--rotate", help="Also replace the cluster key, with no grace period."),
@@ -108,20 +116,21 @@ def kick(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    if show == (who is not None):
+    has_target = target is not None
+    if (list_bans and has_target) or not (list_bans or has_target):
         raise UsageError("specify either a node or --list")
-    if [undo, show, rotate].count(True) > 1:
+    if [undo, list_bans, rotate].count(True) > 1:
         raise UsageError("use only one of --undo, --list and --rotate")
     client = Client(node, data_dir)
-    if show:
+    if list_bans:
         bans = client.control("bans", dict[str, list[dict[str, str]]])
-        say(bans, _format_bans(bans["bans"]), as_json=as_json)
+        print_result(bans, _format_bans(bans["bans"]), as_json=as_json)
         return
     if undo:
-        result = client.control("pardon", KickResult, {"node": who})
+        result = client.control("pardon", KickResult, {"node": target})
     else:
-        result = client.control("kick", KickResult, {"node": who, "rotate": rotate})
-    say(result, _format_kick(result), as_json=as_json)
+        result = client.control("kick", KickResult, {"node": target, "rotate": rotate})
+    print_result(result, _format_kick(result), as_json=as_json)
 
 
 def _format_bans(bans: list[dict[str, str]]) -> str:
@@ -138,7 +147,7 @@ def _format_kick(result: KickResult) -> str:
         lines = [f"{name} is banned from the cluster."]
     else:
         lines = [f"{name} may join again; it retries within two minutes."]
-    lines.append(confirmed_by(result.confirmations))
+    lines.append(format_confirmations(result.confirmations))
     if result.rotation:
         lines.append(_format_rotation(result.rotation))
     elif result.banned:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from pxd.cli.commands.cluster.access import confirmed_by
+from pxd.cli.commands.cluster.access import format_confirmations
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
     DataDir,
@@ -15,18 +15,18 @@ from pxd.cli.options import (
     Node,
     PlainHelp,
     UsageError,
-    duration_option,
+    build_help,
+    parse_duration_option,
     print_json,
+    print_result,
     print_wrapped,
-    say,
-    with_examples,
 )
 from pxd.cli.output import has_unicode, screen_width, show
 from pxd.views.formats import clean
 from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.views.tables import Column, table
 
-CREATE_HELP = with_examples(
+CREATE_HELP = build_help(
     "Create an API key that works on all nodes. Prints the key, the API address, and a chat link "
     "with a QR code. The key is shown only once.",
     ("pxd key create laura", "all models, no expiry"),
@@ -34,11 +34,11 @@ CREATE_HELP = with_examples(
     ("pxd key create kids --no-load", "can only use models that are already loaded"),
     ("pxd key create phone --models demo --parallel 2", "one model, two requests at a time"),
 )
-LIST_HELP = with_examples(
+LIST_HELP = build_help(
     "List the API keys, with their request and token counts since the nodes started.",
     ("pxd key list", ""),
 )
-REVOKE_HELP = with_examples(
+REVOKE_HELP = build_help(
     "Revoke an API key on all nodes.",
     ("pxd key revoke guest", ""),
 )
@@ -78,7 +78,7 @@ def create(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    lifetime_s = None if expires is None else duration_option(expires, "--expires")
+    lifetime_s = None if expires is None else parse_duration_option(expires, "--expires")
     if lifetime_s == 0:
         raise UsageError("--expires: must be greater than 0")
     model_names = [model.strip() for model in models.split(",") if model.strip()]
@@ -94,7 +94,7 @@ def create(
 def _show_key(new_key: NewApiKey) -> None:
     print_wrapped(
         f"{new_key.key}\n\nSave this key now; it will not be shown again. "
-        f"{confirmed_by(new_key.confirmations)}"
+        f"{format_confirmations(new_key.confirmations)}"
     )
     if new_key.link:
         print(f"\nAPI address: {new_key.address}")
@@ -140,8 +140,9 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
 @key.command("revoke", cls=PlainHelp, help=REVOKE_HELP, short_help="Revoke a key.")
 def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     revoked = Client(node, data_dir).control("api-keys/revoke", RevokedApiKey, {"name": name})
-    text = f"The key {clean(revoked.name)} no longer works. {confirmed_by(revoked.confirmations)}"
-    say(revoked, text.strip(), as_json=as_json)
+    confirmations = format_confirmations(revoked.confirmations)
+    text = f"The key {clean(revoked.name)} no longer works. {confirmations}"
+    print_result(revoked, text.strip(), as_json=as_json)
 
 
 def _format_models(key: ApiKeyView) -> str:

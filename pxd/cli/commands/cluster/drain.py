@@ -11,10 +11,10 @@ from pxd.cli.options import (
     Json,
     Node,
     UsageError,
-    duration_option,
+    build_help,
+    parse_duration_option,
+    print_result,
     print_wrapped,
-    say,
-    with_examples,
 )
 from pxd.units import format_layer_range
 from pxd.views.drain import node_argument, until, why_blocked
@@ -22,7 +22,7 @@ from pxd.views.formats import clean, listed
 from pxd.views.operation_types import MAX_DRAIN_S, DrainResult
 from pxd.views.status_types import ClusterStatus
 
-HELP = with_examples(
+HELP = build_help(
     "Free a machine's memory by moving its layers and requests to other machines. It stays in "
     "the cluster and still serves the API. It remains drained, even after a restart, until `pxd "
     "resume`. A model that does not fit on the others stays loaded unless you add --force.",
@@ -31,13 +31,13 @@ HELP = with_examples(
     ("pxd drain ben", "drain another machine"),
     ("pxd resume", "put it back in service"),
 )
-RESUME_HELP = with_examples(
+RESUME_HELP = build_help(
     "Put a drained machine back in service.",
     ("pxd resume", "this machine"),
     ("pxd resume ben", "another machine"),
 )
 
-Who = Annotated[
+NodeName = Annotated[
     str | None,
     typer.Argument(
         metavar="NODE", help="A name, a peer id or an id prefix. Default: this machine."
@@ -46,7 +46,7 @@ Who = Annotated[
 
 
 def drain(
-    who: Who = None,
+    node_name: NodeName = None,
     force: Annotated[
         bool,
         typer.Option(
@@ -66,29 +66,35 @@ def drain(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    seconds = None if duration is None else duration_option(duration, "--for")
+    seconds = None if duration is None else parse_duration_option(duration, "--for")
     if seconds is not None and not 0 < seconds <= MAX_DRAIN_S:
         raise UsageError("--for must be greater than 0 and at most a year")
     client = Client(node, data_dir)
-    result = client.control("drain", DrainResult, {"node": who, "force": force, "seconds": seconds})
+    result = client.control(
+        "drain", DrainResult, {"node": node_name, "force": force, "seconds": seconds}
+    )
     name = clean(result.node.name or result.node.id)
     peer = result.node.id
-    argument = node_argument(result.node.name, peer, client.status()) if who else ""
+    argument = node_argument(result.node.name, peer, client.status()) if node_name else ""
     undo = f"pxd resume{argument}"
-    say(result, f"{name} is drained{until(result.until)}; `{undo}` undoes that.", as_json=as_json)
+    print_result(
+        result, f"{name} is drained{until(result.until)}; `{undo}` undoes that.", as_json=as_json
+    )
     if no_wait:
         return
-    status = progress.wait(client, lambda status: _drain_progress(status, peer), quiet=as_json)
+    status = progress.poll_until_done(
+        client, lambda status: _drain_progress(status, peer), quiet=as_json
+    )
     if not as_json:
         print_wrapped(_format_outcome(status, name, force=force))
 
 
 def resume(
-    who: Who = None, node: Node = None, data_dir: DataDir = None, as_json: Json = False
+    node_name: NodeName = None, node: Node = None, data_dir: DataDir = None, as_json: Json = False
 ) -> None:
-    result = Client(node, data_dir).control("resume", DrainResult, {"node": who})
+    result = Client(node, data_dir).control("resume", DrainResult, {"node": node_name})
     done = "is back in service" if result.changed else "was not drained"
-    say(result, f"{clean(result.node.name or result.node.id)} {done}.", as_json=as_json)
+    print_result(result, f"{clean(result.node.name or result.node.id)} {done}.", as_json=as_json)
 
 
 def _format_outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
@@ -101,34 +107,34 @@ def _format_outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
     return f"{free}. It is safe to stop it."
 
 
-def _drain_progress(status: ClusterStatus, peer: str) -> str:
-    """Say what the drain still waits for, or return "" once it is complete.
+def _drain_progress(status: ClusterStatus, peer: str) -> str | None:
+    """Say what the drain still waits for, or return None once it is complete.
 
     Raises `progress.CannotProceed` if the drain is blocked or was canceled.
     """
     target = next((node for node in status.nodes if node.id == peer), None)
     if target is None or not target.live:
-        return ""
+        return None
     if not target.drained:
-        # Its record is on its way, or the drain has ended meanwhile.
+        # This may also be gossip that has not arrived yet. The caller retries for a few seconds.
         raise progress.CannotProceed(f"{clean(target.name)} was resumed before its drain finished")
     if target.drain_blocked_by:
         raise progress.CannotProceed(why_blocked(target, status))
     if target.stages:
-        held = ", ".join(
+        loaded_stages = ", ".join(
             f"{clean(stage.model)} {format_layer_range(stage.start, stage.end)}"
             for stage in target.stages
         )
-        return "; ".join(
-            filter(None, (f"waiting for it to unload {held}", progress.loading(status)))
-        )
+        return progress.append_loading_stages(f"waiting for it to unload {loaded_stages}", status)
     # The node may be about to load what is planned for it.
-    placements = [
-        placement for model in status.models for placement in (*model.pipelines, *model.retiring)
-    ]
-    planned: set[str] = set()
-    for placement in placements:
-        for stage in placement:
-            planned.update(stage.nodes)
-    planned |= {spare.node for model in status.models for spare in model.spares}
-    return "waiting for a plan without it" if peer in planned else ""
+    return "waiting for a plan without it" if peer in _collect_planned_nodes(status) else None
+
+
+def _collect_planned_nodes(status: ClusterStatus) -> set[str]:
+    node_ids: set[str] = set()
+    for model in status.models:
+        for placement in (*model.pipelines, *model.retiring):
+            for stage in placement:
+                node_ids.update(stage.nodes)
+        node_ids.update(spare.node for spare in model.spares)
+    return node_ids

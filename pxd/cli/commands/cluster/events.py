@@ -9,13 +9,13 @@ import typer
 from pxd.cli import output
 from pxd.cli.find_daemon import NotRunning, local_data_dir
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, print_json, with_examples
+from pxd.cli.options import DataDir, Json, Node, build_help, print_json
 from pxd.settings import DataFiles
 from pxd.views.events import event_lines, event_table
 from pxd.views.formats import clean
 from pxd.views.status_types import Event
 
-HELP = with_examples(
+HELP = build_help(
     "Show recent events, oldest first: machines joining and leaving, models loading or failing, "
     "and interrupted requests. Each node keeps its own history across restarts.",
     ("pxd events", "this node's full history"),
@@ -38,6 +38,7 @@ def events(
         recorded = client.get("/cluster/events", dict[str, list[Event]]).get("events", [])
         nodes = client.status().nodes
     except NotRunning as error:
+        # The node is stopped, so read the history that it has saved.
         from pxd.serving.status.event_log import read_history
 
         history, _ = read_history(DataFiles(local_data_dir(data_dir)).events)

@@ -5,11 +5,11 @@ from typing import Annotated
 import typer
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, say, with_examples
+from pxd.cli.options import DataDir, Json, Node, build_help, print_result
 from pxd.views.formats import clean
 from pxd.views.operation_types import NodeRef
 
-HELP = with_examples(
+HELP = build_help(
     "Remove an offline or stopped machine from `pxd status` and the web page, on all nodes. It "
     "reappears if it starts again; `pxd kick` prevents that.",
     ("pxd forget ben", ""),
@@ -23,4 +23,6 @@ def forget(
     as_json: Json = False,
 ) -> None:
     gone = Client(node, data_dir).control("forget", NodeRef, {"node": who})
-    say(gone, f"Forgot {clean(gone.name)}. It will reappear if it starts again.", as_json=as_json)
+    print_result(
+        gone, f"Forgot {clean(gone.name)}. It will reappear if it starts again.", as_json=as_json
+    )

@@ -4,14 +4,14 @@ import shlex
 import time
 
 from pxd.cli import progress
-from pxd.cli.commands.cluster.join import start_if_needed
+from pxd.cli.autostart import start_if_needed
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, fail, print_json, with_examples
+from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_json
 from pxd.identity import InvitationStatus
 from pxd.views.formats import clean, format_code, listed, plural
 from pxd.views.status_types import ClusterStatus
 
-HELP = with_examples(
+HELP = build_help(
     "Show a code that lets another machine join this cluster. Each code works once and expires "
     "after ten minutes. A new one is shown after each machine joins, until you press Ctrl-C. "
     "Starts a node if needed.",
@@ -29,16 +29,14 @@ def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -
         print_json(invitation)
         return
     while True:
-        before = _alive_names(client.status())
-        command = f"pxd join {format_code(invitation.code)}"
-        print(f"On the other machine:\n\n  {command}\n", flush=True)
-        if invitation.at:
-            lines = "".join(f"  {command} --at {shlex.quote(clean(at))}\n" for at in invitation.at)
-            print(f"Or, from another network:\n\n{lines}", flush=True)
+        known_nodes = _alive_names(client.status())
+        _print_join_commands(invitation)
         caller = _wait_until_used(client, invitation.code)
-        status = progress.wait(client, _make_join_check(before, caller), quiet=False)
+        status = progress.poll_until_done(
+            client, _make_join_check(known_nodes, caller), quiet=False
+        )
         new_names = ", ".join(
-            clean(name) for peer, name in _alive_names(status).items() if peer not in before
+            clean(name) for peer, name in _alive_names(status).items() if peer not in known_nodes
         )
         print(
             f"{new_names} has joined: "
@@ -47,9 +45,17 @@ def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -
         invitation = client.control("invite", InvitationStatus, {})
 
 
+def _print_join_commands(invitation: InvitationStatus) -> None:
+    command = f"pxd join {format_code(invitation.code)}"
+    print(f"On the other machine:\n\n  {command}\n", flush=True)
+    if invitation.at:
+        lines = "".join(f"  {command} --at {shlex.quote(clean(at))}\n" for at in invitation.at)
+        print(f"Or, from another network:\n\n{lines}", flush=True)
+
+
 def _wait_until_used(client: Client, code: str) -> str:
     """Wait until the code is used, and return by whom. Exit if the code becomes invalid."""
-    with progress.exit_on_ctrl_c(), progress.shown() as show:
+    with progress.exit_on_ctrl_c(), progress.open_spinner() as show_progress:
         while True:
             invitation = client.control("invited", InvitationStatus)
             if invitation.code != code:
@@ -70,8 +76,8 @@ def _wait_until_used(client: Client, code: str) -> str:
                 else ""
             )
             time_left = f"{invitation.seconds // 60:.0f}:{int(invitation.seconds) % 60:02}"
-            show(f"waiting; the code expires in {time_left}{attempts}")
-            time.sleep(progress.EVERY_S)
+            show_progress(f"waiting; the code expires in {time_left}{attempts}")
+            time.sleep(progress.POLL_INTERVAL_S)
 
 
 def _alive_names(status: ClusterStatus) -> dict[str, str]:
@@ -79,13 +85,14 @@ def _alive_names(status: ClusterStatus) -> dict[str, str]:
     return {node.id: node.name for node in status.nodes if node.state == "alive"}
 
 
-def _make_join_check(before: dict[str, str], caller: str) -> progress.Left:
-    """Return a check for `progress.wait` that passes once a node not in `before` is alive."""
+def _make_join_check(known_nodes: dict[str, str], caller: str) -> progress.PendingCheck:
+    """Return a check for `progress.poll_until_done` that passes once a node not in `known_nodes` is
+    alive."""
     deadline = time.monotonic() + JOIN_TIMEOUT_S
 
-    def pending(status: ClusterStatus) -> str:
-        if _alive_names(status).keys() - before:
-            return ""
+    def pending(status: ClusterStatus) -> str | None:
+        if _alive_names(status).keys() - known_nodes:
+            return None
         if time.monotonic() > deadline:
             raise progress.CannotProceed(
                 f"{caller} received the cluster key but did not join; check that machine"

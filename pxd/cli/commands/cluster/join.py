@@ -4,22 +4,20 @@ import re
 import sys
 from contextlib import suppress
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from pxd.cli import progress
-from pxd.cli.commands.node.config import checked_option, save_option
-from pxd.cli.commands.node.start import build_settings, command_line, read_config
-from pxd.cli.detach import start_detached, wait_for_starting_node
-from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, find_controlled, find_daemon
+from pxd.cli.autostart import start_local_node
+from pxd.cli.commands.node.config_file import save_option, validate_option
+from pxd.cli.find_daemon import NotRunning, configured_data_dir, find_daemon_with_token
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, UsageError, fail, with_examples
+from pxd.cli.options import DataDir, UsageError, build_help, fail
 from pxd.settings import DEFAULT_LISTEN, data_dir_option, expand_home, parse_endpoint
 from pxd.views.formats import listed
 
-HELP = with_examples(
+HELP = build_help(
     "Join a cluster with a code from `pxd invite`. Starts a node in the background if none is "
     "running.",
     ("pxd join 482-190-371", "on the same network"),
@@ -43,19 +41,19 @@ def join(
     ] = None,
     data_dir: DataDir = None,
 ) -> None:
-    root = expand_home(data_dir or data_dir_of_environment()).absolute()
+    root = expand_home(data_dir or configured_data_dir()).absolute()
     dir_option = data_dir_option(data_dir) if data_dir else ""
     if memory is not None:
-        checked_option(root, "memory", memory)
+        validate_option(root, "memory", memory)
     digits = _parse_code("".join(code))
     endpoint = _parse_at_option(at)
     try:
-        find_controlled(None, data_dir)
+        find_daemon_with_token(None, data_dir)
         is_running = True
     except NotRunning:
         is_running = False
     client = Client(None, data_dir)
-    if is_running and (others := progress.others(client.status())):
+    if is_running and (others := progress.list_peer_names(client.status())):
         # Check this before redeeming the code, which works only once.
         fail(f"this machine is already in a cluster with {listed(others)}")
     if is_running and memory is not None:
@@ -66,7 +64,7 @@ def join(
     if is_running:
         client.control("join", dict[str, str], {"ticket": ticket})
     else:
-        _start_here(data_dir, ticket)
+        start_local_node(data_dir, ticket)
     progress.wait_for_peers(client)
     if memory is not None:
         print(f"Saved the memory limit. `pxd config memory --unset{dir_option}` removes it.")
@@ -74,26 +72,6 @@ def join(
     # A service has no --data-dir option.
     if not dir_option:
         print("\n`pxd service install` starts pxd at boot; see `pxd help maintenance`.")
-
-
-def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
-    """Return a client for the selected node. Start the node first if it is local and stopped."""
-    try:
-        find_daemon(node, data_dir)
-    except NotRunning as error:
-        if not wait_for_starting_node(error.data_dir):
-            _start_here(data_dir, None)
-            stop = f"pxd stop{data_dir_option(error.data_dir)}"
-            print(f"Started a node in the background. `{stop}` stops it.", file=sys.stderr)
-    return Client(node, data_dir)
-
-
-def _start_here(data_dir: Path | None, ticket: str | None) -> None:
-    """Start a node in the background, with the options that `pxd config` keeps."""
-    root = expand_home(data_dir or data_dir_of_environment()).absolute()
-    settings = build_settings(**read_config(root) | {"data_dir": root, "join": ticket})
-    # Saved options stay off the command line, where they would hide later changes from a restart.
-    start_detached(settings, command_line(build_settings(data_dir=root)))
 
 
 def _parse_code(code: str) -> str:
@@ -108,6 +86,7 @@ def _parse_code(code: str) -> str:
 
 
 def _parse_at_option(at: str | None) -> tuple[str, int] | None:
+    """Parse HOST or HOST:PORT. A bare IPv6 address has colons too, so it is tried first."""
     if at is None:
         return None
     port = DEFAULT_LISTEN.rpartition(":")[2]
@@ -125,8 +104,8 @@ def _redeem_code(code: str, at: tuple[str, int] | None) -> str:
 
     from pxd.p2p.discovery.find_inviter import NoTicket, find_ticket
 
-    with progress.shown() as show:
-        show("looking for the machine that shows the code")
+    with progress.open_spinner() as show_progress:
+        show_progress("looking for the machine that shows the code")
         try:
             ticket, impostors = trio.run(find_ticket, code, at)
         except NoTicket as error:

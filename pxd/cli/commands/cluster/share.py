@@ -5,12 +5,12 @@ from typing import Annotated
 import typer
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, say, with_examples
+from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, build_help, print_result
 from pxd.settings import data_dir_option
 from pxd.views.operation_types import SharingStatus
 from pxd.views.sharing import sharing_sentences
 
-HELP = with_examples(
+HELP = build_help(
     "Open this node's API and web page to the network, now and after restarts. All clients then "
     "need an API key, including programs on this machine. Your own pxd commands do not.",
     ("pxd share", "then `pxd key create NAME` for each person"),
@@ -60,4 +60,4 @@ def share(
         ]
     if status.shared and not status.http:
         sentences.append(f"It stays shared after restarts, until `pxd share --off{dir_option}`.")
-    say(status, "\n".join(sentences), as_json=as_json)
+    print_result(status, "\n".join(sentences), as_json=as_json)

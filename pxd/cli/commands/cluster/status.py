@@ -14,12 +14,12 @@ from rich.text import Text
 
 from pxd.cli import output
 from pxd.cli.http_client import Client
-from pxd.cli.options import CommandError, DataDir, Json, Node, print_json, with_examples
+from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, print_json
 from pxd.views.status import Overview
 from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import GREY, RED
 
-HELP = with_examples(
+HELP = build_help(
     "Show the cluster's machines and models, and which machine runs which layers.",
     ("pxd status", ""),
     ("pxd status --watch", "refresh until Ctrl-C"),
@@ -75,15 +75,16 @@ def _watch_lines(client: Client, *, as_json: bool) -> None:
 
 def _watch_screen(client: Client) -> None:
     overview: RenderableType = Text()
-    unreachable_since = 0.0
+    unreachable_since = None
     with Live(console=Console(highlight=False), auto_refresh=False) as live:
         for result in _poll_status(client):
             if not isinstance(result, CommandError):
                 overview = Overview(result)
-                unreachable_since = 0.0
+                unreachable_since = None
                 live.update(Group(overview, Text("\nPress Ctrl-C to quit", GREY)), refresh=True)
                 continue
-            unreachable_since = unreachable_since or time.monotonic()
+            if unreachable_since is None:
+                unreachable_since = time.monotonic()
             seconds = time.monotonic() - unreachable_since
             warning = Text(f"\n✗ {result}\n  retrying; unreachable for {seconds:.0f} s", RED)
             live.update(Group(Styled(overview, "dim"), warning), refresh=True)

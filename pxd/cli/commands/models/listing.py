@@ -1,5 +1,6 @@
 """`pxd list` and `pxd ps`: the models on the machines' disks, and those in memory."""
 
+from collections.abc import Mapping
 from typing import Annotated
 
 import typer
@@ -7,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
-from pxd.cli.commands.cluster.join import start_if_needed
+from pxd.cli.autostart import start_if_needed
 from pxd.cli.find_daemon import find_daemon
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
@@ -15,9 +16,9 @@ from pxd.cli.options import (
     Json,
     Node,
     UsageError,
+    build_help,
     print_json,
     print_wrapped,
-    with_examples,
 )
 from pxd.cli.output import screen_width, show
 from pxd.views.chat_models import vision_models
@@ -39,27 +40,27 @@ from pxd.views.stored import (
 )
 from pxd.views.tables import Column, table
 
-LIST_HELP = with_examples(
+LIST_HELP = build_help(
     "List the models on all machines, with their state and disk usage, and those that Ollama, "
     "LM Studio, llama.cpp or Hugging Face tools keep on this machine. Files marked `external` "
     "belong to you or another program, and pxd never deletes them.",
     ("pxd list", ""),
 )
-PS_HELP = with_examples(
+PS_HELP = build_help(
     "List the loaded models, which machines they run on, and when they will be unloaded.",
     ("pxd ps", ""),
 )
 
 
 def list_models(
-    part: Annotated[
+    name_filter: Annotated[
         str, typer.Argument(metavar="NAME", help="List only models with this in their name.")
     ] = "",
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    if part and as_json:
+    if name_filter and as_json:
         raise UsageError("NAME cannot be used with --json")
     client = start_if_needed(node, data_dir)
     status = client.status()
@@ -82,8 +83,8 @@ def list_models(
             }
         )
         return
-    models = [model for model in listed_models(status) if part.lower() in model.name.lower()]
-    local_models = [model for model in local_models if part.lower() in model.name.lower()]
+    models = [model for model in listed_models(status) if name_filter.lower() in model.name.lower()]
+    local_models = [model for model in local_models if name_filter.lower() in model.name.lower()]
     if models:
         _show_models(status, models)
     if local_models:
@@ -91,6 +92,10 @@ def list_models(
     if not models and not local_models:
         print("No models found. `pxd search` recommends some.")
     _show_machines(status)
+    _show_notes(status, models)
+
+
+def _show_notes(status: ClusterStatus, models: list[ListedModel]) -> None:
     notes = [f"{clean(model.name)}: {clean(model.note)}" for model in models if model.note]
     place = StatusText(status).place
     notes += [
@@ -123,7 +128,7 @@ def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
     if with_vision := vision_models(status):
         vision_cells = ["yes" if model.name in with_vision else "-" for model in models]
         columns.insert(2, Column("vision", vision_cells))
-    show(_model_table([model.name for model in models], columns, width))
+    show(_build_model_table([model.name for model in models], columns, width))
 
 
 def _show_local_models(models: list[LocalModelView]) -> None:
@@ -135,11 +140,11 @@ def _show_local_models(models: list[LocalModelView]) -> None:
     show(
         "",
         "Other programs have these on this machine. `pxd run MODEL` uses them in place.",
-        _model_table([model.name for model in models], columns, screen_width()),
+        _build_model_table([model.name for model in models], columns, screen_width()),
     )
 
 
-def _model_table(names: list[str], columns: list[Column], width: int) -> RenderableType:
+def _build_model_table(names: list[str], columns: list[Column], width: int) -> RenderableType:
     """Build a table of models. Users copy names, so long ones get their own line, uncut."""
     name_column = Column("model", [clean(name) for name in names])
     if sum(column.width + 2 for column in (name_column, *columns)) <= width:
@@ -185,13 +190,6 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         print("No model is loaded. `pxd list` shows those on disk.")
         return
 
-    def machines(model: ModelView) -> str:
-        node_ids: list[str] = []
-        for placement in (*model.pipelines, *model.retiring):
-            for stage in placement:
-                node_ids += stage.nodes
-        return listed(dict.fromkeys(names.get(node_id, "?") for node_id in node_ids), 3) or "-"
-
     columns = [
         Column("state", [model.label for model in models]),
         Column(
@@ -202,7 +200,16 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
             [f"{model.context:,}" if model.context else "-" for model in status.models],
             right=True,
         ),
-        Column("on", [machines(model) for model in status.models]),
+        Column("on", [_format_machines(model, names) for model in status.models]),
         Column("until", [model.until or "-" for model in models]),
     ]
-    show(_model_table([model.name for model in models], columns, screen_width()))
+    show(_build_model_table([model.name for model in models], columns, screen_width()))
+
+
+def _format_machines(model: ModelView, names: Mapping[str, str]) -> str:
+    """List the machines that run a model. `names` are by node id."""
+    node_ids: list[str] = []
+    for placement in (*model.pipelines, *model.retiring):
+        for stage in placement:
+            node_ids += stage.nodes
+    return listed(dict.fromkeys(names.get(node_id, "?") for node_id in node_ids), 3) or "-"

@@ -2,14 +2,15 @@
 
 import re
 from contextlib import suppress
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from pxd.cli.commands.node.start import resolve_model
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import join_adapter, normalize_model_name
 from pxd.cluster.model_settings import MIN_CONTEXT
+from pxd.settings import DEMO_MODEL, GGUF, expand_home
 from pxd.wire import MAX_CONTEXT
 
 Model = Annotated[
@@ -38,14 +39,42 @@ WithVision = Annotated[
 ]
 
 
-def resolved_model(name: str, adapter: str | None = None) -> str:
+def resolve_model_path(value: str) -> str:
+    """Make the path of a directory or a GGUF file absolute; leave other names as they are. A
+    directory may hold a GGUF file instead of a model in Hugging Face's layout.
+
+    Raises ValueError if the value clearly means a path and there is no model.
+    """
+    if value == DEMO_MODEL:
+        return value
+    path = expand_home(Path(value))
+    if value and path.is_dir():
+        from pxd.models.gguf.file_names import is_model_file
+
+        files = sorted(file for file in path.glob(f"*{GGUF}") if is_model_file(file))
+        if files and not (path / "config.json").is_file():
+            if len(files) > 1:
+                names = ", ".join(file.name for file in files[:8])
+                raise ValueError(f"{value!r} contains several models; choose one: {names}")
+            # Do not resolve it: in the hub's cache, it is a link to a file named by its hash.
+            return str(files[0].absolute())
+        return str(path.resolve())
+    if value.endswith(GGUF) and path.is_file():
+        return str(path.absolute())
+    is_file = value.endswith(GGUF) and ":" not in normalize_model_name(value)
+    if not value or value.startswith((".", "~", "/")) or is_file:
+        raise ValueError(f"no such directory or GGUF file: {value!r}")
+    return value
+
+
+def resolve_model_source(name: str, adapter: str | None = None) -> str:
     """Return a model's source with absolute paths. Raises `UsageError` if a path is missing."""
     try:
-        model = resolve_model(name)
+        model = resolve_model_path(name)
         # Ollama's users write hf.co/OWNER/NAME:latest.
         model = model if model.startswith("/") else normalize_model_name(model)
         if adapter:
-            adapter = resolve_model(adapter)
+            adapter = resolve_model_path(adapter)
     except ValueError as error:
         raise UsageError(str(error)) from error
     if adapter and "/" not in adapter:
@@ -53,15 +82,15 @@ def resolved_model(name: str, adapter: str | None = None) -> str:
     return join_adapter(model, adapter) if adapter else model
 
 
-def known_model(name: str) -> str:
+def absolutize_if_path(name: str) -> str:
     """Make `name` absolute if it is the path of an existing model. Otherwise return it as is."""
     if name.startswith(".") or "/" in name:
         with suppress(ValueError):
-            return resolve_model(name)
+            return resolve_model_path(name)
     return name
 
 
-def context_tokens(context: str) -> int:
+def parse_context_option(context: str) -> int:
     """Parse `--context` into tokens; 0 for `auto`. Raises `UsageError`."""
     if context == "auto":
         return 0

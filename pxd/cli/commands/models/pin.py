@@ -6,10 +6,15 @@ from typing import Annotated
 import typer
 
 from pxd.cli import progress
-from pxd.cli.commands.models.options import KnownModel, Model, known_model, resolved_model
+from pxd.cli.commands.models.options import (
+    KnownModel,
+    Model,
+    absolutize_if_path,
+    resolve_model_source,
+)
 from pxd.cli.commands.models.pull import call_with_progress
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, fail, print_wrapped, say, with_examples
+from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_result, print_wrapped
 from pxd.views.formats import clean, listed, plural
 from pxd.views.groups import group_notes
 from pxd.views.operation_types import ModelChoiceResult
@@ -18,14 +23,14 @@ from pxd.views.status_text import StatusText, format_context, model_sentence_wit
 from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.wire import MAX_REPLICAS, ModelOptions
 
-HELP = with_examples(
+HELP = build_help(
     "Load a model and keep it loaded, even when idle and after restarts. It is downloaded if "
     "needed. In a cluster, machines that could take over fetch its layers to their disks. "
     "Use `pxd set` to change its context length and other settings.",
     ("pxd pin qwen3:8b", "alongside any other pinned models"),
     ("pxd pin qwen3:8b --only", "replace the other pinned models"),
 )
-UNPIN_HELP = with_examples(
+UNPIN_HELP = build_help(
     "Unpin a model. It is then loaded on demand and unloaded when idle, like any other model. "
     "`pxd stop MODEL` unloads it right away.",
     ("pxd unpin qwen3:8b", ""),
@@ -52,19 +57,23 @@ def pin(
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
-    body = {"model": resolved_model(name), "only": only, "trust_remote_code": trust_remote_code}
+    body = {
+        "model": resolve_model_source(name),
+        "only": only,
+        "trust_remote_code": trust_remote_code,
+    }
     result = call_with_progress(client, "use", ModelChoiceResult, body, quiet=as_json)
-    say(result, _format_pin_result(result), as_json=as_json)
+    print_result(result, _format_pin_result(result), as_json=as_json)
     if no_wait:
         return
     if only and result.outgoing:
-        served = partial(_load_progress, name=result.model, options=result.options)
-        progress.wait(client, served, quiet=as_json)
-        progress.wait(client, partial(_unload_progress, chosen=result), quiet=as_json)
-    await_loaded(client, result.model, result.options, quiet=as_json)
+        check_loaded = partial(_load_progress, name=result.model, options=result.options)
+        progress.poll_until_done(client, check_loaded, quiet=as_json)
+        progress.poll_until_done(client, partial(_unload_progress, chosen=result), quiet=as_json)
+    wait_until_loaded(client, result.model, result.options, quiet=as_json)
 
 
-def await_loaded(
+def wait_until_loaded(
     client: Client, name: str, options: ModelOptions, *, quiet: bool, may_unload: bool = False
 ) -> None:
     """Wait until a model is loaded with `options`, and report that. Exit if it cannot be.
@@ -72,25 +81,26 @@ def await_loaded(
     With `may_unload`, also return if the model is no longer loaded.
     """
 
-    def served(status: ClusterStatus) -> str | Progress:
-        is_gone = may_unload and model_view(status, name) is None
-        return "" if is_gone else _load_progress(status, name, options)
+    def check_loaded(status: ClusterStatus) -> str | Progress | None:
+        is_gone = may_unload and find_loaded_model(status, name) is None
+        return None if is_gone else _load_progress(status, name, options)
 
-    status = progress.wait(client, served, quiet=quiet)
-    if (view := model_view(status, name)) is None:
+    status = progress.poll_until_done(client, check_loaded, quiet=quiet)
+    view = find_loaded_model(status, name)
+    if view is None:
         return
     if view.context < options.context:
         fail(f"{clean(name)} did not get the requested context. {clean(view.context_note)}")
     if options.vision == "on" and view.why_no_images:
         fail(f"{clean(name)} cannot take images: {clean(view.why_no_images)}")
     if not quiet:
-        _print_served(view)
+        _print_loaded(view)
         for note in group_notes(view, StatusText(status).place):
             print_wrapped(f"{note[0].upper()}{note[1:]}.")
-        _print_copies(view, StatusText(status))
+        _print_replicas(view, StatusText(status))
 
 
-def _print_copies(model: ModelView, text: StatusText) -> None:
+def _print_replicas(model: ModelView, text: StatusText) -> None:
     """Say which further machines get the model, in memory or on disk."""
     num_replicas = len(model.pipelines)
     if model.options.replicas > 1:
@@ -104,53 +114,57 @@ def _print_copies(model: ModelView, text: StatusText) -> None:
         )
 
 
-def model_view(status: ClusterStatus, name: str) -> ModelView | None:
+def find_loaded_model(status: ClusterStatus, name: str) -> ModelView | None:
     """Return the model with exactly that name, if it is loaded or about to be."""
     return next((model for model in status.models if model.name == name), None)
 
 
-def _print_served(model: ModelView) -> None:
+def _print_loaded(model: ModelView) -> None:
     for lack in model.lacks:
         print_wrapped(f"Note: {clean(lack)}")
     if model.context_note:
         print_wrapped(
             f"{'Warning' if model.context_warning else 'Note'}: {clean(model.context_note)}"
         )
-    but = f", but {clean(model.warning)}" if model.warning else ""
-    print_wrapped(f"{clean(model.name)} is loaded with {format_context(model)}{but}.")
+    caveat = f", but {clean(model.warning)}" if model.warning else ""
+    print_wrapped(f"{clean(model.name)} is loaded with {format_context(model)}{caveat}.")
 
 
 def unpin(
     name: KnownModel, node: Node = None, data_dir: DataDir = None, as_json: Json = False
 ) -> None:
-    body = {"model": known_model(name)}
+    body = {"model": absolutize_if_path(name)}
     result = Client(node, data_dir).control("models/unpin", ModelChoiceResult, body)
     model = clean(result.model)
     text = f"Unpinned {model}. It will be unloaded when idle."
-    say(result, text if result.changed else f"{model} is not pinned.", as_json=as_json)
+    print_result(result, text if result.changed else f"{model} is not pinned.", as_json=as_json)
 
 
 def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
     """Carry out `pxd stop MODEL`."""
-    result = client.control("models/stop", ModelChoiceResult, {"model": known_model(name)})
+    result = client.control("models/stop", ModelChoiceResult, {"model": absolutize_if_path(name)})
     model = clean(result.model)
 
-    def pending(status: ClusterStatus) -> str:
-        view = model_view(status, result.model)
+    def check_unloaded(status: ClusterStatus) -> str | None:
+        view = find_loaded_model(status, result.model)
         if view is None:
-            return ""
+            return None
         is_requested_again = view.on_demand and view.state != "stopping" and view.keep_alive != 0
-        return "" if is_requested_again else f"unloading {model}"
+        return None if is_requested_again else f"unloading {model}"
 
     if not result.changed:
         text = f"{model} is not loaded."
     elif not wait:
         text = f"Unloading {model}."
-    elif model_view(progress.wait(client, pending, quiet=as_json), result.model):
-        text = f"A new request needs {model}, so it stays loaded until it is idle."
     else:
-        text = f"Unloaded {model}."
-    say(result, text if result.on_demand else f"{text} It is no longer pinned.", as_json=as_json)
+        status = progress.poll_until_done(client, check_unloaded, quiet=as_json)
+        if find_loaded_model(status, result.model) is None:
+            text = f"Unloaded {model}."
+        else:
+            text = f"A new request needs {model}, so it stays loaded until it is idle."
+    print_result(
+        result, text if result.on_demand else f"{text} It is no longer pinned.", as_json=as_json
+    )
 
 
 def _format_pin_result(result: ModelChoiceResult) -> str:
@@ -165,8 +179,8 @@ def _format_pin_result(result: ModelChoiceResult) -> str:
     return "\n".join((*map(clean, result.notes), text))
 
 
-def _unload_progress(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
-    """Say which replaced model is still in the way, or return "" if none is.
+def _unload_progress(status: ClusterStatus, chosen: ModelChoiceResult) -> str | None:
+    """Say which replaced model is still in the way, or return None if none is.
 
     Until a replaced model stops, it serves the requests that name no model. Until it is gone, it
     holds memory that the chosen model may need for its context.
@@ -176,23 +190,26 @@ def _unload_progress(status: ClusterStatus, chosen: ModelChoiceResult) -> str:
     )
     outgoing = (model for model in status.models if model.name in chosen.outgoing)
     remaining = [model.name for model in outgoing if model.state == "serving" or needs_memory]
-    return f"unloading {clean(remaining[0])}" if remaining else ""
+    return f"unloading {clean(remaining[0])}" if remaining else None
 
 
-def _load_progress(status: ClusterStatus, name: str, options: ModelOptions) -> str | Progress:
-    """Return the progress of loading a model with `options`, or "" once it is served.
+def _load_progress(
+    status: ClusterStatus, name: str, options: ModelOptions
+) -> str | Progress | None:
+    """Return the progress of loading a model with `options`, or None once it is served.
 
     Raises `progress.CannotProceed` if the model has failed or does not fit.
     """
-    model = model_view(status, name)
+    model = find_loaded_model(status, name)
     if model is None or model.options != options:
         return status.progress.get(name, Progress())
     if model.state == "serving" and model.pipelines:
         is_starting = any(stage.state != "ready" for stage in model.pipelines[0])
-        return status.progress.get(name, "") if is_starting and model.retiring else ""
+        # During a reload, the old pipeline serves until the new one is ready.
+        return status.progress.get(name) if is_starting and model.retiring else None
     if model.is_blocked:
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
-        still = [f"it stays loaded with {format_context(model)}"] if model.context else []
-        reason = "; ".join((model.reason, *model.lacks, *still))
+        fallback_note = [f"it stays loaded with {format_context(model)}"] if model.context else []
+        reason = "; ".join((model.reason, *model.lacks, *fallback_note))
         raise progress.CannotProceed(f"{clean(name)} {state}: {clean(reason)}")
     return status.progress.get(name) or model_sentence_with_reason(model)

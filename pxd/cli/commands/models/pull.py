@@ -6,16 +6,16 @@ from typing import Annotated, TypeVar
 import typer
 
 from pxd.cli import progress
-from pxd.cli.commands.cluster.join import start_if_needed
-from pxd.cli.commands.models.options import Model, known_model, resolved_model
+from pxd.cli.autostart import start_if_needed
+from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
 from pxd.cli.http_client import Client
-from pxd.cli.options import DataDir, Json, Node, UsageError, say, with_examples
+from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
 from pxd.views.formats import clean
 from pxd.views.progress import CHECKING, Progress
 from pxd.views.status_types import AddedView, ClusterStatus, Removed
 from pxd.views.stored import removal_sentences
 
-HELP = with_examples(
+HELP = build_help(
     "Download a model to this machine without loading it, or update it. Other nodes copy the "
     "layers they need from here.",
     ("pxd pull qwen3:8b", "a name from `pxd search`"),
@@ -23,7 +23,7 @@ HELP = with_examples(
     ("pxd pull ~/models/tiny.gguf", "a local file or directory, used in place"),
     ("pxd pull Qwen/Qwen3-8B --adapter ./sql", "merge a LoRA adapter into a copy named sql"),
 )
-RM_HELP = with_examples(
+RM_HELP = build_help(
     "Remove models from all machines, after their running requests finish. Only files that pxd "
     "downloaded or created are deleted. Offline machines delete theirs when they reconnect.",
     ("pxd rm qwen3:8b", ""),
@@ -43,7 +43,7 @@ def pull(
             "Hugging Face id.",
         ),
     ] = None,
-    called: Annotated[
+    merged_name: Annotated[
         str,
         typer.Option("--name", metavar="NAME", help="Name that copy. Default: the adapter's name."),
     ] = "",
@@ -52,20 +52,20 @@ def pull(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    if called and adapter is None:
+    if merged_name and adapter is None:
         raise UsageError("--name needs --adapter; `pxd set MODEL --alias NAME` adds a second name")
-    body = {"model": resolved_model(name, adapter), "name": called}
+    body = {"model": resolve_model_source(name, adapter), "name": merged_name}
     client = start_if_needed(node, data_dir)
-    result = fetch(client, body, wait=not no_wait, quiet=as_json)
+    result = pull_model(client, body, wait=not no_wait, quiet=as_json)
     model = clean(result.name)
     if result.state == "here":
-        text = f"Pulled {model}.{_next_step(client.status(), result.name)}"
+        text = f"Pulled {model}.{_format_usage_hint(client.status(), result.name)}"
     else:
         text = f"Pulling {model} in the background. `pxd list` shows the progress."
-    say(result, text, as_json=as_json)
+    print_result(result, text, as_json=as_json)
 
 
-def _next_step(status: ClusterStatus, name: str) -> str:
+def _format_usage_hint(status: ClusterStatus, name: str) -> str:
     """Say how to use a model, or return "" if its capabilities are not known yet."""
     capabilities = next((model.capabilities for model in status.stored if model.name == name), [])
     if "completion" in capabilities:
@@ -77,14 +77,16 @@ def _next_step(status: ClusterStatus, name: str) -> str:
     return ""
 
 
-def fetch(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView:
+def pull_model(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView:
     """Add a model to the node and, if `wait` is set, show the progress until it is there."""
     added = call_with_progress(client, "add", AddedView, body, quiet=quiet)
     for note in added.notes:
         typer.echo(clean(note), err=True)
     if not wait:
         return added
-    status = progress.wait(client, lambda status: _pull_progress(status, added.name), quiet=quiet)
+    status = progress.poll_until_done(
+        client, lambda status: _pull_progress(status, added.name), quiet=quiet
+    )
     return next(model for model in status.added if model.name == added.name)
 
 
@@ -102,36 +104,38 @@ def rm(
 
 def _remove(client: Client, name: str, *, as_json: bool) -> Removed:
     text = f"removing {clean(name)} once its requests finish"
-    body = {"model": known_model(name)}
-    with progress.while_waiting(client, lambda _: text, quiet=as_json):
+    body = {"model": absolutize_if_path(name)}
+    with progress.poll_in_background(client, lambda _: text, quiet=as_json):
         result = client.control("models/remove", Removed, body, no_timeout=True)
-    say(result, "\n".join(removal_sentences(result)), as_json=as_json)
+    print_result(result, "\n".join(removal_sentences(result)), as_json=as_json)
     return result
 
 
 def call_with_progress(
-    client: Client, verb: str, kind: type[ResponseT], body: object, *, quiet: bool
+    client: Client, verb: str, response_type: type[ResponseT], body: object, *, quiet: bool
 ) -> ResponseT:
     """Call a route that makes the daemon look up a model, which takes minutes for a large one."""
 
-    def state(status: ClusterStatus) -> str | Progress:
-        # The model's name is not known yet.
-        names = [name for name, bar in status.progress.items() if bar.label.startswith(CHECKING)]
-        names += [
-            download.model for download in status.downloads if download.node == status.self_id
-        ]
-        names += [model.name for model in status.added if model.state == "fetching"]
-        bars = (status.progress[name] for name in names if name in status.progress)
-        return next(bars, None) or ("Checking the model" if status.describing else Progress())
-
-    with progress.while_waiting(client, state, quiet=quiet):
-        return client.control(f"models/{verb}", kind, body, no_timeout=True)
+    with progress.poll_in_background(client, _find_lookup_progress, quiet=quiet):
+        return client.control(f"models/{verb}", response_type, body, no_timeout=True)
 
 
-def _pull_progress(status: ClusterStatus, name: str) -> str | Progress:
+def _find_lookup_progress(status: ClusterStatus) -> str | Progress:
+    """Guess which progress bar belongs to a lookup, whose model name is not known yet."""
+    names = [name for name, bar in status.progress.items() if bar.label.startswith(CHECKING)]
+    names += [download.model for download in status.downloads if download.node == status.self_id]
+    names += [model.name for model in status.added if model.state == "fetching"]
+    for name in names:
+        if name in status.progress:
+            return status.progress[name]
+    return "Checking the model" if status.describing else Progress()
+
+
+def _pull_progress(status: ClusterStatus, name: str) -> Progress | None:
+    """Return the progress of a download, or None once it is complete."""
     view = next((model for model in status.added if model.name == name), None)
     if view is None:
         raise progress.CannotProceed(f"{clean(name)} was removed during the download")
     if view.state == "failed":
         raise progress.CannotProceed(f"cannot pull {clean(name)}: {clean(view.reason)}")
-    return "" if view.state == "here" else status.progress.get(name, Progress())
+    return None if view.state == "here" else status.progress.get(name, Progress())

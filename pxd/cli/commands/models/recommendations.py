@@ -9,7 +9,7 @@ from pxd.views.formats import gib, rough
 from pxd.views.status_types import Recommendation
 from pxd.views.tables import Column, table
 
-SHOWN = 8
+NUM_SHOWN_BY_DEFAULT = 8
 
 
 def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
@@ -21,7 +21,7 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
         print("No machine has memory for models. See `pxd status`, or add one with `pxd invite`.")
         return
     chat_models = [model for model in models if not model.encoder]
-    shown = chat_models if show_all else chat_models[:SHOWN]
+    shown = chat_models if show_all else chat_models[:NUM_SHOWN_BY_DEFAULT]
     show(_chat_table(shown), "")
     print("Speeds are estimates, in tokens per second, for a coding agent's session.")
     if any(model.kv_bits == 8 for model in shown):
@@ -41,11 +41,11 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
 def _chat_table(models: list[Recommendation]) -> RenderableType:
     return table(
         Column("model", [model.name for model in models]),
-        Column("quantization", [_quantization(model) for model in models]),
+        Column("quantization", [_format_quantization(model) for model in models]),
         Column("download", [gib(model.size) for model in models], right=True),
-        Column("context", [_context(model) for model in models], right=True),
-        Column("estimated speed", [_speed(model) for model in models]),
-        Column("good at", [_good_at(model) for model in models], rank=1, min_width=16),
+        Column("context", [_format_context(model) for model in models], right=True),
+        Column("estimated speed", [_format_speed(model) for model in models]),
+        Column("good at", [_format_strengths(model) for model in models], rank=1, min_width=16),
         width=screen_width(),
     )
 
@@ -55,26 +55,26 @@ def _encoder_table(models: list[Recommendation]) -> RenderableType:
         Column("model", [model.name for model in models]),
         Column("for", [model.encoder for model in models]),
         Column("memory", [gib(model.memory) for model in models], rank=1, right=True),
-        Column("on this cluster", [_speed(model) for model in models]),
+        Column("on this cluster", [_format_speed(model) for model in models]),
         Column("good at", [model.good_at for model in models], min_width=8),
         width=screen_width(),
     )
 
 
-def _quantization(model: Recommendation) -> str:
+def _format_quantization(model: Recommendation) -> str:
     return f"{model.quantization} KV8" if model.kv_bits == 8 else model.quantization
 
 
-def _good_at(model: Recommendation) -> str:
+def _format_strengths(model: Recommendation) -> str:
     # In front, since narrow screens cut the end.
     return f"images, {model.good_at}" if model.vision else model.good_at
 
 
-def _context(model: Recommendation) -> str:
+def _format_context(model: Recommendation) -> str:
     return f"{model.context // 1024}k" if model.context else "-"
 
 
-def _speed(model: Recommendation) -> str:
+def _format_speed(model: Recommendation) -> str:
     if model.missing:
         return f"needs {gib(model.missing)} more"
     if model.encoder:

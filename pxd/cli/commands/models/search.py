@@ -6,15 +6,15 @@ import typer
 from rich.text import Text
 
 from pxd.cli import progress
-from pxd.cli.commands.cluster.join import start_if_needed
+from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.recommendations import recommend
-from pxd.cli.options import DataDir, Json, Node, fail, print_json, print_wrapped, with_examples
+from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_json, print_wrapped
 from pxd.cli.output import show
 from pxd.views.formats import clean, gib
 from pxd.views.status_types import MAX_FOUND, FoundModel, SearchResult
 from pxd.views.tables import AMBER, GREEN, GREY, RED
 
-HELP = with_examples(
+HELP = build_help(
     "Recommend models that fit this cluster. With WORDS, search Hugging Face instead and show "
     "whether each result is supported and fits, most downloaded first.",
     ("pxd search", "recommend models"),
@@ -41,7 +41,7 @@ def search(
         recommend(client, show_all=show_all, as_json=as_json)
         return
     body = {"words": " ".join(terms), "limit": limit}
-    with progress.while_waiting(client, lambda _: "searching Hugging Face", quiet=as_json):
+    with progress.poll_in_background(client, lambda _: "searching Hugging Face", quiet=as_json):
         result = client.control("models/search", SearchResult, body, no_timeout=True)
     if as_json:
         print_json(result)

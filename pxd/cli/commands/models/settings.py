@@ -8,25 +8,25 @@ import typer
 from msgspec.inspect import FloatType, IntType, LiteralType
 
 from pxd.cli import progress
-from pxd.cli.commands.cluster.access import confirmed_by
+from pxd.cli.commands.cluster.access import format_confirmations
 from pxd.cli.commands.models.options import (
     Context,
     KnownModel,
     WithVision,
-    context_tokens,
-    known_model,
+    absolutize_if_path,
+    parse_context_option,
 )
-from pxd.cli.commands.models.pin import await_loaded
+from pxd.cli.commands.models.pin import wait_until_loaded
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
     DataDir,
     Json,
     Node,
     UsageError,
+    build_help,
     print_json,
+    print_result,
     print_wrapped,
-    say,
-    with_examples,
 )
 from pxd.cli.output import screen_width, show
 from pxd.cluster.model_settings import FIELDS, validate_settings
@@ -37,7 +37,7 @@ from pxd.views.status_types import StoredModel
 from pxd.views.tables import Column, table
 from pxd.wire import ModelOptions
 
-SET_HELP = with_examples(
+SET_HELP = build_help(
     "Change a model's settings on all nodes. They override the defaults in the model's files, and "
     "a request can override them in turn. Changing --context, --kv-bits or --vision "
     "reloads the model if it is loaded.",
@@ -48,7 +48,7 @@ SET_HELP = with_examples(
     ("pxd set qwen3:8b --alias default", "make it the default model"),
     ("pxd set qwen3:8b --unset system", "go back to the default"),
 )
-SHOW_HELP = with_examples(
+SHOW_HELP = build_help(
     "Show a model's details, aliases and settings, and where each setting comes from.",
     ("pxd show qwen3:8b", ""),
     ("pxd show qwen3:8b --system", "print the full system prompt"),
@@ -56,7 +56,7 @@ SHOW_HELP = with_examples(
 
 _FLAGS = {"repetition_penalty": ("--repetition-penalty", "--repeat-penalty")}
 """Settings with several flags. Ollama and llama.cpp say `--repeat-penalty`."""
-_NUMBERS: dict[type, type] = {IntType: int, FloatType: float}
+_PYTHON_TYPES: dict[type, type] = {IntType: int, FloatType: float}
 
 
 def set_settings(
@@ -95,36 +95,46 @@ def set_settings(
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
-    **derived: Any,
+    **generated_options: Any,
 ) -> None:
-    options = derived | {
+    options = generated_options | {
         "system": system,
         "stop": stop or None,
         "truncate": "on" if truncate else None,
-        "vision": {None: None, True: "on", False: "off"}[vision],
+        "vision": _format_switch(vision),
         "replicas": int(replicas) if replicas and replicas.isdecimal() else replicas,
     }
     values: dict[str, Any] = {field: value for field, value in options.items() if value is not None}
     if context is not None:
-        values["context"] = context_tokens(context) or None
+        values["context"] = parse_context_option(context) or None
     try:
         validate_settings(values, lambda field: f"--{_option_name(field)}")
     except ValueError as error:
         raise UsageError(str(error)) from error
-    values = dict.fromkeys(_unset_fields(unset or [])) | values
+    # In the request, None resets a setting.
+    values = dict.fromkeys(_parse_unset_option(unset or [])) | values
     if not (values or alias or unalias):
         raise UsageError("nothing to set; `pxd set --help` lists the settings")
     client = Client(node, data_dir)
-    body = {"model": known_model(name), "settings": values}
+    body = {"model": absolutize_if_path(name), "settings": values}
     body |= {"add_aliases": alias or [], "remove_aliases": unalias or []}
     # Checking a context can take a while for a large model.
     change = client.control("models/set", SettingsChange, body, no_timeout=True)
-    say(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
-    if values.keys() & ModelOptions.__struct_fields__ and not no_wait:
-        await_loaded(client, change.model, change.settings.options, quiet=as_json, may_unload=True)
+    print_result(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
+    needs_reload = any(field in ModelOptions.__struct_fields__ for field in values)
+    if needs_reload and not no_wait:
+        wait_until_loaded(
+            client, change.model, change.settings.options, quiet=as_json, may_unload=True
+        )
 
 
-def _unset_fields(names: list[str]) -> list[str]:
+def _format_switch(is_on: bool | None) -> str | None:
+    if is_on is None:
+        return None
+    return "on" if is_on else "off"
+
+
+def _parse_unset_option(names: list[str]) -> list[str]:
     """Return the fields that `--unset` names. Raises `UsageError` for an unknown one."""
     fields = [name.replace("-", "_") for name in names]
     if unknown := [field for field in fields if field not in (*FIELDS, "all")]:
@@ -135,24 +145,33 @@ def _unset_fields(names: list[str]) -> list[str]:
     return list(FIELDS) if "all" in fields else fields
 
 
+def _make_setting_parameter(name: str) -> inspect.Parameter:
+    """Create the Typer option for a numeric or multiple-choice setting, such as `--top-p`."""
+    field = FIELDS[name]
+    value_type: Any
+    if isinstance(field.type, LiteralType):
+        value_type = type(field.type.values[0])
+        metavar = "VALUE"
+    else:
+        value_type = _PYTHON_TYPES[type(field.type)]
+        metavar = "N"
+    help_text = f"{field.setting.label}: {field.allowed_values_text}."
+    option = typer.Option(*_FLAGS.get(name, ()), metavar=metavar, help=help_text)
+    return inspect.Parameter(
+        name,
+        inspect.Parameter.POSITIONAL_OR_KEYWORD,
+        default=None,
+        annotation=Annotated[value_type | None, option],
+    )
+
+
 def _build_signature() -> inspect.Signature:
-    """Return the signature of `set_settings`, with `**derived` replaced by one option for each
-    setting that the function does not declare.
-    """
-    *declared, _ = inspect.signature(set_settings).parameters.values()
-    derived = []
-    for name, field in FIELDS.items():
-        if all(name != parameter.name for parameter in declared):
-            is_choice = isinstance(field.type, LiteralType)
-            kind = type(field.type.values[0]) if is_choice else _NUMBERS[type(field.type)]  # type: ignore[attr-defined]
-            help = f"{field.setting.label}: {field.allowed_values_text}."
-            flags = _FLAGS.get(name, ())
-            option = typer.Option(*flags, metavar="VALUE" if is_choice else "N", help=help)
-            hint = Annotated[kind | None, option]  # type: ignore[valid-type]
-            # `--context` serves as the template: it is optional and defaults to None.
-            derived.append(declared[1].replace(name=name, annotation=hint))
-    # The help lists the derived options after MODEL, `--context` and `--system`.
-    return inspect.Signature([*declared[:3], *derived, *declared[3:]])
+    """Return the signature of `set_settings`, with an option for each setting it does not name."""
+    declared = inspect.signature(set_settings).parameters
+    generated = [_make_setting_parameter(name) for name in FIELDS if name not in declared]
+    model, context, system, *others, _kwargs = declared.values()
+    # This is the order in `--help`.
+    return inspect.Signature([model, context, system, *generated, *others])
 
 
 # Typer reads the options from the signature.
@@ -167,7 +186,7 @@ def show_model(
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
-    view = client.control("models/show", SettingsView, {"model": known_model(name)})
+    view = client.control("models/show", SettingsView, {"model": absolutize_if_path(name)})
     if as_json:
         print_json(view)
     elif system:
@@ -175,23 +194,27 @@ def show_model(
         text = view.files.get("system", "") if text is None else text
         print(clean_output(text) if sys.stdout.isatty() else text)
     else:
-        rows = setting_rows(view)
-        columns = (
-            Column("setting", [_option_name(field) for field in rows]),
-            Column("value", [_truncate(row.shown) for row in rows.values()], min_width=16),
-            Column("from", [row.origin or "-" for row in rows.values()]),
-        )
-        print_wrapped(clean(view.model) + _format_aliases(view.aliases, ", also called "))
-        if view.split_note:
-            print_wrapped(clean(view.split_note))
-        for model in client.status().stored:
-            if model.name == view.model:
-                print_wrapped(_format_details(model))
-                if "completion" in model.capabilities:
-                    tool_calls = clean(view.tool_calls) or "tested when the model loads"
-                    print_wrapped(f"Tool calls: {tool_calls}")
-        show("", table(*columns, width=screen_width()), "")
-        print_wrapped(" ".join(filter(None, (PRECEDENCE, unread_note(view)))))
+        _print_overview(client, view)
+
+
+def _print_overview(client: Client, view: SettingsView) -> None:
+    rows = setting_rows(view)
+    columns = (
+        Column("setting", [_option_name(field) for field in rows]),
+        Column("value", [_truncate(row.shown) for row in rows.values()], min_width=16),
+        Column("from", [row.origin or "-" for row in rows.values()]),
+    )
+    print_wrapped(clean(view.model) + _format_aliases(view.aliases, ", also called "))
+    if view.split_note:
+        print_wrapped(clean(view.split_note))
+    for model in client.status().stored:
+        if model.name == view.model:
+            print_wrapped(_format_details(model))
+            if "completion" in model.capabilities:
+                tool_calls = clean(view.tool_calls) or "tested when the model loads"
+                print_wrapped(f"Tool calls: {tool_calls}")
+    show("", table(*columns, width=screen_width()), "")
+    print_wrapped(" ".join(filter(None, (PRECEDENCE, unread_note(view)))))
 
 
 def _format_details(model: StoredModel) -> str:
@@ -211,7 +234,7 @@ def _format_details(model: StoredModel) -> str:
 
 
 def _format_change(change: SettingsChange, *, has_new_alias: bool) -> str:
-    lines = [f"Updated {clean(change.model)}. {confirmed_by(change.confirmations)}".strip()]
+    lines = [f"Updated {clean(change.model)}. {format_confirmations(change.confirmations)}".strip()]
     lines += (
         f"{clean(new)} no longer refers to {clean(old)}." for new, old in change.moved.items()
     )

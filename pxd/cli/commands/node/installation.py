@@ -10,21 +10,21 @@ from typing import Annotated
 import typer
 
 from pxd.cli.commands.node.service_managers import service_manager
-from pxd.cli.commands.node.start import SINGLE_FILE
+from pxd.cli.commands.node.start_options import SINGLE_FILE
 from pxd.cli.commands.node.stop import stop
-from pxd.cli.find_daemon import NotRunning, data_dir_of_environment, read_daemon_file
-from pxd.cli.options import CommandError, fail, print_wrapped, with_examples
+from pxd.cli.find_daemon import NotRunning, configured_data_dir, read_daemon_file
+from pxd.cli.options import CommandError, build_help, fail, print_wrapped
 from pxd.install_advice import is_from_installer
 from pxd.models.store.disk_usage import freeable_bytes, walk_files
 from pxd.settings import SERVICE_DATA_DIR
 from pxd.views.formats import gib
 
-UPDATE_HELP = with_examples(
+UPDATE_HELP = build_help(
     "Update pxd from the source it was installed from, and restart this machine's node. Run it "
     "on each machine of the cluster.",
     ("pxd update", ""),
 )
-UNINSTALL_HELP = with_examples(
+UNINSTALL_HELP = build_help(
     "Remove pxd and its service from this machine. Asks before stopping the node and before "
     "deleting keys and models.",
     ("pxd uninstall", ""),
@@ -32,25 +32,25 @@ UNINSTALL_HELP = with_examples(
 )
 
 
-def _install_dir() -> Path:
+def _find_install_dir() -> Path:
     """Return pxd's installation directory. Raises `CommandError` if pxd may not change it."""
-    home = Path(sys.prefix).resolve().parent
+    install_dir = Path(sys.prefix).resolve().parent
     if not (SINGLE_FILE or is_from_installer()):
         raise CommandError(
             f"{sys.prefix} was not created by pxd's installer; use the tool that you installed it "
             "with"
         )
-    if not os.access(home, os.W_OK):
-        raise CommandError(f"{home} is owned by root; run this command with `sudo`")
-    return home
+    if not os.access(install_dir, os.W_OK):
+        raise CommandError(f"{install_dir} is owned by root; run this command with `sudo`")
+    return install_dir
 
 
 def update() -> None:
     if SINGLE_FILE:
         fail(f"replace {SINGLE_FILE} with the new file, then run `pxd restart`")
-    home = _install_dir()
-    source = (home / "source").read_text().strip()
-    script = home / "install"
+    install_dir = _find_install_dir()
+    source = (install_dir / "source").read_text().strip()
+    script = install_dir / "install"
     if Path(source, ".git").exists():
         script = Path(source, "scripts/install")
         if subprocess.run(["git", "-C", source, "pull", "--ff-only"]).returncode:
@@ -66,36 +66,44 @@ def uninstall(
         typer.Option("--delete/--keep", help="Delete or keep this node's keys and models."),
     ] = None,
 ) -> None:
-    home = _install_dir()
+    install_dir = _find_install_dir()
     data_dirs = [
-        path for path in {data_dir_of_environment(), SERVICE_DATA_DIR} if os.access(path, os.W_OK)
+        path for path in {configured_data_dir(), SERVICE_DATA_DIR} if os.access(path, os.W_OK)
     ]
     manager = service_manager()
     if manager.definition.exists():
         manager.uninstall()
     for path in data_dirs:
-        try:
-            pid = read_daemon_file(path).pid
-        except NotRunning:
-            continue
-        if delete is None:
-            typer.confirm(f"A node is running (process {pid}). Stop it?", default=True, abort=True)
-        stop(data_dir=path)
+        _stop_if_running(path, should_ask=delete is None)
     for path in data_dirs:
-        size = freeable_bytes(walk_files(path.resolve()))
-        text = f"Also delete the keys and models in {path} ({gib(size)})?"
-        if _should_delete(text, delete=delete):
-            shutil.rmtree(path.resolve())
-            path.unlink(missing_ok=True)  # systemd had a link here.
+        _delete_data_dir(path, delete=delete)
     _delete_downloads(delete=delete)
     command = shutil.which("pxd")
-    if command and Path(command).resolve().is_relative_to(home):
+    if command and Path(command).resolve().is_relative_to(install_dir):
         os.unlink(command)
-    shutil.rmtree(home)
+    shutil.rmtree(install_dir)
     hub = os.environ.get("HF_HOME") or "~/.cache/huggingface"
     print_wrapped(f"pxd is uninstalled. Models that other programs downloaded are still in {hub}.")
     if SINGLE_FILE:
         print(f"To finish, delete {SINGLE_FILE}.")
+
+
+def _stop_if_running(path: Path, *, should_ask: bool) -> None:
+    try:
+        pid = read_daemon_file(path).pid
+    except NotRunning:
+        return
+    if should_ask:
+        typer.confirm(f"A node is running (process {pid}). Stop it?", default=True, abort=True)
+    stop(data_dir=path)
+
+
+def _delete_data_dir(path: Path, *, delete: bool | None) -> None:
+    size = freeable_bytes(walk_files(path.resolve()))
+    text = f"Also delete the keys and models in {path} ({gib(size)})?"
+    if _should_delete(text, delete=delete):
+        shutil.rmtree(path.resolve())
+        path.unlink(missing_ok=True)  # Under systemd, `path` is a symlink.
 
 
 def _should_delete(question: str, *, delete: bool | None) -> bool:

@@ -12,16 +12,16 @@ from typing import Annotated
 
 import typer
 
+from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.commands.node.service_managers import service_manager
-from pxd.cli.commands.node.start import read_config
 from pxd.cli.find_daemon import NotRunning, local_data_dir, read_daemon_file
 from pxd.cli.http_client import Client
-from pxd.cli.options import CommandError, DataDir, with_examples
+from pxd.cli.options import CommandError, DataDir, build_help
 from pxd.process.log_file import CHUNK_BYTES, MAX_BYTES, MAX_LINES, LogChunk, LogQuery, read_log
 from pxd.settings import DataFiles, data_dir_option, default_name
 from pxd.views.formats import clean
 
-HELP = with_examples(
+HELP = build_help(
     "Show the end of a node's log. This machine's log is available even when its node is "
     "stopped. For a summary, use `pxd events`.",
     ("pxd logs", "the last 100 lines"),
@@ -34,7 +34,7 @@ POLL_S = 0.5
 _LINE = re.compile(r"\d{4}-(0[1-9]|1[0-2])-(\d\d \d\d:\d\d:\d\d)\.\d{3} ([A-Z]+) +\S+: (.*)")
 _COLORS = {"WARNING": "yellow", "ERROR": "red"}
 
-Read = Callable[[LogQuery], LogChunk]
+LogReader = Callable[[LogQuery], LogChunk]
 
 
 def logs(
@@ -63,20 +63,25 @@ def logs(
             start_hint = (
                 f"`pxd restart` starts the service, and `{manager.log_command}` may show more"
             )
-    if name is not None and (is_running or name != read_config(root).get("name", default_name())):
-        read: Read = partial(_read_remote, Client(None, root), name)
+    # A named node is asked through the local one, unless it is the local one and is stopped.
+    if name is not None and (is_running or name != _read_local_name(root)):
+        read: LogReader = partial(_read_remote, Client(None, root), name)
     elif follow or is_running or os.path.exists(path):
         read = partial(_read_local, path)
     else:
         raise CommandError(f"no node is running here, and {path} does not exist; {start_hint}")
     try:
-        query = _show_new(read, LogQuery(last=min(lines, MAX_LINES)))
+        query = _show_available_lines(read, LogQuery(last=min(lines, MAX_LINES)))
         if not is_running:
-            _note(f"no node is running here; {start_hint}")
+            _print_note(f"no node is running here; {start_hint}")
         if follow:
             _follow(read, query)
     except KeyboardInterrupt:
         return
+
+
+def _read_local_name(root: Path) -> str:
+    return str(read_config(root).get("name", default_name()))
 
 
 def _is_node_running(root: Path) -> bool:
@@ -98,7 +103,7 @@ def _read_local(path: Path, query: LogQuery) -> LogChunk:
         raise CommandError(f"cannot read {path}: {error.strerror}") from error
 
 
-def _show_new(read: Read, query: LogQuery) -> LogQuery:
+def _show_available_lines(read: LogReader, query: LogQuery) -> LogQuery:
     """Print the available lines, and return the query for the lines after them."""
     # The loop is bounded, because another node could claim forever that it has more.
     for _ in range(4 * MAX_BYTES // CHUNK_BYTES):
@@ -117,7 +122,7 @@ def _show_chunk(chunk: LogChunk) -> tuple[LogQuery, bool]:
     return LogQuery(after=chunk.end), chunk.more
 
 
-def _follow(read: Read, query: LogQuery) -> None:
+def _follow(read: LogReader, query: LogQuery) -> None:
     """Print new lines forever. If either node restarts, resume at the same position."""
     has_more = is_retrying = False
     while True:
@@ -127,7 +132,7 @@ def _follow(read: Read, query: LogQuery) -> None:
             is_retrying = False
         except CommandError as error:
             if not is_retrying:
-                _note(f"{error}. Retrying until Ctrl-C")
+                _print_note(f"{error}. Retrying until Ctrl-C")
             has_more = False
             is_retrying = True
 
@@ -143,5 +148,5 @@ def _shorten_line(line: str) -> str:
     return f"{calendar.month_abbr[int(month)]} {when} {prefix}{message}"
 
 
-def _note(text: str) -> None:
+def _print_note(text: str) -> None:
     print(f"pxd: {clean(text)}", file=sys.stderr)

@@ -7,18 +7,23 @@ from typing import Annotated
 import typer
 
 from pxd.cli import progress
-from pxd.cli.commands.node.service import await_node
-from pxd.cli.commands.node.service_managers import STARTS_S, service_manager
-from pxd.cli.commands.node.stop import GOODBYE_S, POLL_S, waiting_for
-from pxd.cli.find_daemon import NotRunning, find_controlled, is_running, local_data_dir
+from pxd.cli.commands.node.service import wait_for_service
+from pxd.cli.commands.node.service_managers import START_TIMEOUT_S, service_manager
+from pxd.cli.commands.node.stop import EXIT_GRACE_S, POLL_S, describe_shutdown_wait
+from pxd.cli.find_daemon import (
+    NotRunning,
+    find_daemon_with_token,
+    is_process_running,
+    local_data_dir,
+)
 from pxd.cli.http_client import Client
-from pxd.cli.options import CommandError, DataDir, print_wrapped, with_examples
+from pxd.cli.options import CommandError, DataDir, build_help, print_wrapped
 from pxd.settings import data_dir_option
 from pxd.views.formats import clean, listed
 from pxd.views.operation_types import Restarting
 from pxd.views.status_types import NodeView
 
-HELP = with_examples(
+HELP = build_help(
     "Restart a node in place, whether it runs in a terminal, in the background or as a service. "
     "It keeps its command-line options, and picks up `pxd config` changes and updates. Other "
     "nodes take over first. Also starts a stopped service.",
@@ -36,27 +41,27 @@ def restart(
     data_dir: DataDir = None,
 ) -> None:
     try:
-        pid = find_controlled(None, data_dir).pid
+        pid = find_daemon_with_token(None, data_dir).pid
     except NotRunning:
         manager = service_manager()
         if name or data_dir or not manager.definition.exists():
             raise
         manager.restart()
-        await_node(manager, local_data_dir(None))
+        wait_for_service(manager, local_data_dir(None))
         print("Started the service.")
         return
     client = Client(None, data_dir)
     dir_option = data_dir_option(local_data_dir(data_dir))
-    with progress.exit_on_ctrl_c(), progress.shown() as show:
-        show("checking that the node can start again")
+    with progress.exit_on_ctrl_c(), progress.open_spinner() as show_progress:
+        show_progress("checking that the node can start again")
         restarting = client.control(
             "restart", Restarting, {"node": name, "now": now}, no_timeout=True
         )
         logs = f"`pxd logs{dir_option}`" if name is None else "`pxd logs` on that machine"
-        timeout_s = restarting.within + GOODBYE_S + STARTS_S
+        timeout_s = restarting.within + EXIT_GRACE_S + START_TIMEOUT_S
         deadline = time.monotonic() + timeout_s
-        while not (restarted := _poll_restart(client, restarting, show)):
-            if pid is not None and not is_running(pid):
+        while not (restarted := _poll_restart(client, restarting, show_progress)):
+            if pid is not None and not is_process_running(pid):
                 raise CommandError(f"the local node exited; see `pxd logs{dir_option}`")
             if time.monotonic() > deadline:
                 raise CommandError(
@@ -72,7 +77,9 @@ def restart(
         )
 
 
-def _poll_restart(client: Client, restarting: Restarting, show: progress.Show) -> NodeView | None:
+def _poll_restart(
+    client: Client, restarting: Restarting, show_progress: progress.ProgressCallback
+) -> NodeView | None:
     """Return the node if its new process is up. Otherwise show its progress and return None."""
     text = f"waiting for {clean(restarting.node.name)} to start"
     with suppress(CommandError):  # This machine's node does not answer while it starts.
@@ -81,6 +88,8 @@ def _poll_restart(client: Client, restarting: Restarting, show: progress.Show) -
             if node.id == restarting.node.id and node.state == "alive":
                 if node.started != restarting.started:
                     return node
-                text = waiting_for(status) or f"{clean(node.name)} is leaving the cluster"
-    show(text)
+                text = (
+                    describe_shutdown_wait(status) or f"{clean(node.name)} is leaving the cluster"
+                )
+    show_progress(text)
     return None

@@ -15,28 +15,28 @@ import typer
 from pxd.cli import progress
 from pxd.cli.commands.models.pin import pin
 from pxd.cli.commands.node.service_managers import (
-    LEAVE_S,
-    STARTS_S,
+    START_TIMEOUT_S,
+    STOP_TIMEOUT_S,
     ServiceManager,
     service_manager,
 )
-from pxd.cli.commands.node.start import (
-    CONTEXT,
-    HELP_ALL,
+from pxd.cli.commands.node.start import move_ticket_to_environment
+from pxd.cli.commands.node.start_options import (
+    CONTEXT_PARAMETER,
+    HELP_ALL_PARAMETER,
     SINGLE_FILE,
     BriefHelp,
     build_settings,
-    command_line,
-    explicit_options,
-    hide,
-    parameters,
+    build_start_command,
+    build_typer_parameters,
+    find_explicit_options,
 )
-from pxd.cli.find_daemon import FOR_ROOT, NotRunning, read_daemon_file
-from pxd.cli.options import CommandError, UsageError, fail, print_wrapped, with_examples
+from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
+from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped
 from pxd.install_advice import is_from_wheel
 from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, data_dir_option
 
-INSTALL_HELP = with_examples(
+INSTALL_HELP = build_help(
     "Install and start a service that runs a node at boot. With sudo, it is a system-wide "
     "service. Takes the options of `pxd start`; run it again to change them.",
     ("pxd service install", "with your existing keys and models"),
@@ -51,7 +51,7 @@ def _require_service() -> ServiceManager:
     manager = service_manager()
     if not manager.definition.exists():
         if SERVICE_ADDRESS.exists() and os.getuid() != 0:
-            raise CommandError(FOR_ROOT)
+            raise CommandError(NEEDS_SUDO)
         raise CommandError("the service is not installed; run `pxd service install`")
     return manager
 
@@ -60,58 +60,74 @@ def install(context: typer.Context, **options: Any) -> None:
     del options["help_all"]
     is_system_wide = os.getuid() == 0 and sys.platform != "darwin"
     settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if is_system_wide else None)
-    if settings.leave_timeout >= LEAVE_S:
+    if settings.leave_timeout >= STOP_TIMEOUT_S:
         raise UsageError(
-            f"--leave-timeout must be under {LEAVE_S} s, when the system kills the service"
+            f"--leave-timeout must be under {STOP_TIMEOUT_S} s, when the system kills the service"
         )
     # The cluster remembers its models. With `--model`, the service would pin that model again at
     # each start, and override later choices.
     service_settings = msgspec.structs.replace(settings, model=None)
-    command = command_line(service_settings, explicit_options(context, options) - {"model"})
-    directories = Path(command[0]).parents
-    if is_system_wide and not all(path.stat().st_mode & stat.S_IXOTH for path in directories):
-        remedy = "install pxd with `sudo scripts/install`"
-        if SINGLE_FILE:
-            remedy = "move it to /usr/local/bin"
-        elif is_from_wheel():
-            remedy = "install pxd in a directory that all users can read, such as /opt"
-        fail(f"the service would not be able to read {command[0]}; {remedy}")
+    command = build_start_command(
+        service_settings, find_explicit_options(context, options) - {"model"}
+    )
+    if is_system_wide:
+        _check_readable_by_all(command[0])
     manager = service_manager()
     if not manager.definition.exists():
-        try:
-            pid = read_daemon_file(settings.data_dir).pid
-        except NotRunning:
-            pass
-        else:
-            stop = f"pxd stop{data_dir_option(settings.data_dir)}"
-            fail(f"a node is already running (process {pid}); stop it first with `{stop}`")
+        _check_no_node_running(settings.data_dir)
     if settings.join:
-        hide(settings.join)
+        move_ticket_to_environment(settings.join)
     note = manager.install(command, settings.join)
     print_wrapped("The service is running and will start at boot. `pxd status` shows the cluster.")
     if note:
         print_wrapped(note)
     if settings.model:
-        await_node(manager, settings.data_dir)
+        wait_for_service(manager, settings.data_dir)
         pin(settings.model, only=True, data_dir=settings.data_dir)
 
 
-def await_node(manager: ServiceManager, data_dir: Path) -> None:
+def _check_readable_by_all(program: str) -> None:
+    """Fail if the system service, which runs as another user, could not reach `program`."""
+    directories = Path(program).parents
+    if not all(path.stat().st_mode & stat.S_IXOTH for path in directories):
+        remedy = "install pxd with `sudo scripts/install`"
+        if SINGLE_FILE:
+            remedy = "move it to /usr/local/bin"
+        elif is_from_wheel():
+            remedy = "install pxd in a directory that all users can read, such as /opt"
+        fail(f"the service would not be able to read {program}; {remedy}")
+
+
+def _check_no_node_running(data_dir: Path) -> None:
+    try:
+        pid = read_daemon_file(data_dir).pid
+    except NotRunning:
+        return
+    stop = f"pxd stop{data_dir_option(data_dir)}"
+    fail(f"a node is already running (process {pid}); stop it first with `{stop}`")
+
+
+def wait_for_service(manager: ServiceManager, data_dir: Path) -> None:
     """Wait until the service's node is up. Unlike systemd, launchd returns before that."""
-    deadline = time.monotonic() + STARTS_S
-    with progress.shown() as show:
-        show("starting the node")
+    deadline = time.monotonic() + START_TIMEOUT_S
+    with progress.open_spinner() as show_progress:
+        show_progress("starting the node")
         while time.monotonic() < deadline:
             with suppress(NotRunning):
                 read_daemon_file(data_dir)
                 return
-            time.sleep(progress.EVERY_S)
+            time.sleep(progress.POLL_INTERVAL_S)
     fail(f"the node did not start; see `{manager.log_command}`")
 
 
-# Typer reads the options from the signature. The data directory is where all commands look.
+# Typer reads the options from the signature. A service has no --data-dir, so that other commands
+# always find it.
 install.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
-    [CONTEXT, *(parameter for parameter in parameters() if parameter.name != "data_dir"), HELP_ALL]
+    [
+        CONTEXT_PARAMETER,
+        *(parameter for parameter in build_typer_parameters() if parameter.name != "data_dir"),
+        HELP_ALL_PARAMETER,
+    ]
 )
 app.command(
     "install", cls=BriefHelp, help=INSTALL_HELP, short_help="Install and start the service."

@@ -17,9 +17,9 @@ from typing import Protocol
 from pxd.cli.options import CommandError
 from pxd.settings import LAUNCHD_LABEL, SERVICE_ADDRESS, SERVICE_DATA_DIR, SERVICE_UNIT
 
-STARTS_S = 120
+START_TIMEOUT_S = 120
 """How long a node may take to start."""
-LEAVE_S = 45
+STOP_TIMEOUT_S = 45
 """How long a node may take to stop before it is killed. Must exceed `--leave-timeout`."""
 
 _UNIT = """\
@@ -44,14 +44,14 @@ UMask=0077
 WantedBy={target}
 """
 
-_MACHINE_UNIT = """\
+_SYSTEM_WIDE_UNIT = """\
 After=network-online.target
 Wants=network-online.target
 """
 
 # No ProtectClock: in Ubuntu 22.04 it bars all devices, GPUs too (systemd#25075). The filter of
 # system calls protects the clock anyway.
-_MACHINE_SERVICE = f"""
+_SYSTEM_WIDE_SERVICE = f"""
 DynamicUser=yes
 StateDirectory={SERVICE_DATA_DIR.name}
 StateDirectoryMode=0700
@@ -139,10 +139,10 @@ class Systemd:
         return _UNIT.format(
             command=" ".join(map(_quote_for_systemd, command)),
             environment=self._env_file,
-            starts=STARTS_S,
-            leave=LEAVE_S,
-            unit=_MACHINE_UNIT if self._is_system_wide else "",
-            service=_MACHINE_SERVICE + _gpu_groups() if self._is_system_wide else "",
+            starts=START_TIMEOUT_S,
+            leave=STOP_TIMEOUT_S,
+            unit=_SYSTEM_WIDE_UNIT if self._is_system_wide else "",
+            service=_SYSTEM_WIDE_SERVICE + _format_gpu_groups() if self._is_system_wide else "",
             target="multi-user.target" if self._is_system_wide else "default.target",
         )
 
@@ -187,7 +187,7 @@ class Systemd:
         return int(_run(*self._systemctl, "show", "--value", "-p", "MainPID", "pxd")) or None
 
 
-def _gpu_groups() -> str:
+def _format_gpu_groups() -> str:
     """Return the unit's lines for the groups that own the devices of AMD's and Intel's GPUs."""
     lines = ""
     for name in ("render", "video"):
@@ -235,7 +235,7 @@ class Launchd:
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ThrottleInterval": 5,
-            "ExitTimeOut": LEAVE_S,
+            "ExitTimeOut": STOP_TIMEOUT_S,
             "ProcessType": "Interactive",
             "StandardErrorPath": str(self._log),
             "Umask": 0o077,
@@ -264,10 +264,10 @@ class Launchd:
         _run(*self._sudo, "rm", str(self.definition))
 
     def pid(self) -> int | None:
-        match = re.search(r"^\s*pid = (\d+)$", self._state() or "", re.MULTILINE)
+        match = re.search(r"^\s*pid = (\d+)$", self._query_job() or "", re.MULTILINE)
         return int(match[1]) if match else None
 
-    def _state(self) -> str | None:
+    def _query_job(self) -> str | None:
         """Return launchd's description of the job, or None if the job is not loaded."""
         try:
             return _run("launchctl", "print", f"system/{self.label}")
@@ -276,11 +276,11 @@ class Launchd:
 
     def _unload(self) -> None:
         """Stop the job and wait until it is unloaded. Until then, launchd rejects a new one."""
-        if self._state() is None:
+        if self._query_job() is None:
             return
         _run(*self._sudo, "launchctl", "bootout", f"system/{self.label}")
-        deadline = time.monotonic() + LEAVE_S
-        while self._state() is not None:
+        deadline = time.monotonic() + STOP_TIMEOUT_S
+        while self._query_job() is not None:
             if time.monotonic() > deadline:
                 raise CommandError(f"the service did not stop; see `{self.log_command}`")
             time.sleep(0.2)

@@ -9,7 +9,7 @@ from pxd.views.formats import clean
 from pxd.views.status_types import Started
 
 
-def welcome(settings: Settings, started: Started, stop_hint: str) -> None:
+def print_welcome(settings: Settings, started: Started, stop_hint: str) -> None:
     """Print the node's models, addresses and next commands and, on a terminal, `stop_hint`."""
     dir_option = data_dir_option(settings.data_dir)
     lines = [f"pxd {pxd.__version__}: node {settings.name} is up", ""]

@@ -21,7 +21,7 @@ from pxd.cli.commands.chat import conversation as conversation_module
 from pxd.cli.commands.chat.conversation import Conversation
 from pxd.cli.commands.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, StreamFailed
-from pxd.cli.other_names import translated
+from pxd.cli.ollama_compat import translate_arguments
 from pxd.serving.requests.generation import Delta, GenerationFailed, Message, NotReady
 from tests.api.fakes import DEADLINE_S, FakeAnswer, LiveServer
 from tests.cli.tools import command, pxd
@@ -49,7 +49,7 @@ def test_the_options_of_ollama_are_honoured(server: LiveServer) -> None:
     result = pxd("run", "demo", "--node", server.url, *options, "--hidethinking", "hi")
     assert (result.stdout, result.stderr[:8]) == ("hi\n", "prompt: ")
     assert server.daemon.loader.calls[-1]["keep_alive"] == 3600
-    assert translated("run", ["--think", "m", "--think", "low"])[1:] == [
+    assert translate_arguments("run", ["--think", "m", "--think", "low"])[1:] == [
         *("--reasoning=on", "m", "--reasoning=low")
     ]
 
@@ -147,7 +147,7 @@ def test_reasoning_is_not_part_of_the_completion(server: LiveServer) -> None:
 def test_a_conversation_remembers(server: LiveServer) -> None:
     talk = Conversation(Client(server.url), system="Be kind.")
     assert "".join(talk.ask(UserMessage("one"))) == "one"
-    assert (talk.summary.tokens, talk.summary.finish) == (2, "stop")
+    assert (talk.last_stats.tokens, talk.last_stats.finish) == (2, "stop")
     assert "".join(talk.ask(UserMessage("two"))) == "two"
     assert server.daemon.ingress.calls[-1][1] == (
         Message("system", "Be kind."),
@@ -155,7 +155,7 @@ def test_a_conversation_remembers(server: LiveServer) -> None:
         Message("assistant", "one"),
         Message("user", "two"),
     )
-    talk.forget()
+    talk.clear_history()
     list(talk.ask(UserMessage("three")))
     assert server.daemon.ingress.calls[-1][1] == (
         Message("system", "Be kind."),

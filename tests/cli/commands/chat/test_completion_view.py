@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from pxd.cli.commands.chat import completion_view
-from pxd.cli.commands.chat.completion_view import CompletionView, blocks
+from pxd.cli.commands.chat.completion_view import CompletionView
+from pxd.cli.commands.chat.terminal_markdown import split_blocks
 
 CODE = "".join(f"print({number})\n" for number in range(40))
 ANSWER = f"""# Title
@@ -57,13 +58,13 @@ def test_every_line_stays_once_however_the_completion_arrives(
 
 @given(st.text("a#`|-\n *1.>"), st.text("a#`|-\n *1.>"))
 def test_more_lines_change_the_last_block_only(text: str, more: str) -> None:
-    done = blocks(text)[:-1]
-    assert blocks(f"{text}\n{more}")[: len(done)] == done
-    assert not done or "\n".join(blocks(text)) == text
+    done = split_blocks(text)[:-1]
+    assert split_blocks(f"{text}\n{more}")[: len(done)] == done
+    assert not done or "\n".join(split_blocks(text)) == text
 
 
 def test_code_that_takes_for_ever_to_colour_is_shown_plain(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completion_view, "RENDER_S", 0.2)
+    monkeypatch.setattr(completion_view, "RENDER_TIMEOUT_S", 0.2)
     lines = seen(['```scala\n"', "\\" * 80, "\n```\n\nThe end"], monkeypatch)
     assert "".join(lines).count("\\") == 80
     assert lines[-1] == "The end"

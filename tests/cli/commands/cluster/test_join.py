@@ -97,7 +97,7 @@ def test_who_has_the_key_but_no_connection_is_warned(
     asked: list[object],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(progress, "CONNECTS_S", 0.0)
+    monkeypatch.setattr(progress, "CONNECT_TIMEOUT_S", 0.0)
     monkeypatch.setattr(progress, "GIVE_UP_AFTER_S", 0.0)
     write_daemon_file(default_instance, server.url)
     leave_alone(server)

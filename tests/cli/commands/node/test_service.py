@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli.commands.node import restart, service, start
+from pxd.cli.commands.node import restart, service, start_options
 from pxd.cluster.records import ModelChoice
 from pxd.identity import Ticket
 from tests.api.fakes import LiveServer
@@ -98,7 +98,7 @@ def test_restart_starts_a_service_that_is_stopped(
 def test_a_service_starts_the_single_file_and_not_what_it_unpacked(
     manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(start, "SINGLE_FILE", "/usr/local/bin/pxd")
+    monkeypatch.setattr(start_options, "SINGLE_FILE", "/usr/local/bin/pxd")
     assert pxd("service", "install").exit_code == 0
     assert manager.command[:2] == ["/usr/local/bin/pxd", "start"]
 

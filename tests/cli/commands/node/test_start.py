@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.cli.commands.node.start import build_settings, command_line, resolve_model
+from pxd.cli.commands.models.options import resolve_model_path
+from pxd.cli.commands.node.start_options import build_settings, build_start_command
 from pxd.identity import IdentityError, Ticket
 from pxd.process import log_output
 from pxd.settings import Settings, StartupError, ensure_usable_home
@@ -60,7 +61,7 @@ def test_every_option_becomes_a_setting(
         tls_key=str(Path("key.pem").absolute()),
     )
     given = node.settings
-    command = command_line(given)
+    command = build_start_command(given)
     assert TICKET not in command
     monkeypatch.setenv("PXD_JOIN", TICKET)
     assert pxd(*command[1:]).exit_code == 0
@@ -215,16 +216,16 @@ def test_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "demo").mkdir()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert resolve_model("demo") == "demo"
-    assert resolve_model("./demo") == str(tmp_path / "demo")
-    assert resolve_model("org/name") == str(tmp_path / "org" / "name")
-    assert resolve_model("~/org") == str(tmp_path / "org")
+    assert resolve_model_path("demo") == "demo"
+    assert resolve_model_path("./demo") == str(tmp_path / "demo")
+    assert resolve_model_path("org/name") == str(tmp_path / "org" / "name")
+    assert resolve_model_path("~/org") == str(tmp_path / "org")
     file = tmp_path / "org" / "tiny.gguf"
     file.touch()
-    assert resolve_model("org/tiny.gguf") == resolve_model("org") == str(file)
-    assert resolve_model("Qwen/Qwen3-8B") == "Qwen/Qwen3-8B"
+    assert resolve_model_path("org/tiny.gguf") == resolve_model_path("org") == str(file)
+    assert resolve_model_path("Qwen/Qwen3-8B") == "Qwen/Qwen3-8B"
     with pytest.raises(ValueError, match="no such directory"):
-        resolve_model("~/nowhere")
+        resolve_model_path("~/nowhere")
 
 
 def test_a_relative_data_dir_becomes_absolute(

@@ -59,7 +59,7 @@ _OPTION_HINTS = {
 _THINK = {"true": "on", "false": "off", "low": "low", "medium": "medium", "high": "high"}
 
 
-def check_known(command: str, arguments: list[str]) -> None:
+def reject_unsupported(command: str, arguments: list[str]) -> None:
     """Raise `UsageError` with the alternative for a command or option that pxd lacks."""
     if hint := _COMMAND_HINTS.get(command):
         raise UsageError(f"`{command}` is not a pxd command; {hint}")
@@ -69,15 +69,20 @@ def check_known(command: str, arguments: list[str]) -> None:
             raise UsageError(f"{command} has no {flag} option; {hint}")
 
 
-def translated(command: str, arguments: list[str]) -> list[str]:
+def translate_arguments(command: str, arguments: list[str]) -> list[str]:
     """Return the command line with other tools' spellings replaced by pxd's."""
     if command == "ls":
         return ["list", *arguments]
     if command == "join":  # It always detaches.
         return [command, *(arg for arg in arguments if arg not in ("--detach", "-d"))]
-    if command != "run":
-        return [command, *arguments]
-    line = [command]
+    if command == "run":
+        return [command, *_translate_run_arguments(arguments)]
+    return [command, *arguments]
+
+
+def _translate_run_arguments(arguments: list[str]) -> list[str]:
+    """Turn `--think false` into `--reasoning=off`, and `--keepalive` into `--keep-alive`."""
+    line = []
     rest = list(arguments)
     while rest and rest[0] != "--":
         flag, equals, value = rest.pop(0).partition("=")

@@ -1,0 +1,31 @@
+"""Starts a local node in the background, for commands that need one."""
+
+import sys
+from pathlib import Path
+
+from pxd.cli.commands.node.config_file import read_config
+from pxd.cli.commands.node.start_options import build_settings, build_start_command
+from pxd.cli.detach import start_detached, wait_for_starting_node
+from pxd.cli.find_daemon import NotRunning, configured_data_dir, find_daemon
+from pxd.cli.http_client import Client
+from pxd.settings import data_dir_option, expand_home
+
+
+def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
+    """Return a client for the selected node. Start the node first if it is local and stopped."""
+    try:
+        find_daemon(node, data_dir)
+    except NotRunning as error:
+        if not wait_for_starting_node(error.data_dir):
+            start_local_node(data_dir, ticket=None)
+            stop = f"pxd stop{data_dir_option(error.data_dir)}"
+            print(f"Started a node in the background. `{stop}` stops it.", file=sys.stderr)
+    return Client(node, data_dir)
+
+
+def start_local_node(data_dir: Path | None, ticket: str | None) -> None:
+    """Start a node in the background, with the options that `pxd config` keeps."""
+    root = expand_home(data_dir or configured_data_dir()).absolute()
+    settings = build_settings(**read_config(root) | {"data_dir": root, "join": ticket})
+    # Saved options stay off the command line, where they would hide later changes from a restart.
+    start_detached(settings, build_start_command(build_settings(data_dir=root)))

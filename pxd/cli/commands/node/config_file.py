@@ -1,0 +1,140 @@
+"""Reads, validates and writes config.toml, which holds saved options for `pxd start`."""
+
+import difflib
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+
+import msgspec
+
+from pxd.cli.commands.node.start_options import (
+    ConfigOption,
+    build_settings,
+    get_flag,
+    iter_setting_options,
+    parse_with_unit,
+)
+from pxd.cli.options import CommandError, UsageError
+from pxd.cluster.model_settings import ModelSettings
+from pxd.settings import (
+    DataFiles,
+)
+
+
+def list_config_options() -> dict[str, ConfigOption]:
+    """Return the options that `pxd config` can save, by their flag without the dashes."""
+    options = {}
+    for entry in iter_setting_options():
+        # config.toml is inside the data directory, and a node remembers its cluster and models.
+        if entry.field in ("data_dir", "join", "model"):
+            continue
+        flag = get_flag(entry.field, entry.option).split("/")[0]
+        options[flag.removeprefix("--")] = entry
+    return options
+
+
+def find_config_option(name: str) -> ConfigOption:
+    """Look up an option that `pxd config` can save. Raises `UsageError` for an unknown name."""
+    known = list_config_options()
+    if name == "model":
+        raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
+    if name not in known:
+        if name.replace("-", "_") in ModelSettings.__struct_fields__:
+            raise UsageError(f"{name} is a setting of each model; use `pxd set MODEL --{name}`")
+        [closest] = difflib.get_close_matches(name, known, n=1, cutoff=0.0)
+        raise UsageError(f"unknown option {name!r}; did you mean {closest!r}?")
+    return known[name]
+
+
+def parse_config_value(name: str, value: object, *, strict: bool = True) -> tuple[str, Any]:
+    """Return the `Settings` field of the option `name`, and its converted value.
+
+    Without `strict`, text such as "true" or "8" is converted too. Raises `UsageError`.
+    """
+    field, value_type, option = find_config_option(name)
+    value = parse_with_unit(name, option, value)
+    try:
+        converted = msgspec.convert(value, value_type, strict=strict)
+    except msgspec.ValidationError:
+        converted = None
+    if converted is None:
+        raise UsageError(f"{name}: {value!r} is not {_describe_type(value_type)}")
+    return field, converted
+
+
+def _describe_type(value_type: Any) -> str:
+    if get_origin(value_type) is Literal:
+        return " or ".join(get_args(value_type))
+    names = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
+    return next(names[member] for member in (value_type, *get_args(value_type)) if member in names)
+
+
+def read_config(data_dir: Path) -> dict[str, Any]:
+    """Return the options in config.toml, by field of `Settings`. Raises `UsageError`."""
+    path = DataFiles(data_dir).config
+    # Imported here, so that other commands start faster.
+    import tomllib
+
+    try:
+        saved = tomllib.loads(path.read_text("utf-8"))
+        return dict(parse_config_value(name, value) for name, value in saved.items())
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, UsageError) as error:
+        raise UsageError(f"{path}: {error}") from error
+
+
+def validate_option(data_dir: Path, name: str, text: str | None) -> object:
+    """Validate an option, and return the value to write to config.toml; None if `text` is None.
+
+    Raises `UsageError` if `pxd start` would reject it in combination with the saved options.
+    """
+    entry = find_config_option(name)
+    saved = read_config(data_dir)
+    saved.pop(entry.field, None)
+    if text is not None:
+        field, value = parse_config_value(name, text, strict=False)
+        saved[field] = value
+    # This makes paths absolute and completes addresses.
+    normalized = getattr(build_settings(**saved, data_dir=data_dir), entry.field)
+    if text is None:
+        return None
+    if entry.option.parse and text[-1].isalpha():
+        return text  # A number with a unit stays as it was typed.
+    return normalized
+
+
+def save_option(data_dir: Path, name: str, text: str | None) -> None:
+    """Save an option for later starts, or unset it with None. Raises `CommandError`."""
+    _write_option(DataFiles(data_dir).config, name, validate_option(data_dir, name, text))
+
+
+def _write_option(path: Path, name: str, value: object) -> None:
+    """Replace one option's line and keep all other lines. Raises `CommandError`."""
+    import tomllib
+
+    from pxd.identity import write_private
+
+    old = path.read_text("utf-8") if path.exists() else ""
+    expected = tomllib.loads(old)
+    expected.pop(name, None)
+    assignment = re.compile(rf"\s*[\"']?{name}[\"']?\s*=")
+    lines = [line for line in old.splitlines() if not assignment.match(line)]
+    if value is not None:
+        expected[name] = value
+        # For these types, TOML writes values as JSON does.
+        lines.append(f"{name} = {json.dumps(value, ensure_ascii=False)}")
+    text = "".join(f"{line}\n" for line in lines)
+    if tomllib.loads(text) != expected:
+        raise CommandError(f"{path} does not have one option per line; edit it by hand")
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_private(path, text.encode())
+        if os.getuid() == 0:
+            # The machine's service runs as another user, who owns the directory.
+            owner = path.parent.stat()
+            os.chown(path, owner.st_uid, owner.st_gid)
+    except OSError as error:
+        raise CommandError(f"cannot write {path}: {error.strerror or error}") from error
