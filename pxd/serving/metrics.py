@@ -121,8 +121,7 @@ class RequestTimer:
     def __init__(
         self, metrics: Metrics, model: str, num_prompt_tokens: int, arrived_at: float
     ) -> None:
-        """Start timing a request that arrived at `arrived_at` with `num_prompt_tokens` prompt
-        tokens."""
+        """Start timing a request."""
         self._metrics = metrics
         self._model = model
         self._num_prompt_tokens = num_prompt_tokens
@@ -136,8 +135,7 @@ class RequestTimer:
     def record_output(
         self, num_tokens: int, finish: Finish | None, num_cached_tokens: int, now: float
     ) -> None:
-        """Note a piece of the output. `num_cached_tokens` tokens of the prompt needed no
-        computing."""
+        """Record new output tokens. `num_cached_tokens` is the prompt's prefix cache hit."""
         if not num_tokens and finish is None:
             return
         metrics = self._metrics

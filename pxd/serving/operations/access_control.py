@@ -172,7 +172,7 @@ class AccessControl:
                 await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
 
     async def kick(self, name_or_id: str, *, rotate: bool = False) -> KickResult:
-        """Ban the node that `name_or_id` names. Raises `AccessError`."""
+        """Ban a node. Raises `AccessError`."""
         async with self._command_lock:
             node = self._resolve(name_or_id, self._known_names())
             if node.id == self._network.peer_id:

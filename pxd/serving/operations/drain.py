@@ -81,8 +81,7 @@ class Drains:
         network.serve(DRAIN, self._serve)
 
     async def set(self, name_or_id: str | None, request: Drain) -> DrainResult:
-        """Drain or resume the member that `name_or_id` names, or this node. Raises
-        `NodeCallError`."""
+        """Drain or resume a member; None means this node. Raises `NodeCallError`."""
         cluster = self._cluster
         node = find_member(cluster.me if name_or_id is None else name_or_id, cluster.node_names())
         try:

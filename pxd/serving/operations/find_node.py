@@ -18,7 +18,7 @@ class NodeCallError(Exception):
 
 
 def find_member(name_or_id: str, names: dict[str, str]) -> NodeRef:
-    """Find the node that `name_or_id` names in `names` (by peer id). Raises `NodeCallError`."""
+    """Find a node among `names`, which are keyed by peer id. Raises `NodeCallError`."""
     try:
         return resolve_node(name_or_id, names, known_only=True)
     except LookupError as error:
@@ -28,10 +28,9 @@ def find_member(name_or_id: str, names: dict[str, str]) -> NodeRef:
 def resolve_node(
     name_or_id: str, names_by_id: dict[str, str], *, known_only: bool = False
 ) -> NodeRef:
-    """Find the node that `name_or_id` names in `names_by_id` (names by peer id), or any by its full
-    peer id.
+    """Find a node in `names_by_id`. Unless `known_only`, any complete peer id is accepted too.
 
-    Raises LookupError, with a message for people, if no node or more than one matches.
+    Raises `LookupError`, with a message for the user, if no node or more than one matches.
     """
     matches = _matching_peers(name_or_id, names_by_id)
     if len(matches) == 1:

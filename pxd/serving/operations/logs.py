@@ -30,7 +30,7 @@ class NodeLogs:
         network.serve(READ_LOG, self._serve)
 
     async def read(self, name_or_id: str, query: LogQuery) -> LogChunk:
-        """Read from the log of the member that `name_or_id` names. Raises `NodeCallError`."""
+        """Read from a member's log. Raises `NodeCallError`."""
         node = find_member(name_or_id, self._cluster.node_names())
         try:
             return await self._network.call(node.id, READ_LOG, query, timeout=ASK_TIMEOUT_S)

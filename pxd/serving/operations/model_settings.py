@@ -43,8 +43,7 @@ class SettingsManager:
         return self._cluster.model_settings
 
     def resolve(self, requested_name: str) -> str:
-        """Return the model that the alias `requested_name` stands for, or else `requested_name`
-        itself."""
+        """Resolve an alias to its model. Any other name is returned unchanged."""
         return resolve_alias(self._cluster, requested_name)
 
     def aliases(self) -> dict[str, str]:

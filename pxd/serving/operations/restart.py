@@ -46,8 +46,7 @@ class Restarter:
         network.serve(RESTART, self._serve)
 
     async def restart(self, name_or_id: str | None, *, now: bool) -> Restarting:
-        """Begin to restart the member that `name_or_id` names, or this node. Raises
-        `NodeCallError`."""
+        """Begin to restart a member; None means this node. Raises `NodeCallError`."""
         node = find_member(name_or_id or self._cluster.me, self._cluster.node_names())
         try:
             return await self._network.call(

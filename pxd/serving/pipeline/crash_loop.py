@@ -38,8 +38,7 @@ class _History:
 
 
 class CrashLoopBackoff:
-    """Counts executor deaths and failed loads. Repeated quarantines grow, as in
-    `QUARANTINE_DURATIONS_S`."""
+    """Counts executor deaths and failed loads. Each further quarantine lasts longer."""
 
     def __init__(self) -> None:
         self._histories: dict[str, _History] = {}
@@ -53,8 +52,7 @@ class CrashLoopBackoff:
         *,
         lacks_files: bool = False,
     ) -> None:
-        """Record a failure, and quarantine the model after `threshold` of them in
-        `FAILURE_WINDOW_S`."""
+        """Record a failure, and quarantine the model after `threshold` recent ones."""
         history = self._histories.setdefault(model, _History())
         if now < history.quarantined_until:
             # The stage keeps running until another node replaces it.

@@ -21,7 +21,7 @@ MAX_CACHED_FRACTION = 0.25
 
 
 class TokenTime(NamedTuple):
-    """Seconds per token of one request, measured at a context or prompt length of `num_tokens`."""
+    """Seconds per token of one request, measured at a context or prompt length of `tokens`."""
 
     seconds: float = 0.0
     tokens: int = 0

@@ -1,4 +1,4 @@
-"""Decides how long a node counts as slow, once `timings` has found one of its stages slow."""
+"""Decides how long a node counts as slow, once `StageTimings` has found a slow stage."""
 
 import math
 from collections.abc import Hashable, Mapping

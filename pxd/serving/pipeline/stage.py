@@ -1,7 +1,7 @@
 """Runs steps in the executor of one stage, and forwards their results.
 
 `submit_step` submits a step, `_on_result` queues its result, and `_forward_results` sends that on.
-Steps stay in order. Each holds one of `_in_flight_limit` while it is in `_running` or `_results`.
+Steps stay in order. At most `MAX_IN_FLIGHT` are in `_running` and `_results` together.
 
 A stage is a range of a model's layers, and its executor is the process that computes them. A step
 is one forward pass of a batch. Hidden states go to the next stage. Sampled tokens and failures

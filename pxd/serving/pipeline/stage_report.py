@@ -87,8 +87,7 @@ class StageReporter:
         self.update(decode_s=0.0, prefill_s=0.0)
 
     def report_load_progress(self, step: LoadStep, fraction_done: float, reason: str) -> None:
-        """Report the progress of a load. `fraction_done` is the share of the whole load, from 0 to
-        1."""
+        """Report the progress of a load. `fraction_done` refers to the whole load."""
         report = self.report
         if report.state == "restarting":
             reason = report.reason  # Keep the cause of the restart, which events and errors quote.

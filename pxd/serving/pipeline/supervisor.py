@@ -258,10 +258,8 @@ class Supervisor:
                 error = ExecutorError(f"{type(failure).__name__}: {failure}")
 
             died = isinstance(error, ExecutorDied)
-            reason = (
-                f"its engine died: {error}" if died and not self.health_check_error else str(error)
-            )
             failed_health_check = self.health_check_error is not None
+            reason = f"its engine died: {error}" if died and not failed_health_check else str(error)
             outcome, reason = self.failure_handler.handle(
                 self._attempt, error, reason, failed_health_check=failed_health_check
             )

@@ -115,8 +115,7 @@ class PipelineTimings:
     def on_step_sent(
         self, step: int, rows: Sequence[Row], now: float, *, has_prompt_logprobs: bool = False
     ) -> None:
-        """Record that a step was sent. `has_prompt_logprobs` says that it computes prompt
-        logprobs."""
+        """Start timing a step."""
         decode_context = None
         if rows and not has_prompt_logprobs and all(row.num_samples == row.count for row in rows):
             decode_context = sum(row.position for row in rows) // len(rows)

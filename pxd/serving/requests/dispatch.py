@@ -94,8 +94,7 @@ class Dispatch:
     def open_attempt(
         self, name: str, model: str, pipeline: PipelinePlan, num_tokens: int, quota_holder: str = ""
     ) -> RequestAttempt:
-        """Start to receive the output of the request `name` from `pipeline`, until
-        `close_attempt`."""
+        """Receive the output of the request `name` from `pipeline`, until `close_attempt`."""
         members = self.cluster.members
         attempt = RequestAttempt(
             name, model, pipeline, num_tokens, members, self.buffer_quota, quota_holder

@@ -232,8 +232,7 @@ class RequestStream:
         """Submit the prompt and the output so far, and retry until a head accepts them.
 
         After a refusal, all other ready pipelines are tried before pausing. If they are full, a
-        request's `is_first_submission` submission raises `Overloaded`, while a resubmission keeps
-        trying.
+        request's first submission raises `Overloaded`, while a resubmission keeps trying.
 
         Raises:
             NotReady, CannotLoad: The model is unavailable, or the heads keep refusing.

@@ -45,7 +45,7 @@ def pick_pipeline(
 ) -> PipelinePlan:
     """Choose one of a model's ready pipelines for a request that needs a context of `tokens`.
 
-    Call `router.ended` when the request leaves that pipeline. Raises `NotReady` or
+    Call `router.release` when the request leaves that pipeline. Raises `NotReady` or
     `InvalidRequest` if the request has images and no ready pipeline supports them.
     """
     statuses = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
