@@ -4,7 +4,7 @@ A plan lists the members that its leader could reach, and only those switch to i
 heals, each side therefore keeps its plan until the leader has fetched and merged them all.
 
 Plans are ordered by their epoch: (term, leader, version). A member's `record.plan` is only the
-epoch of its plan. A member is `live` if its state is "alive" or "suspect".
+epoch of its plan. A member is live if its state is "alive" or "suspect".
 """
 
 from collections.abc import Iterable, Mapping

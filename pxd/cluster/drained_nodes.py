@@ -45,8 +45,10 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
         for placement in placements
         for device_id in devices_of(placement)
     }
-    # If it is not known to have run anywhere, any forced drain may be the cause.
-    return bool(force_drained & previous_nodes if previous_nodes else force_drained)
+    if not previous_nodes:
+        # We do not know where it ran, so any forced drain may be the cause.
+        return bool(force_drained)
+    return bool(force_drained & previous_nodes)
 
 
 def _will_have_pipeline(model: ModelPlan, members: Members) -> bool:

@@ -69,7 +69,7 @@ EXECUTOR_KINDS = {
         title="llama.cpp",
         distribution="llama-cpp-python",
         needs_torch=False,
-        # To describe a model is to try its tokenizer, whose libraries a stage should not hold.
+        # Describing a model loads tokenizer libraries, which would waste memory in a stage.
         needs_process_per_model=True,
         can_skip_layers=False,
         can_offload_experts=True,
@@ -88,17 +88,18 @@ def planned_executor(record: NodeRecord, device: int, model: str, cost: ModelCos
 
     `device` is an index into `record.devices`, and `model` is the model's name.
     """
-    offered = record.devices[device]
-    # If all executors have refused the model, consider all that read its format.
-    kinds = usable_executors(offered, cost) or offered.executors_for_format(cost.gguf)
-    running = {
-        stage.executor for stage in record.stages if (stage.model, stage.device) == (model, device)
-    }
-    if not kinds:
+    device_info = record.devices[device]
+    executors = usable_executors(device_info, cost)
+    if not executors:
+        # All have refused the model, so consider every executor that reads its format.
+        executors = device_info.executors_for_format(cost.gguf)
+    if not executors:
         return ""
-    preferred = kinds[0]
-    fallback = kinds[-1]
-    downgraded = fallback in running or any(
-        downgrade.model == model for downgrade in record.downgrades
+    preferred = executors[0]
+    fallback = executors[-1]
+    is_fallback_running = any(
+        stage.model == model and stage.device == device and stage.executor == fallback
+        for stage in record.stages
     )
-    return fallback if downgraded else preferred
+    is_downgraded = any(downgrade.model == model for downgrade in record.downgrades)
+    return fallback if is_fallback_running or is_downgraded else preferred

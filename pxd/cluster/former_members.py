@@ -30,12 +30,11 @@ def make_former_member(
 ) -> FormerMember:
     """Build the entry for a node that has gone, from its last record. `at` is Unix time."""
     device = record.devices[0] if record.devices else None
-    described = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
-    # `runs` are the ranges of layers on its disk, so this leaves out models without weights.
+    device_label = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
     models = (
-        FormerModel(held.name, held.source, held.is_complete)
-        for held in record.models
-        if held.layer_ranges
+        FormerModel(model.name, model.source, model.is_complete)
+        for model in record.models
+        if model.layer_ranges
     )
     return FormerMember(
         id=record.id,
@@ -43,7 +42,7 @@ def make_former_member(
         state=state,
         at=at,
         name=record.name,
-        device=described,
+        device=device_label,
         memory=record.memory,
         machine=_machine_digest(record),
         models=tuple(models),
@@ -82,9 +81,9 @@ def merge(
     ]
     # The front of the list is evicted: machines that left on purpose, then the oldest.
     entries.sort(key=lambda entry: (entry.state != "left", entry.at, entry.id))
-    shown = [entry for entry in entries if entry.state != "forgotten"][-MAX_FORMER_MEMBERS:]
-    hidden = [entry for entry in entries if entry.state == "forgotten"][-MAX_FORMER_MEMBERS:]
-    return (*shown, *hidden)
+    machines = [entry for entry in entries if entry.state != "forgotten"][-MAX_FORMER_MEMBERS:]
+    tombstones = [entry for entry in entries if entry.state == "forgotten"][-MAX_FORMER_MEMBERS:]
+    return (*machines, *tombstones)
 
 
 def _precedence(member: FormerMember) -> tuple[int, int]:

@@ -1,7 +1,7 @@
 """Checks whether the nodes' partial copies of a model add up to the whole model.
 
-A node may store only some layers of a model. A `ModelOnDisk` describes one node's copy: `runs` are
-its ranges of layers [start, end), and `fingerprint` identifies the revision.
+A node may store only some of a model's layers. Copies with equal fingerprints are the same
+revision.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,9 +12,9 @@ from pxd.cluster.records import ModelOnDisk, NodeRecord
 def lacks_vision_encoder(name: str, files_digest: str, records: Iterable[NodeRecord]) -> bool:
     """Whether the nodes have all layers of a model, but none has its vision encoder.
     `--no-vision` does not fetch that."""
-    copies = (held for record in records for held in record.models)
+    copies = (copy for record in records for copy in record.models)
     return is_complete_without_vision(
-        [held for held in copies if (held.name, held.fingerprint) == (name, files_digest)]
+        [copy for copy in copies if (copy.name, copy.fingerprint) == (name, files_digest)]
     )
 
 
@@ -22,17 +22,19 @@ def is_complete_without_vision(copies: Sequence[ModelOnDisk]) -> bool:
     """Return whether copies of one revision have all layers, but no vision encoder."""
     return (
         bool(copies)
-        and all(held.lacks_vision for held in copies)
+        and all(copy.lacks_vision for copy in copies)
         and has_all_layers(copies[0], copies)
     )
 
 
 def has_all_layers(model: ModelOnDisk, copies: Iterable[ModelOnDisk]) -> bool:
     """Whether the copies of the same revision as `model` have all its layers together."""
-    same_revision = (held for held in copies if held.fingerprint == model.fingerprint)
+    same_revision = (copy for copy in copies if copy.fingerprint == model.fingerprint)
     covered_until = 0
-    for start, end in sorted(run for held in same_revision for run in held.layer_ranges):
+    for start, end in sorted(
+        layer_range for copy in same_revision for layer_range in copy.layer_ranges
+    ):
         if start <= covered_until:
             covered_until = max(covered_until, end)
     # A model whose number of layers is unknown (0) is never complete.
-    return covered_until >= model.layers > 0
+    return model.layers > 0 and covered_until >= model.layers

@@ -41,19 +41,20 @@ def pin_model(
 
     Raises `ChoiceError` if too many models would be pinned.
     """
-    before = tuple(dict.fromkeys(current.names))
-    names = before
+    pinned = tuple(dict.fromkeys(current.names))
     if only:
-        names = (name,)
-    elif name not in before:
-        names = (*before, name)
+        names: tuple[str, ...] = (name,)
+    elif name in pinned:
+        names = pinned
+    else:
+        names = (*pinned, name)
     # Stamp 0 marks a choice made before joining. It loses to any other, so it needs a real stamp.
-    if names == before and current.stamp > 0:
+    if names == pinned and current.stamp > 0:
         return current
     if len(names) > MAX_CHOSEN:
         message = f"at most {MAX_CHOSEN} models can be pinned; `pxd unpin` one of them"
         raise ChoiceError("full", message)
-    replaced = before if only else ()
+    replaced = pinned if only else ()
     ending = dict.fromkeys((*replaced, *current.outgoing))
     outgoing = tuple(other for other in ending if other not in names)[:MAX_CHOSEN]
     return _with_source(_with_models(current, by, names, outgoing), name, source)
@@ -69,12 +70,12 @@ def _with_models(
 
 def _with_source(choice: ModelChoice, name: str, source: str) -> ModelChoice:
     """Note where a model comes from, unless that is known or empty."""
-    # A new name goes first, so sources are ordered newest first. An existing source wins.
-    known = ({name: source} if source else {}) | dict(choice.sources)
-    needed = {*choice.names, *choice.outgoing}
-    # Forget the oldest of those that are not needed.
-    kept = sorted(known.items(), key=lambda pair: pair[0] not in needed)
-    return msgspec.structs.replace(choice, sources=tuple(kept[:MAX_SOURCES]))
+    sources = {name: source} if source else {}  # Newest first.
+    sources.update(choice.sources)  # A source that is already recorded wins.
+    served_names = {*choice.names, *choice.outgoing}
+    in_use = [(model, path) for model, path in sources.items() if model in served_names]
+    unused = [(model, path) for model, path in sources.items() if model not in served_names]
+    return msgspec.structs.replace(choice, sources=tuple(in_use + unused)[:MAX_SOURCES])
 
 
 def unpin_model(current: ModelChoice, by: str, name: str) -> ModelChoice:

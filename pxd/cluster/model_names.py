@@ -1,11 +1,14 @@
-"""Gives each model the name that people see, and finds the model that a person or a client names.
+"""Derives short model names from sources, and resolves the names that users type.
 
-A model's source says where its files are: a directory, a GGUF file, Ollama's manifest of one, a
-Hugging Face id (with :TAG for a GGUF file), or `demo`. The source of a model with a LoRA adapter
-names both.
+A model's source says where its files are. Its name is the shortest ending that is unique:
 
-A model's name is the end of its source: `Qwen/Qwen3-8B` is named `Qwen3-8B`, unless another model
-has that name. `asked` is always the text that a person or client gave.
+    Source                                          Name
+    Qwen/Qwen3-8B                                   Qwen3-8B
+    Qwen/Qwen3-8B-GGUF:Q4_K_M                       Qwen3-8B-GGUF:Q4_K_M
+    /data/tiny.gguf                                 tiny
+    /.../models--Qwen--Qwen3-8B/snapshots/COMMIT    Qwen3-8B
+    /.../registry.ollama.ai/library/llama3.2/1b     llama3.2:1b
+    Qwen/Qwen3-8B with adapter ben/poet             poet
 """
 
 import re
@@ -25,6 +28,7 @@ MIN_SIMILARITY = 0.65
 MAX_GAP_TO_BEST_MATCH = 0.5
 """How far a suggestion's score may be below the best one."""
 
+_COMMIT_CHARS = 40
 _ADAPTER_SEPARATOR = " with adapter "
 _HUB_CACHE_DIR = re.compile(r"/.*/models--(.+)/snapshots/[^/]+")
 """A directory in the cache of Hugging Face. Captures `OWNER--REPOSITORY`."""
@@ -51,19 +55,27 @@ _TAGGED_HUB_ID = re.compile(r"[\w.-]+/[\w.-]+:.+")
 """A hub id with a tag that selects a GGUF file, such as `Qwen/Qwen3-8B-GGUF:Q4_K_M`."""
 
 
-def normalize_model_name(asked: str) -> str:
-    """Strip the hub's address and `:latest` from a name. A file's URL becomes `repo:file`."""
-    if address := _HUB_URL.fullmatch(asked):
-        file = address["shown"] or address["path"] or ""
-        # Decode the URL escapes from %20 to %7F.
-        file = re.sub(r"%([2-7][0-9A-Fa-f])", lambda escape: chr(int(escape[1], 16)), file)
-        return f"{address['repository']}:{file}".removesuffix(":")
-    return _HUB_PREFIX_OR_LATEST_TAG.sub("", asked)
+def normalize_model_name(query: str) -> str:
+    """Strip the hub's address and `:latest` from a name, and turn a file's URL into a tag.
+
+    "hf.co/ben/tiny:latest"                            -> "ben/tiny"
+    "https://huggingface.co/ben/tiny/blob/main/a.gguf" -> "ben/tiny:a.gguf"
+    """
+    url = _HUB_URL.fullmatch(query)
+    if url is None:
+        return _HUB_PREFIX_OR_LATEST_TAG.sub("", query)
+    file = _unquote_ascii(url["shown"] or url["path"] or "")
+    return f"{url['repository']}:{file}".removesuffix(":")
+
+
+def _unquote_ascii(text: str) -> str:
+    """Decode only the URL escapes from %20 to %7F: "a%20b" -> "a b"."""
+    return re.sub(r"%([2-7][0-9A-Fa-f])", lambda escape: chr(int(escape[1], 16)), text)
 
 
 def parse_quantization(file: str) -> str:
     """Return the quantization in a GGUF file's name, such as Q4_K_M, or else the name's stem."""
-    stem = _GGUF_SUFFIX.sub("", file.rpartition("/")[2])
+    stem = _GGUF_SUFFIX.sub("", file.split("/")[-1])
     match = _QUANTIZATION.search(stem)
     return match[1] if match else stem
 
@@ -72,9 +84,9 @@ def is_quantization(text: str) -> bool:
     return bool(_QUANTIZATION.fullmatch(text))
 
 
-def looks_like_gguf(asked: str) -> bool:
+def looks_like_gguf(query: str) -> bool:
     """Whether a name that is no path looks like that of a GGUF file on the hub or in Ollama."""
-    return ":" in asked or GGUF.removeprefix(".") in asked.lower()
+    return ":" in query or GGUF.removeprefix(".") in query.lower()
 
 
 def is_gguf_source(source: str) -> bool:
@@ -86,22 +98,20 @@ def is_gguf_source(source: str) -> bool:
 
 def gguf_commit(source: str) -> str:
     """Return the commit of a GGUF file in the cache of Hugging Face; empty for any other source."""
-    is_cached = _HUB_CACHE_GGUF.fullmatch(source)
-    # The path is .../snapshots/COMMIT/..., and a commit has 40 hex digits.
-    return source.rpartition("/snapshots/")[2].partition("/")[0][:40] if is_cached else ""
+    if not _HUB_CACHE_GGUF.fullmatch(source):
+        return ""
+    commit_and_file = source.rsplit("/snapshots/", 1)[1]
+    commit = commit_and_file.split("/")[0]
+    return commit[:_COMMIT_CHARS]
 
 
 def full_name(source: str) -> str:
     """Return the name that the hub or Ollama uses for a cached model, or else the last part."""
-    stored = any(
-        form.fullmatch(source) for form in (_HUB_CACHE_DIR, _HUB_CACHE_GGUF, _OLLAMA_MANIFEST)
-    )
+    cache_patterns = (_HUB_CACHE_DIR, _HUB_CACHE_GGUF, _OLLAMA_MANIFEST)
+    if not any(pattern.fullmatch(source) for pattern in cache_patterns):
+        return shortest_unique_name(source)
     # "library" is Ollama's default owner, which it does not show.
-    return (
-        "/".join(_split_name_parts(source)).removeprefix("library/")
-        if stored
-        else shortest_unique_name(source)
-    )
+    return "/".join(_split_name_parts(source)).removeprefix("library/")
 
 
 def join_adapter(model: str, adapter: str) -> str:
@@ -116,11 +126,17 @@ def split_adapter(source: str) -> tuple[str, str]:
 
 
 def shortest_unique_name(source: str, taken: Collection[str] = ()) -> str:
-    """Return the shortest run of a source's last parts that is not among the `taken` names."""
-    lower = {name.lower() for name in taken}
+    """Return the shortest ending of `source` that is not `taken`, ignoring case.
+
+    "ben/tiny" is named "tiny", or "ben/tiny" if another model is already called "tiny".
+    """
+    taken_lower = {name.lower() for name in taken}
     parts = _split_name_parts(source)
-    names = ("/".join(parts[-count:]) for count in range(1, len(parts) + 1))
-    return next((name for name in names if name and name.lower() not in lower), source)
+    for num_parts in range(1, len(parts) + 1):
+        name = "/".join(parts[-num_parts:])
+        if name and name.lower() not in taken_lower:
+            return name
+    return source
 
 
 def is_same_source(source: str, other: str) -> bool:
@@ -138,80 +154,90 @@ def is_same_source(source: str, other: str) -> bool:
     return source.lower() == other.lower()
 
 
-def resolve_model_name(asked: str, models: Mapping[str, str]) -> str | None:
-    """Resolve `asked` among `models` (name to source); None if it is unknown or ambiguous.
+def resolve_model_name(query: str, models: Mapping[str, str]) -> str | None:
+    """Return the name of the model that `query` refers to; None if it is unknown or ambiguous.
 
-    The case does not matter, nor does Ollama's `:latest`. The owner may be given or left out, but
-    another owner's model is another model. A directory that needs more than its last part to be
-    told apart is never found by that part alone: it may have meant another model before.
+    `models` maps names to sources. The first of these rules that matches any model decides: the
+    exact name, the source, the name in any case, and the name with its owner added or left out.
     """
-    wanted = normalize_model_name(asked.rstrip("/"))
-    # The first rule that matches decides: the exact name, the source, the name in any case.
-    if wanted in models:
-        return wanted
-    matches = [name for name, source in models.items() if is_same_source(source, wanted)]
-    matches = matches or [name for name in models if name.lower() == wanted.lower()]
-    owner, _, last_part = wanted.lower().rpartition("/")
-    # Then `tiny` finds the hub's `ben/tiny`, if no other name ends that way.
-    if not owner and not matches and len(find_same_basename(wanted, models)) < 2:
-        from_hub = (name for name, source in models.items() if _hub_owner(source))
-        matches = [
-            name for name in from_hub if shortest_unique_name(models[name]).lower() == last_part
-        ]
-    # And `ben/tiny` finds a local `tiny`, whose owner is unknown, on the same condition.
-    if owner and "/" not in owner and not matches:
-        alike = find_same_basename(wanted, models)
-        matches = [
-            name for name in alike if name.lower() == last_part and not _hub_owner(models[name])
-        ]
-        matches = matches if len(alike) == 1 else []
+    query = normalize_model_name(query.rstrip("/"))
+    if query in models:
+        return query
+    matches = [name for name, source in models.items() if is_same_source(source, query)]
+    if not matches:
+        matches = [name for name in models if name.lower() == query.lower()]
+    if not matches:
+        matches = _match_ignoring_owner(query, models)
     return matches[0] if len(matches) == 1 else None
 
 
-def find_same_basename(asked: str, names: Iterable[str]) -> list[str]:
-    """Return the names that end like `asked`."""
+def _match_ignoring_owner(query: str, models: Mapping[str, str]) -> list[str]:
+    """Match models where only one side, the query or the model, names an owner."""
+    same_basename = find_same_basename(query, models)
+    if len(same_basename) > 1:
+        return []
+    owner, _, basename = query.lower().rpartition("/")
+    if not owner:
+        # "tiny" finds the hub's "ben/tiny". It does not find a directory that had to be named
+        # "v2/tiny", because "tiny" may have meant another directory before.
+        return [
+            name
+            for name, source in models.items()
+            if _hub_owner(source) and shortest_unique_name(source).lower() == basename
+        ]
+    if "/" in owner:
+        return []  # A path, not a hub id.
+    # "ben/tiny" finds a local "tiny", but never the hub's "anna/tiny".
     return [
-        name
-        for name in names
-        if _lower_basename(name) == _lower_basename(normalize_model_name(asked))
+        name for name in same_basename if name.lower() == basename and not _hub_owner(models[name])
     ]
 
 
-def find_similar_names(asked: str, names: Iterable[str]) -> list[str]:
-    """Return the few names most similar to `asked`, ignoring owner, case and punctuation.
+def find_same_basename(query: str, names: Iterable[str]) -> list[str]:
+    """Return the names with the same last part as `query`: "ben/tiny" finds "anna/Tiny"."""
+    basename = _lower_basename(normalize_model_name(query))
+    return [name for name in names if _lower_basename(name) == basename]
+
+
+def find_similar_names(query: str, names: Iterable[str]) -> list[str]:
+    """Return the few names most similar to `query`, ignoring owner, case and punctuation.
 
     For example, Ollama's `llama3.2:1b` finds Llama-3.2-1B-Instruct.
     """
     names = list(names)
-    if alike := find_same_basename(asked, names):
-        return alike
-    wanted = _strip_for_matching(normalize_model_name(asked)[:MAX_COMPARED_CHARS])
-    family = _strip_for_matching(normalize_model_name(asked).partition(":")[0])
+    if same_basename := find_same_basename(query, names):
+        return same_basename
+    query = normalize_model_name(query)
+    with_tag = _strip_for_matching(query[:MAX_COMPARED_CHARS])
+    without_tag = _strip_for_matching(query.split(":")[0])
+    scores = {name: _score_similarity(name, with_tag, without_tag) for name in names}
 
-    def likeness(name: str) -> float:
-        letters = _strip_for_matching(name[:MAX_COMPARED_CHARS])
-        score = SequenceMatcher(None, wanted, letters).ratio()
-        if len(wanted) >= MIN_SUBSTRING_CHARS:
-            # A name may go on with a size or a variant, so its beginning gets 3/4 of the weight.
-            prefix_score = SequenceMatcher(None, wanted, letters[: len(wanted)]).ratio()
-            score = max(score, (score + 3 * prefix_score) / 4)
-        contained = [
-            part
-            for part in (wanted, family)
-            if len(part) >= MIN_SUBSTRING_CHARS and part in letters
-        ]
-        return score + len(contained)
-
-    scores = {name: likeness(name) for name in names}
-    min_score = max(MIN_SIMILARITY, max(scores.values(), default=0) - MAX_GAP_TO_BEST_MATCH)
-    near = (name for name in names if scores[name] >= min_score)
-    return sorted(near, key=lambda name: -scores[name])[:MAX_SUGGESTIONS]
+    best_score = max(scores.values(), default=0)
+    min_score = max(MIN_SIMILARITY, best_score - MAX_GAP_TO_BEST_MATCH)
+    similar = [name for name in names if scores[name] >= min_score]
+    similar.sort(key=lambda name: scores[name], reverse=True)
+    return similar[:MAX_SUGGESTIONS]
 
 
-def suggest_names(asked: str, names: Collection[str]) -> str:
+def _score_similarity(name: str, query: str, query_without_tag: str) -> float:
+    """Return a ratio from 0 to 1, plus 1 for each form of the query that `name` contains."""
+    name = _strip_for_matching(name[:MAX_COMPARED_CHARS])
+    ratio = SequenceMatcher(None, query, name).ratio()
+    if len(query) >= MIN_SUBSTRING_CHARS:
+        # A name may go on with a size or a variant, so its beginning gets 3/4 of the weight.
+        prefix_ratio = SequenceMatcher(None, query, name[: len(query)]).ratio()
+        ratio = max(ratio, (ratio + 3 * prefix_ratio) / 4)
+    bonus = 0
+    for text in (query, query_without_tag):
+        if len(text) >= MIN_SUBSTRING_CHARS and text in name:
+            bonus += 1
+    return ratio + bonus
+
+
+def suggest_names(query: str, names: Collection[str]) -> str:
     """Return a hint for an unknown model name: the closest matches, or else what is available."""
-    if alike := find_similar_names(asked, names):
-        return f"closest match: {' or '.join(alike)}"
+    if similar := find_similar_names(query, names):
+        return f"closest match: {' or '.join(similar)}"
     shown = list(names)[:MAX_LISTED]
     more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
     return f"available: {', '.join(shown) or 'none'}{more}"
@@ -223,7 +249,7 @@ def _strip_for_matching(name: str) -> str:
 
 
 def _lower_basename(name: str) -> str:
-    return name.rstrip("/").rpartition("/")[2].lower()
+    return name.rstrip("/").split("/")[-1].lower()
 
 
 def _hub_owner(source: str) -> str:
@@ -231,13 +257,17 @@ def _hub_owner(source: str) -> str:
     _, adapter = split_adapter(source)
     source = adapter or source
     parts = _split_name_parts(source)
-    from_hub = _HUB_CACHE_DIR.fullmatch(source) or _HUB_CACHE_GGUF.fullmatch(source)
-    has_owner = len(parts) == 2 and (source[:1] != "/" or from_hub)
-    return parts[0].lower() if has_owner else ""
+    is_in_hub_cache = _HUB_CACHE_DIR.fullmatch(source) or _HUB_CACHE_GGUF.fullmatch(source)
+    if source.startswith("/") and not is_in_hub_cache:
+        return ""
+    return parts[0].lower() if len(parts) == 2 else ""
 
 
 def _split_name_parts(source: str) -> list[str]:
-    """Split a source into the components that model names are made of, the most specific last."""
+    """Split a source into the parts of its name, dropping cache directories and file suffixes.
+
+    Both "ben/tiny" and "/.../models--ben--tiny/snapshots/COMMIT" give ["ben", "tiny"].
+    """
     # A model with an adapter is named after the adapter.
     _, adapter = split_adapter(source)
     source = adapter or source

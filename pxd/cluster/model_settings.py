@@ -1,12 +1,8 @@
 """Holds what the members agree on about each model: its settings, its aliases and its revision.
 
-Members exchange and merge whole tables, and the last writer wins. Each entry has what
-`replicated.merge` needs: a `key`, a `stamp` (milliseconds since the epoch), `merge` to merge two
-versions, and a `retention_priority`. A full table evicts the lowest rank first: emptied entries,
-then the oldest.
-
-Each field of a model's settings has its own stamp, so concurrent changes to different fields all
-survive.
+Members exchange and merge whole tables, and the last writer wins (see `replicated.py`). Each field
+of a model's settings has its own timestamp, so concurrent changes to different fields all survive.
+A full table evicts emptied entries first, and then the oldest.
 """
 
 from collections.abc import Callable, Mapping
@@ -189,10 +185,10 @@ class SettingsEntry(msgspec.Struct, frozen=True):
     stamps: Annotated[dict[Name, Count], Meta(max_length=len(FIELDS))] = {}
     """When each field was last set or unset, in milliseconds since the epoch."""
 
-    def register(self, field: str) -> tuple[int, bytes, Any]:
-        """Return a field's last-writer-wins register: (stamp, tie-breaker, value)."""
-        value = getattr(self.values, field)
-        return self.stamps.get(field, NEVER_SET_STAMP), msgspec.msgpack.encode(value), value
+    def _precedence(self, field: str) -> tuple[int, bytes]:
+        """Order writes to a field by time. The encoded value breaks ties alike on all nodes."""
+        stamp = self.stamps.get(field, NEVER_SET_STAMP)
+        return stamp, msgspec.msgpack.encode(getattr(self.values, field))
 
     @property
     def key(self) -> str:
@@ -211,10 +207,9 @@ class SettingsEntry(msgspec.Struct, frozen=True):
         values = {}
         stamps = {}
         for field in FIELDS:
-            registers = self.register(field), other.register(field)
-            # Compare (stamp, tie-breaker) only: the values may not be comparable.
-            stamp, _, value = max(registers, key=lambda register: register[:2])
-            values[field] = value
+            winner = self if self._precedence(field) >= other._precedence(field) else other
+            values[field] = getattr(winner.values, field)
+            stamp = winner.stamps.get(field, NEVER_SET_STAMP)
             if stamp != NEVER_SET_STAMP:
                 stamps[field] = stamp
         return SettingsEntry(self.model, ModelSettings(**values), stamps)
@@ -286,9 +281,10 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     def revision_of(self, model: str) -> Revision:
         """Return the files that were last pulled or chosen by that name; empty if any will do."""
-        return next(
-            (entry.revision for entry in self.revisions if entry.model == model), Revision()
-        )
+        for entry in self.revisions:
+            if entry.model == model:
+                return entry.revision
+        return Revision()
 
     def with_revision(
         self, now: float, model: str, revision: Revision, offline: tuple[str, ...] = ()
@@ -304,16 +300,12 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.alias_targets.items() if target == model]
 
-    def find_alias(self, asked: str) -> str | None:
-        """Return the alias that `asked` means. As with models, case and `:latest` do not matter."""
-        return next(
-            (
-                alias
-                for alias in self.alias_targets
-                if _normalize_alias(alias) == _normalize_alias(asked)
-            ),
-            None,
-        )
+    def find_alias(self, name: str) -> str | None:
+        """Return the alias that `name` means. As with models, case and `:latest` do not matter."""
+        for alias in self.alias_targets:
+            if _normalize_alias(alias) == _normalize_alias(name):
+                return alias
+        return None
 
     def with_changes(
         self, now: float, model: str, values: Mapping[str, Any], aliases: Mapping[str, str]
@@ -329,7 +321,14 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         entry = SettingsEntry(model, msgspec.structs.replace(old.values, **values), stamps)
         alias_entries = tuple(AliasEntry(stamp, alias, target) for alias, target in aliases.items())
         table = self.merge(SettingsTable((entry,), alias_entries))
-        # `merge` evicts silently. Refuse a change that would cost any model its settings.
+        self._check_no_settings_evicted(table, model, values)
+        self._check_alias_limit(aliases)
+        return table
+
+    def _check_no_settings_evicted(
+        self, table: "SettingsTable", model: str, values: Mapping[str, Any]
+    ) -> None:
+        """Raise ValueError if `merge` has dropped any model's settings to make `table` fit."""
         in_use = {name for name, settings in self.models.items() if settings != ModelSettings()}
         if any(value is not None for value in values.values()):
             in_use.add(model)
@@ -340,13 +339,14 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
                 f"the settings of all models may take {MAX_SETTINGS_BYTES >> 20} MiB, for at most "
                 f"{MAX_CONFIGURED} models"
             )
-        wanted = {
+
+    def _check_alias_limit(self, changes: Mapping[str, str]) -> None:
+        targets = {
             _normalize_alias(alias): target
-            for alias, target in (self.alias_targets | dict(aliases)).items()
+            for alias, target in (self.alias_targets | dict(changes)).items()
         }
-        if sum(1 for target in wanted.values() if target) > MAX_ALIASES:
+        if sum(1 for target in targets.values() if target) > MAX_ALIASES:
             raise ValueError(f"at most {MAX_ALIASES} aliases are allowed")
-        return table
 
     def with_pre_join_stamps(self) -> "SettingsTable":
         """Return the table of a node that was alone and joins a cluster. It then counts only for
@@ -365,7 +365,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":
         """Return both tables merged, within the limits; see `replicated.merge`."""
         entries = replicated.merge(self.entries, other.entries, MAX_CONFIGURED, max_stamp)
-        # Entries are in ascending rank. Keep as many from the end as fit into the size limit.
+        # Entries are in ascending priority. Keep as many from the end as fit into the size limit.
         sizes = accumulate(len(msgspec.msgpack.encode(entry)) for entry in reversed(entries))
         num_evicted = sum(1 for size in sizes if size > MAX_SETTINGS_BYTES)
         return SettingsTable(

@@ -17,6 +17,8 @@ from pxd.cluster.records import NodeRecord, StageReport
 from pxd.scheduler.capabilities import Capabilities, lowest_limit
 
 _LOST_STATES = ("dead", "left", "drained")
+_LOADED_STATES = ("ready", "relinking", "restarting")
+_STARTING_STATES = ("planned", "loading", "testing")
 _WORST_FIRST = get_args(StageCondition)
 
 
@@ -47,23 +49,23 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_loaded(self) -> bool:
         """Whether all stages are loaded and none is lost; executors may be restarting."""
-        return {"ready", "relinking", "restarting"} >= {*self.states}
+        return all(state in _LOADED_STATES for state in self.states)
 
     @property
     def is_starting(self) -> bool:
         """Whether a stage still has to be loaded or tested."""
-        return not {"planned", "loading", "testing"}.isdisjoint(self.states)
+        return any(state in _STARTING_STATES for state in self.states)
 
 
 def stage_report(record: NodeRecord, pipeline: str, device: int) -> StageReport | None:
-    reports = (
-        report for report in record.stages if (report.pipeline, report.device) == (pipeline, device)
-    )
-    return next(reports, None)
+    for report in record.stages:
+        if report.pipeline == pipeline and report.device == device:
+            return report
+    return None
 
 
 def has_leaving_node(pipeline: PipelinePlan, members: Members) -> bool:
-    return any(node and node.record.leaving for node in map(members.get, pipeline.nodes))
+    return any(members[node].record.leaving for node in pipeline.nodes if node in members)
 
 
 def head_report(pipeline: PipelinePlan, members: Members) -> StageReport | None:
@@ -121,8 +123,9 @@ def _rank_state(
         return make_status(report.state, progress=report.progress, detail=detail), None
     if require_self_test and report.untested:
         # The self-test has failed if it left a warning. Otherwise it is not over yet.
-        failed = make_status("failed", detail=report.warning, self_test=True)
-        return failed if report.warning else make_status("testing"), None
+        if report.warning:
+            return make_status("failed", detail=report.warning, self_test=True), None
+        return make_status("testing"), None
     return make_status("ready"), report
 
 
@@ -138,7 +141,8 @@ def _has_lost_gpu(pipeline: PipelinePlan, members: Members) -> bool:
 def pipeline_status(
     pipeline: PipelinePlan, members: Members, *, require_self_test: bool = True
 ) -> PipelineStatus:
-    """Return a pipeline's status. With `tested=False`, it can be ready before its self-test."""
+    """Return a pipeline's status. With `require_self_test=False`, it can be ready before its
+    self-test."""
     stages = [
         _summarize_stage(stage, pipeline.id, members, require_self_test=require_self_test)
         for stage in pipeline.stages
@@ -179,8 +183,7 @@ def is_recovering(model: ModelPlan, before: ModelPlan | None, members: Members) 
     reports = [head_report(pipeline, members) for pipeline in before.all_pipelines]
     # It has served if it was resuming already, or if a head had loaded and passed its self-test.
     return before.resumes or any(
-        report.state in ("ready", "relinking", "restarting") and not report.untested
-        for report in filter(None, reports)
+        report.state in _LOADED_STATES and not report.untested for report in filter(None, reports)
     )
 
 

@@ -1,12 +1,11 @@
 """Decides whether to accept a plan from another member, and from whom to fetch one.
 
-The leader pushes each new plan. Members also gossip the *epoch* of their plan, (term, leader,
-version), so a node that missed a push can fetch the plan from any of them. `current_epoch` is
-always the epoch of this node's plan, or None if it has none. Plans come from the network, so
-`find_plan_error` validates their structure.
+The leader pushes each new plan. Members also gossip the epoch of their plan, (term, leader,
+version), so a node that missed a push can fetch the plan from any of them. Plans come from the
+network, so `find_plan_error` validates their structure.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, pipeline_id
@@ -69,7 +68,7 @@ def find_plan_error(plan: Plan) -> str:
     no device.
     """
     names = [model.name for model in plan.models]
-    if len(set(names)) < len(names):
+    if _has_duplicates(names):
         return "it plans a model twice"
     for model in plan.models:
         if problem := find_model_plan_error(model):
@@ -82,16 +81,16 @@ def find_model_plan_error(model: ModelPlan) -> str:
     if (model.state == "planned") != bool(model.pipelines):
         return f"its state is {model.state} with {len(model.pipelines)} pipelines"
     devices = [device for pipeline in model.pipelines for device in _devices(pipeline)]
-    if len(set(devices)) < len(devices):
+    if _has_duplicates(devices):
         return "a device has two stages"
-    # A spare is a loaded stage that no pipeline uses. `offer` is the id of its device.
+    # A spare is a loaded stage that no pipeline uses.
     spares = [(spare.device_id, spare.start, spare.end) for spare in model.spares]
-    if len(set(spares)) < len(spares):
+    if _has_duplicates(spares):
         return "a device has a spare twice"
     if model.state in ("outgoing", "stopped") and model.spares:
         return f"it is {model.state} and has spares"
     ids = [pipeline.id for pipeline in model.all_pipelines]
-    if len(set(ids)) < len(ids):
+    if _has_duplicates(ids):
         return "a pipeline is in it twice"
     for pipeline in model.all_pipelines:
         if problem := _find_pipeline_error(model, pipeline):
@@ -101,10 +100,19 @@ def find_model_plan_error(model: ModelPlan) -> str:
             return "a spare is a group"
         if not spare.start < spare.end <= model.layers:
             return f"a spare holds layers [{spare.start}, {spare.end}) of {model.layers}"
-    # Every table of per-layer sizes in the plan must match the model's layers.
-    planned = model.basis.inputs.model if model.basis else None
-    costs = model.spec.cost, model.spec.cost_with_vision, planned
-    for cost in filter(None, costs if model.all_pipelines else ()):
+    return _find_cost_error(model) if model.all_pipelines else ""
+
+
+def _has_duplicates(items: Sequence[Hashable]) -> bool:
+    return len(set(items)) < len(items)
+
+
+def _find_cost_error(model: ModelPlan) -> str:
+    """Check that every table of per-layer sizes in the plan has one entry for each layer."""
+    planned_cost = model.basis.inputs.model if model.basis else None
+    for cost in (model.spec.cost, model.spec.cost_with_vision, planned_cost):
+        if cost is None:
+            continue
         if cost.layers != model.layers:
             return f"it has {model.layers} layers and costs {cost.layers}"
         if not cost.is_consistent:
@@ -119,7 +127,7 @@ def _devices(pipeline: PipelinePlan) -> list[str]:
 def _find_pipeline_error(model: ModelPlan, pipeline: PipelinePlan) -> str:
     stages = pipeline.stages
     devices = _devices(pipeline)
-    if len(set(devices)) < len(devices):
+    if _has_duplicates(devices):
         return "a pipeline goes through a device twice"
     previous_ends = (0, *(stage.end for stage in stages))
     for previous_end, stage in zip(previous_ends, stages, strict=False):

@@ -1,12 +1,9 @@
-"""Adds up the memory that the stages of plans need, so that several models can share nodes.
+"""Adds up the memory that planned stages need, so that several models can share devices.
 
-A stage *reserves* KV for the context that it was planned for. What it gets beyond that, it gives
-back when another stage needs it.
+A stage reserves its weights, its overheads, and KV cache for the context that it was planned for.
+Its cache may grow into free memory, but shrinks back when another stage needs that.
 
-A *rank* is one device's part of a tensor-parallel stage; any other stage is its own single rank.
-`stage.offer` is the id of a device, and a `DeviceOffer` is the planner's description of that
-device. `model.basis` holds the inputs from which the model was planned. `StageSizes` computes the
-bytes of a range of layers, and is None where those inputs are missing.
+Sizes are computed from the planner's inputs, which each model's plan carries in `model.basis`.
 """
 
 import math
@@ -61,30 +58,29 @@ def shrink_to_reserved_kv(model: ModelPlan, stage: StagePlan) -> StagePlan:
 
 def with_min_kv(model: ModelPlan, tokens: int) -> ModelPlan:
     """Return the model's plan with every pipeline's KV cache grown to hold at least `tokens`."""
-    unsharded = get_stage_sizes(model)
-
-    def grow_kv(stage: StagePlan) -> StagePlan:
-        return stage.with_kv_bytes(
-            [
-                max(rank.kv_bytes, sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0)
-                for rank, sizes in split_into_ranks(model, unsharded, stage)
-            ]
-        )
-
-    pipelines = (
-        replace(pipeline, stages=tuple(map(grow_kv, pipeline.stages)))
-        for pipeline in model.pipelines
-    )
+    model_sizes = get_stage_sizes(model)
+    pipelines = []
+    for pipeline in model.pipelines:
+        stages = []
+        for stage in pipeline.stages:
+            kv_bytes_by_rank = []
+            for rank, sizes in split_into_ranks(model, model_sizes, stage):
+                needed_bytes = sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0
+                kv_bytes_by_rank.append(max(rank.kv_bytes, needed_bytes))
+            stages.append(stage.with_kv_bytes(kv_bytes_by_rank))
+        pipelines.append(replace(pipeline, stages=tuple(stages)))
     return replace(model, pipelines=tuple(pipelines))
 
 
 def planned_context(model: ModelPlan) -> int:
     """Return the longest context that a pipeline has KV planned for; 0 without pipelines."""
-    contexts = (
-        min(tokens for _, tokens in iter_kv_capacities(model, pipeline))
-        for pipeline in model.all_pipelines
-    )
+    contexts = [pipeline_kv_capacity(model, pipeline) for pipeline in model.all_pipelines]
     return min(model.max_context, max(contexts, default=0))
+
+
+def pipeline_kv_capacity(model: ModelPlan, pipeline: PipelinePlan) -> int:
+    """Return the number of tokens that the smallest KV cache of a pipeline holds."""
+    return min(tokens for _, tokens in iter_kv_capacities(model, pipeline))
 
 
 def iter_kv_capacities(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
@@ -92,9 +88,10 @@ def iter_kv_capacities(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tup
     for stage in pipeline.stages:
         unsharded = get_stage_sizes(model) if stage.other_ranks else None
         for rank, sizes in split_into_ranks(model, unsharded, stage):
-            # Only llama.cpp stages have a fixed `context`. For the others it follows from the
-            # bytes.
-            yield rank, rank.context or _kv_tokens(sizes.model if sizes else model.cost, rank)
+            if rank.context:
+                yield rank, rank.context  # llama.cpp allocates for a fixed number of tokens.
+            else:
+                yield rank, _kv_tokens(sizes.model if sizes else model.cost, rank)
 
 
 def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
@@ -116,7 +113,9 @@ def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
 def is_overcommitted(plan: Plan, record: NodeRecord) -> bool:
     """Whether the stages on any device of a node take more memory than it offers."""
     reservations = bytes_reserved_by_models(plan.models, whole_cache=True)
-    return any(reservations[offer] > usable for offer, usable in usable_bytes([record]).items())
+    return any(
+        reservations[device_id] > usable for device_id, usable in usable_bytes([record]).items()
+    )
 
 
 def reserved_kv_bytes(sizes: StageSizes | None, stage: StagePlan) -> int:
@@ -158,13 +157,11 @@ def bytes_reserved_by_models(
     models: Iterable[ModelPlan], *, whole_cache: bool = False
 ) -> BytesByDevice:
     """Sum `bytes_reserved_by_pipelines` over all pipelines and spares of these models."""
-    per_model = (
-        bytes_reserved_by_pipelines(
-            model, (*model.all_pipelines, *spares_as_pipelines(model)), whole_cache=whole_cache
-        )
-        for model in models
-    )
-    return sum(per_model, BytesByDevice())
+    total = BytesByDevice()
+    for model in models:
+        pipelines = (*model.all_pipelines, *spares_as_pipelines(model))
+        total += bytes_reserved_by_pipelines(model, pipelines, whole_cache=whole_cache)
+    return total
 
 
 def usable_bytes(records: Iterable[NodeRecord]) -> BytesByDevice:

@@ -127,6 +127,11 @@ class StagePlan(msgspec.Struct, frozen=True):
         ranks = ((rank.device_id, rank.share) for rank in self.ranks)
         return group_id(ranks) if self.other_ranks else self.device_id
 
+    @property
+    def device_and_layers(self) -> tuple[str, int, int]:
+        """(device id, start, end), which identifies a single-device stage across plans."""
+        return self.device_id, self.start, self.end
+
     def with_kv_bytes(self, sizes: Sequence[int]) -> "StagePlan":
         """Return a copy with these `kv_bytes`, one value for each rank."""
         replace = msgspec.structs.replace
@@ -170,10 +175,10 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     def find_stage_index(self, node: str, device: int) -> int:
         """Return the index of the stage that has a rank on a device. Raises `ValueError` if none
         has."""
-        devices_by_stage = [
-            [(rank.node, rank.device) for rank in stage.ranks] for stage in self.stages
-        ]
-        return [(node, device) in devices for devices in devices_by_stage].index(True)
+        for index, stage in enumerate(self.stages):
+            if any(rank.node == node and rank.device == device for rank in stage.ranks):
+                return index
+        raise ValueError(f"pipeline {self.id} has no stage on device {device} of {node}")
 
     @property
     def placement(self) -> Placement:

@@ -565,7 +565,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     def can_send_model(self, model: str) -> bool:
         """Return whether the node can send files of a model."""
-        return any(held.name == model and held.readable for held in self.models)
+        return any(stored.name == model and stored.readable for stored in self.models)
 
     def reserved_bytes_on(self, device: int) -> int:
         """Return the bytes of a device's offer that stages cannot use.

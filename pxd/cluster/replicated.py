@@ -12,9 +12,10 @@ import msgspec
 
 from pxd.wire import MAX_COUNT
 
-PRE_JOIN_STAMP, NEVER_SET_STAMP = 0, 1
-"""Two stamps that lose against any change: `PRE_JOIN_STAMP` marks what a node brought into the
-cluster, and `NEVER_SET_STAMP` what nobody has set."""
+PRE_JOIN_STAMP = 0
+"""Marks what a node set before it joined the cluster. It loses against everything."""
+NEVER_SET_STAMP = 1
+"""Marks a value that nobody has set. It loses against any real change."""
 
 
 class Entry(Protocol):
@@ -29,7 +30,7 @@ class Entry(Protocol):
 
     @property
     def retention_priority(self) -> tuple[bool, int]:
-        """The eviction order: if a map is full, the entries with the lowest rank are dropped."""
+        """(is in use, stamp). A full map evicts the entries with the lowest priority."""
 
     def merge(self, other: Self) -> Self:
         """Merge two entries with the same key."""
@@ -41,7 +42,7 @@ EntryT = TypeVar("EntryT", bound=Entry)
 def merge(
     ours: Iterable[EntryT], theirs: Iterable[EntryT], limit: int, max_stamp: int = MAX_COUNT
 ) -> tuple[EntryT, ...]:
-    """Merge two maps, and return the `limit` entries with the highest rank, in ascending order.
+    """Merge two maps, and return the `limit` entries with the highest priority, in ascending order.
 
     Entries of `theirs` with a stamp above `max_stamp` are ignored. Otherwise a malicious member
     could write an entry that nothing can replace.

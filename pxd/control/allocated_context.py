@@ -9,7 +9,7 @@ import math
 
 from msgspec.structs import replace
 
-from pxd.cluster.plan_memory import iter_kv_capacities, planned_context
+from pxd.cluster.plan_memory import pipeline_kv_capacity, planned_context
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.planning.context import MAX_RAM_CONTEXT, SYSTEM_RAM_DEVICES
 
@@ -26,25 +26,35 @@ def with_allocated_context(model: ModelPlan, before: ModelPlan | None, needed: i
     # The context that each pipeline has now, by its id.
     allocated = {}
     if before is not None and before.max_context == model.max_context:
-        allocated = {line.id: line.stages[0].context for line in before.all_pipelines}
+        allocated = {pipeline.id: pipeline.stages[0].context for pipeline in before.all_pipelines}
 
-    def sized(pipeline: PipelinePlan) -> PipelinePlan:
-        # Context 0 means no limit, so that only the stages' KV memory counts.
-        unlimited = _with_context(pipeline, 0)
-        context = min(tokens for _, tokens in iter_kv_capacities(model, unlimited))
-        context = min(context, context_limit(model, pipeline))
-        # Do not grow a cache that is large enough. The 1 excludes pipelines without a cache.
-        if allocated.get(pipeline.id, 0) >= max(needed, model.options.context, 1):
-            context = min(context, allocated[pipeline.id])
-        return _with_context(pipeline, context)
-
-    limit = max((context_limit(model, line) for line in model.pipelines), default=0)
+    pipelines = [
+        _allocate_context(model, pipeline, allocated.get(pipeline.id), needed)
+        for pipeline in model.pipelines
+    ]
+    retiring = [
+        _allocate_context(model, pipeline, allocated.get(pipeline.id), needed)
+        for pipeline in model.retiring
+    ]
+    limit = max((context_limit(model, pipeline) for pipeline in model.pipelines), default=0)
     return replace(
         model,
-        pipelines=tuple(map(sized, model.pipelines)),
-        retiring=tuple(map(sized, model.retiring)),
+        pipelines=tuple(pipelines),
+        retiring=tuple(retiring),
         full_context=min(model.full_context, limit),
     )
+
+
+def _allocate_context(
+    model: ModelPlan, pipeline: PipelinePlan, current_context: int | None, needed: int
+) -> PipelinePlan:
+    """Give a pipeline the longest context that fits, but do not grow a cache that is big enough."""
+    # Clear the old context, so that only the stages' KV memory limits the capacity.
+    capacity = pipeline_kv_capacity(model, _with_context(pipeline, 0))
+    context = min(capacity, context_limit(model, pipeline))
+    if current_context and current_context >= max(needed, model.options.context):
+        context = min(context, current_context)
+    return _with_context(pipeline, context)
 
 
 def round_up_context(model: ModelPlan | None, tokens: int) -> int:
@@ -52,12 +62,16 @@ def round_up_context(model: ModelPlan | None, tokens: int) -> int:
     conversation does not rebuild the cache at every turn."""
     if model is None or not model.spec.cost.gguf:
         return tokens
-    # Half of the largest power of two in `tokens`: the sizes go 4096, 6144, 8192, 12288, ...
-    step = 1 << max(0, tokens.bit_length() - 2)
     allocated = planned_context(model)
     # Rounding alone must not outgrow the existing cache.
     limit = allocated if tokens <= allocated else model.full_context
-    return max(tokens, min(math.ceil(tokens / step) * step, limit))
+    return max(tokens, min(_round_up_to_bucket(tokens), limit))
+
+
+def _round_up_to_bucket(tokens: int) -> int:
+    """Round up to a power of two, or 1.5 times one: 4096, 6144, 8192, 12288, ..."""
+    step = 1 << max(0, tokens.bit_length() - 2)
+    return math.ceil(tokens / step) * step
 
 
 def context_limit(model: ModelPlan, pipeline: PipelinePlan) -> int:

@@ -23,7 +23,9 @@ MAX_LOADED_MODELS = 16
 """The most models loaded at once, pinned or not. Each has its own executors and tokenizers."""
 
 ContextByModel = Mapping[str, int]
-"""Models, each with the tokens of context that it must have; 0 for the shortest that is served."""
+"""Model names, each with the tokens of context that the model must have."""
+SHORTEST_CONTEXT = 0
+"""In a `ContextByModel`, asks only for the shortest context with which the model is served."""
 
 
 class FitPlanner:
@@ -35,31 +37,30 @@ class FitPlanner:
     def __init__(self, requests: Mapping[str, PlanRequest], snapshot: Snapshot) -> None:
         self._requests = requests
         self._snapshot = snapshot
-        self._pinned = dict.fromkeys(requests.keys() & snapshot.choice.names, 0)
+        self._pinned = dict.fromkeys(requests.keys() & snapshot.choice.names, SHORTEST_CONTEXT)
         self._plan_cache: dict[object, dict[str, ModelPlan]] = {}
         self._max_context_cache: dict[str, int] = {}
 
     def fits(self, contexts: ContextByModel, *, keep_others: bool = False) -> bool:
-        """Whether these models fit once all others are unloaded or, with `keep_others`, beside
-        them. A pinned one that does not fit anyway does not count."""
-        if (
-            not self._requests.keys() >= contexts.keys()
-            or len({*self._pinned, *contexts}) > MAX_LOADED_MODELS
-        ):
+        """Return whether these models fit, each with at least the given context.
+
+        Other on-demand models count as unloaded, unless `keep_others` is set. A pinned model that
+        would not fit in any case is ignored.
+        """
+        if any(name not in self._requests for name in contexts):
             return False
-        lacking = {
-            name
-            for name, plan in self.plan(contexts, keep_others=keep_others).items()
-            if not plan.pipelines
-        }
-        return not lacking or lacking <= self._unplaceable_pinned
+        if len({*self._pinned, *contexts}) > MAX_LOADED_MODELS:
+            return False
+        plans = self.plan(contexts, keep_others=keep_others)
+        unplaced = [name for name, plan in plans.items() if not plan.pipelines]
+        return all(name in self._unplaceable_pinned for name in unplaced)
 
     def plan(self, contexts: ContextByModel, *, keep_others: bool = False) -> dict[str, ModelPlan]:
         """Plan these models as if all others were unloaded or, with `keep_others`, beside them."""
         contexts = self._pinned | dict(contexts)
-        others = [
-            model for model in self._snapshot.models if keep_others and model.name not in contexts
-        ]
+        others = []
+        if keep_others:
+            others = [model for model in self._snapshot.models if model.name not in contexts]
         requests = [
             with_min_context(request, contexts[name])
             for name, request in self._requests.items()

@@ -1,11 +1,9 @@
-"""Merges the nodes' reports into a `ModelSpec`: which of them run a model, and where it can split.
+"""Builds a model's `ModelSpec` from what the nodes' executors report about it.
 
-The leader sends a `SpecQuery` to one node of each kind of `software`, since nodes with the same
-software give the same answer. This module only lists the queries; their answers arrive in a later
-snapshot. An answer `is_known` if that software could describe the model, and its one `support`
-entry says whether the software runs it.
-
-A cut is a layer index at which the model may be split into stages (`ModelCost.splits`).
+Nodes with the same `software` (installed executors and versions) give the same answer, so the
+leader sends one `SpecQuery` per software. This module only lists the queries, and their answers
+arrive in a later snapshot. The merged spec says which software runs the model, and at which layer
+boundaries ("cuts") all of them can split it.
 """
 
 from collections.abc import Mapping
@@ -47,13 +45,14 @@ def describe(name: str, snapshot: Snapshot) -> Description:
     if not rejected:
         return description
 
-    def narrowed(cost: ModelCost) -> ModelCost:
-        return replace(cost, splits=tuple(cut for cut in cost.splits if cut not in rejected))
+    spec = replace(spec, cost=_remove_cuts(spec.cost, rejected))
+    if spec.cost_with_vision:
+        spec = replace(spec, cost_with_vision=_remove_cuts(spec.cost_with_vision, rejected))
+    return replace(description, spec=spec)
 
-    with_vision = narrowed(spec.cost_with_vision) if spec.cost_with_vision else None
-    return replace(
-        description, spec=replace(spec, cost=narrowed(spec.cost), cost_with_vision=with_vision)
-    )
+
+def _remove_cuts(cost: ModelCost, cuts: set[int]) -> ModelCost:
+    return replace(cost, splits=tuple(cut for cut in cost.splits if cut not in cuts))
 
 
 def _describe_from_answers(name: str, snapshot: Snapshot) -> Description:
@@ -62,42 +61,60 @@ def _describe_from_answers(name: str, snapshot: Snapshot) -> Description:
     A loaded model keeps the spec of the current plan, so a new leader need not wait for answers.
     """
     options = snapshot.settings.for_model(name).options
-    members = snapshot.members
-    leader_software = members[snapshot.leader].record.software
-    kinds = sorted(nodes_by_software(members), key=lambda kind: (kind != leader_software, kind))
-    variant = ModelOptions(context=options.context, kv_bits=options.kv_bits)
     revision = snapshot.settings.revision_of(name)
-    queries = {kind: SpecQuery(name, kind, variant, revision) for kind in kinds}
-    answers = {kind: snapshot.specs[q] for kind, q in queries.items() if q in snapshot.specs}
+    queries = _build_queries(name, options, revision, snapshot)
+    answers = {
+        software: snapshot.specs[query]
+        for software, query in queries.items()
+        if query in snapshot.specs
+    }
     current = _discard_if_outdated(snapshot.model(name), revision)
+
     if current and (current.all_pipelines or current.spares) and _is_same_variant(current, options):
-        # The model is loaded. Ask only the kinds that are not yet known to run it.
-        spec = current.spec
-        able = {entry.software for entry in spec.support if entry.can_run}
-        to_ask = [query for kind, query in queries.items() if kind not in able and spec.support]
-        return Description(options, to_ask, _merge_specs(name, spec, answers, current, members))
-    # The spec builds on the answer of the first kind that has not refused the model. The others are
-    # asked later, and can then fetch the model's small files from that node.
-    base_kind = next(
-        (kind for kind in kinds if kind not in answers or answers[kind].is_known), None
-    )
-    if base_kind is None and kinds:
-        # Every kind has refused.
-        support = tuple(answers[kind].support[0] for kind in kinds)[:MAX_SOFTWARE]
-        return Description(
-            options, [*queries.values()], cause=Cause("unsupported", support=support)
-        )
-    to_ask = [query for kind, query in queries.items() if base_kind in answers or kind == base_kind]
-    # An answer is kept only while its query is listed.
-    to_ask += [queries[kind] for kind in answers]
-    if base_kind is not None and len(answers) == len(kinds):
-        return Description(
-            options, to_ask, _merge_specs(name, answers[base_kind], answers, current, members)
-        )
+        # The model is loaded. Ask only about software that is not yet known to run it.
+        to_ask = []
+        if current.spec.support:
+            supported = {entry.software for entry in current.spec.support if entry.can_run}
+            to_ask = [query for software, query in queries.items() if software not in supported]
+        spec = _merge_specs(name, current.spec, answers, current, snapshot.members)
+        return Description(options, to_ask, spec)
+
+    not_refused = [
+        software for software in queries if software not in answers or answers[software].is_known
+    ]
+    if queries and not not_refused:
+        support = tuple(answer.support[0] for answer in answers.values())
+        cause = Cause("unsupported", support=support[:MAX_SOFTWARE])
+        return Description(options, list(queries.values()), cause=cause)
+
+    to_ask = []
+    if not_refused:
+        # One node answers first, so that the others can fetch the model's small files from it.
+        first = not_refused[0]
+        to_ask = list(queries.values()) if first in answers else [queries[first]]
+        # An answer is kept only while its query is listed.
+        to_ask += [queries[software] for software in answers]
+        if len(answers) == len(queries):
+            spec = _merge_specs(name, answers[first], answers, current, snapshot.members)
+            return Description(options, to_ask, spec)
+
+    # Answers are missing. Meanwhile a planned model keeps its old spec and options.
     if current is not None:
-        # Answers are missing. Meanwhile the model keeps its old spec and options.
         return Description(current.options, to_ask, current.spec)
-    return Description(options, to_ask, cause=Cause("describing" if kinds else "no-executor"))
+    return Description(options, to_ask, cause=Cause("describing" if queries else "no-executor"))
+
+
+def _build_queries(
+    name: str, options: ModelOptions, revision: Revision, snapshot: Snapshot
+) -> dict[str, SpecQuery]:
+    """Return a query for each software in the cluster, the leader's own first."""
+    leader_software = snapshot.members[snapshot.leader].record.software
+    all_software = sorted(
+        nodes_by_software(snapshot.members),
+        key=lambda software: (software != leader_software, software),
+    )
+    variant = ModelOptions(context=options.context, kv_bits=options.kv_bits)
+    return {software: SpecQuery(name, software, variant, revision) for software in all_software}
 
 
 def _discard_if_outdated(model: ModelPlan | None, revision: Revision) -> ModelPlan | None:
@@ -123,45 +140,39 @@ def _merge_specs(
         return spec
     cost = spec.cost
     with_vision = spec.cost_with_vision
-    kinds = {member.record.software for member in members.values()}
+    cluster_software = {member.record.software for member in members.values()}
     support = {entry.software: entry for entry in spec.support if entry.can_run}
-    if kinds.isdisjoint(support):
+    if cluster_software.isdisjoint(support):
         # No node has the software that gave this spec any more, so its refusals are stale.
         cost = replace(cost, refusals=())
         if with_vision is not None:
             with_vision = replace(with_vision, refusals=())
-    pipelines = (
-        current.pipelines if current and current.spec.fingerprint == spec.fingerprint else ()
-    )
-    cuts_in_use = {stage.end for pipeline in pipelines for stage in pipeline.stages} - {cost.layers}
-    cuts_in_use |= {stage.start for pipeline in pipelines for stage in pipeline.stages} - {0}
+    cuts_in_use = _find_cuts_in_use(current, spec)
     for software, answer in sorted(answers.items()):
         if software in support:
             continue
         support[software] = answer.support[0]
         if not answer.is_known:
             continue
-        narrowed = _merge_costs(cost, answer.cost)
-        same_software = {
-            node: member for node, member in members.items() if member.record.software == software
-        }
-        inputs = inputs_from_members(name, narrowed, same_software)
+        merged_cost = _merge_costs(cost, answer.cost)
         # Giving up all cuts is worth it only for a node that holds the whole model.
-        fits_one_device = any(
-            max_replicas([offer], narrowed, inputs.settings) for offer in inputs.offers
-        )
-        loses_all_cuts = bool(cost.splits) and not narrowed.splits
-        if (fits_one_device or not loses_all_cuts) and cuts_in_use <= {*narrowed.splits}:
-            cost = narrowed
+        fits_one_device = _fits_on_one_device(name, merged_cost, software, members)
+        loses_all_cuts = bool(cost.splits) and not merged_cost.splits
+        if (fits_one_device or not loses_all_cuts) and cuts_in_use.issubset(merged_cost.splits):
+            cost = merged_cost
             if other := answer.cost_with_vision:
                 with_vision = _merge_costs(with_vision, other) if with_vision else other
         else:
             # Keep the cuts, and do without the nodes that have this software.
             support[software] = Support(software, "other-cuts", answer.why_unsplit)
     # Until they have answered a new leader, those that did not run it keep their reasons.
-    support = {entry.software: entry for entry in spec.support if entry.software in kinds} | support
+    support = {
+        entry.software: entry for entry in spec.support if entry.software in cluster_software
+    } | support
     # If the list is too long, drop the software that no node has any more.
-    ranked = sorted(support.values(), key=lambda entry: (entry.software not in kinds, entry))
+    ranked = sorted(
+        support.values(), key=lambda entry: (entry.software not in cluster_software, entry)
+    )
     return replace(
         spec,
         cost=cost,
@@ -169,6 +180,25 @@ def _merge_specs(
         why_no_images=None if with_vision else spec.why_no_images,
         support=tuple(ranked[:MAX_SOFTWARE]),
     )
+
+
+def _find_cuts_in_use(current: ModelPlan | None, spec: ModelSpec) -> set[int]:
+    """Return the layers at which the running pipelines of these weights are split."""
+    if current is None or current.spec.fingerprint != spec.fingerprint:
+        return set()
+    stages = [stage for pipeline in current.pipelines for stage in pipeline.stages]
+    starts = {stage.start for stage in stages if stage.start != 0}
+    ends = {stage.end for stage in stages if stage.end != spec.cost.layers}
+    return starts | ends
+
+
+def _fits_on_one_device(name: str, cost: ModelCost, software: str, members: Members) -> bool:
+    """Whether any device of a node with this `software` holds the whole model."""
+    matching = {
+        node: member for node, member in members.items() if member.record.software == software
+    }
+    inputs = inputs_from_members(name, cost, matching)
+    return any(max_replicas([offer], cost, inputs.settings) > 0 for offer in inputs.offers)
 
 
 def _merge_costs(cost: ModelCost, other: ModelCost) -> ModelCost:

@@ -42,15 +42,17 @@ def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | No
     sizes = list(cost.layer_bytes)
     sizes[0] += cost.embedding_bytes + vision_bytes
     sizes[-1] += cost.lm_head_bytes + cost.mtp_bytes
-    prefix_bytes = [0, *accumulate(sizes)]
     # Start with the longest range that is on disk already. Add a layer as long as every range of
     # that length fits.
     num_layers = (
         max((end - start for start, end in stored.layer_ranges), default=0) if stored else 0
     )
-    while num_layers < cost.layers:
-        ranges = zip(prefix_bytes, prefix_bytes[num_layers + 1 :], strict=False)
-        if max(after - before for before, after in ranges) > budget_bytes:
-            break
+    while num_layers < cost.layers and _max_window_sum(sizes, num_layers + 1) <= budget_bytes:
         num_layers += 1
     return num_layers
+
+
+def _max_window_sum(values: list[int], length: int) -> int:
+    """Return the largest sum of `length` consecutive values."""
+    sums = [0, *accumulate(values)]
+    return max(sums[end] - sums[end - length] for end in range(length, len(sums)))

@@ -7,7 +7,7 @@ requests and the prefix cache. Spares and encoders keep what they reserve.
 For llama.cpp the result is only a limit. It allocates two contexts at most, and some state.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain
 
@@ -25,7 +25,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import DEFAULT_CONTEXT, bisect_max_tokens
 from pxd.planning.model import covers_all_layers
-from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import MAX_RUNNING
 
 
@@ -59,74 +59,85 @@ def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
 def divide_kv(models: Sequence[ModelPlan], usable: BytesByDevice) -> list[ModelPlan]:
     """Return the models with `kv_bytes` set on all stages. `usable` has each device's bytes."""
     free = usable - bytes_reserved_by_models(models)
-    caches = {
-        pipeline.id: _PipelineCache(
-            [split_into_ranks(model, sizes, stage) for stage in pipeline.stages],
-            round_up_to_blocks(model.max_context or DEFAULT_CONTEXT),
-            is_preallocated=sizes.model.gguf,
-        )
-        for model in models
-        if (sizes := get_stage_sizes(model)) is not None and not model.encoder
-        for pipeline in model.all_pipelines
-        if covers_all_layers(pipeline.placement, sizes.model.layers)
-    }
-    free = _grow_caches(list(caches.values()), free, lambda cache: cache.context)
+    caches = _collect_caches(models)
+    all_caches = list(caches.values())
+    free = _grow_caches(all_caches, free, num_contexts=1)
     # llama.cpp's caches get their second context first. They hold that memory already, and should
     # not be rebuilt for memory that nobody uses.
-    preallocated = [cache for cache in caches.values() if cache.is_preallocated]
-    free = _grow_caches(preallocated, free, lambda cache: 2 * cache.context)
-    _grow_caches(list(caches.values()), free, lambda cache: MAX_RUNNING * cache.context)
-
-    def filled(pipeline: PipelinePlan) -> PipelinePlan:
-        if (cache := caches.get(pipeline.id)) is None:
-            return pipeline
-        stages = (
-            stage.with_kv_bytes([_kv_bytes(*rank, cache.tokens) for rank in ranks])
-            for stage, ranks in zip(pipeline.stages, cache.stages, strict=True)
-        )
-        return replace(pipeline, stages=tuple(stages))
-
+    preallocated = [cache for cache in all_caches if cache.is_preallocated]
+    free = _grow_caches(preallocated, free, num_contexts=2)
+    _grow_caches(all_caches, free, num_contexts=MAX_RUNNING)
     return [
         replace(
             model,
-            pipelines=tuple(map(filled, model.pipelines)),
-            retiring=tuple(map(filled, model.retiring)),
+            pipelines=tuple(_apply_cache_size(pipeline, caches) for pipeline in model.pipelines),
+            retiring=tuple(_apply_cache_size(pipeline, caches) for pipeline in model.retiring),
             spares=tuple(shrink_to_reserved_kv(model, spare) for spare in model.spares),
         )
         for model in models
     ]
 
 
+def _collect_caches(models: Sequence[ModelPlan]) -> dict[str, _PipelineCache]:
+    """Return the caches that may grow, by pipeline id."""
+    caches = {}
+    for model in models:
+        sizes = get_stage_sizes(model)
+        if sizes is None or model.encoder:
+            continue
+        for pipeline in model.all_pipelines:
+            if covers_all_layers(pipeline.placement, sizes.model.layers):
+                caches[pipeline.id] = _PipelineCache(
+                    stages=[split_into_ranks(model, sizes, stage) for stage in pipeline.stages],
+                    context=whole_blocks(model.max_context or DEFAULT_CONTEXT),
+                    is_preallocated=sizes.model.gguf,
+                )
+    return caches
+
+
+def _apply_cache_size(pipeline: PipelinePlan, caches: dict[str, _PipelineCache]) -> PipelinePlan:
+    cache = caches.get(pipeline.id)
+    if cache is None:
+        return pipeline
+    stages = []
+    for stage, ranks in zip(pipeline.stages, cache.stages, strict=True):
+        bytes_by_rank = [_kv_bytes(rank, sizes, cache.tokens) for rank, sizes in ranks]
+        stages.append(stage.with_kv_bytes(bytes_by_rank))
+    return replace(pipeline, stages=tuple(stages))
+
+
 def _grow_caches(
-    caches: list[_PipelineCache], free: BytesByDevice, limit: Callable[[_PipelineCache], int]
+    caches: list[_PipelineCache], free: BytesByDevice, *, num_contexts: int
 ) -> BytesByDevice:
-    """Raise each cache's `tokens` in place towards its `limit`. Return the bytes that stay free.
+    """Grow each cache in place, up to `num_contexts` full contexts. Return the bytes left free.
 
     In each round, all caches grow to the largest size that fits. Those that have reached their
     limit or use a full device then drop out.
     """
-
-    def growth(num_tokens: int) -> BytesByDevice:
-        return sum(
-            (cache.extra_bytes_for(min(num_tokens, limit(cache))) for cache in caches),
-            BytesByDevice(),
-        )
-
-    def fits(num_tokens: int) -> bool:
-        return growth(num_tokens) <= free
-
-    while caches:
-        num_tokens = bisect_max_tokens(0, max(map(limit, caches)), fits)
-        # The devices without room for another block. Subtracting counters keeps only positive
-        # entries.
-        exhausted = growth(num_tokens + BLOCK_TOKENS) - free
-        free = free - growth(num_tokens)
-        for cache in caches:
-            cache.tokens = max(cache.tokens, min(num_tokens, limit(cache)))
-        caches = [
-            cache
-            for cache in caches
-            if num_tokens < limit(cache)
-            and exhausted.keys().isdisjoint(cache.extra_bytes_for(num_tokens + BLOCK_TOKENS))
-        ]
+    limits = {cache: num_contexts * cache.context for cache in caches}
+    while limits:
+        num_tokens = _find_max_common_size(limits, free)
+        next_size = num_tokens + BLOCK_TOKENS
+        # Subtracting counters keeps only the positive entries.
+        full_devices = set(_bytes_to_grow(limits, next_size) - free)
+        free = free - _bytes_to_grow(limits, num_tokens)
+        for cache, limit in list(limits.items()):
+            cache.tokens = max(cache.tokens, min(num_tokens, limit))
+            if num_tokens >= limit or full_devices.intersection(cache.extra_bytes_for(next_size)):
+                del limits[cache]
     return free
+
+
+def _find_max_common_size(limits: dict[_PipelineCache, int], free: BytesByDevice) -> int:
+    """Return the most tokens to which all caches can grow together within `free`."""
+    return bisect_max_tokens(
+        0, max(limits.values()), lambda tokens: _bytes_to_grow(limits, tokens) <= free
+    )
+
+
+def _bytes_to_grow(limits: dict[_PipelineCache, int], num_tokens: int) -> BytesByDevice:
+    """Return the bytes needed to grow each cache to `num_tokens`, or to its limit if lower."""
+    total = BytesByDevice()
+    for cache, limit in limits.items():
+        total += cache.extra_bytes_for(min(num_tokens, limit))
+    return total

@@ -44,62 +44,71 @@ def get_tp_constraints(
         return None
     if current is None:
         return TpConstraints()
-    waits = _why_regrouping_waits(basis, current, snapshot, timers)
+    wait_reason = _why_regrouping_waits(basis, current, snapshot, timers)
     failures = _update_failures(current, snapshot, timers)
-    over_tls = [failure.devices for failure in failures if not failure.expired]
-    if waits == "busy":
+    tls_only_groups = [failure.devices for failure in failures if not failure.expired]
+    if wait_reason == "busy":
         # Changing to a backend loads the stage again.
         stages = (stage for pipeline in current.pipelines for stage in _tp_stages(pipeline))
-        over_tls += [_device_ids(stage) for stage in stages if stage.collective == "tls"]
+        tls_only_groups += [_device_ids(stage) for stage in stages if stage.collective == "tls"]
     return TpConstraints(
-        wait_reason=waits,
+        wait_reason=wait_reason,
         failures=failures,
-        tls_only_devices=frozenset().union(*over_tls),
+        tls_only_devices=frozenset().union(*tls_only_groups),
     )
 
 
 def _why_regrouping_waits(
     basis: ReplanInputs, current: ModelPlan, snapshot: Snapshot, timers: Timers
-) -> Literal["", "loading", "busy"]:
-    """Return why regrouping must wait, or an empty string if it need not.
+) -> Literal["loading", "busy"] | None:
+    """Return why regrouping must wait, or None if it need not.
 
     Rule 6 of README.md: a working pipeline is regrouped only when it is idle, or when a user asks.
     """
     if basis.rebalance:
-        return ""
+        return None
     if uses_missing_device(basis.inputs, basis.previous) or is_loading(current, snapshot):
         return "loading"
-    return "busy" if current.pipelines and not is_idle(current.name, snapshot, timers) else ""
+    return "busy" if current.pipelines and not is_idle(current.name, snapshot, timers) else None
 
 
 def _update_failures(
     current: ModelPlan, snapshot: Snapshot, timers: Timers
 ) -> tuple[GroupFailure, ...]:
-    """Return the plan's group failures that still count, plus any new ones.
-
-    A TLS failure blocks its group for a delay, and then becomes `expired`: it blocks nothing, but
-    its count still lengthens the next delay. Expired failures and those of backends are dropped
-    after `FORGET_S`.
-    """
+    """Return the plan's group failures that still count, plus any new ones."""
     failures = {}
-    for failure in current.grouping.failures if current.grouping else ():
-        # The exponent is capped so that the power cannot overflow.
-        pause_s = min(RETRY_S * 2.0 ** min(failure.times - 1, 16), FORGET_S)
-        is_kept_long = failure.expired or failure.collective != "tls"
-        if not timers.has_lasted((current.name, failure), FORGET_S if is_kept_long else pause_s):
-            failures[failure.devices, failure.collective] = failure
-        elif not is_kept_long:
-            failures[failure.devices, failure.collective] = replace(failure, expired=True)
+    if current.grouping:
+        for recorded in current.grouping.failures:
+            if failure := _age_failure(current.name, recorded, timers):
+                failures[failure.devices, failure.collective] = failure
+
     for pipeline in current.pipelines:
         for stage in _tp_stages(pipeline):
-            key = _device_ids(stage), stage.collective
-            last = failures.get(key)
             reason = _detect_failure(pipeline, stage, snapshot.members, timers)
-            if reason is not None and (last is None or last.expired):
-                failures[key] = GroupFailure(
-                    *key, reason[:MAX_REFUSAL], last.times + 1 if last else 1
+            if reason is None:
+                continue
+            devices = _device_ids(stage)
+            previous = failures.get((devices, stage.collective))
+            if previous is None or previous.expired:
+                times = previous.times + 1 if previous else 1
+                failures[devices, stage.collective] = GroupFailure(
+                    devices, stage.collective, reason[:MAX_REFUSAL], times
                 )
     return tuple(failures.values())[-MAX_FAILURES:]
+
+
+def _age_failure(model_name: str, failure: GroupFailure, timers: Timers) -> GroupFailure | None:
+    """Return a recorded failure as it stands now, or None if it is time to forget it.
+
+    A TLS failure blocks its group with exponential backoff. It is then kept as `expired`, so that
+    the next backoff is longer.
+    """
+    timer = (model_name, failure)
+    if failure.expired or failure.collective != "tls":
+        return None if timers.has_lasted(timer, FORGET_S) else failure
+    num_doublings = min(failure.times - 1, 16)  # Capped so that the power cannot overflow.
+    backoff_s = min(RETRY_S * 2.0**num_doublings, FORGET_S)
+    return replace(failure, expired=True) if timers.has_lasted(timer, backoff_s) else failure
 
 
 def _detect_failure(

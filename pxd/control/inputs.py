@@ -6,6 +6,7 @@ layer).
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -32,8 +33,18 @@ PING_OVERHEAD_S = 0.0013
 """Time that a membership ping takes on top of the network, as both daemons have to wake up."""
 MIN_RTT_S = 1e-5
 
-OffersKey = frozenset[tuple[str, int, int | None, tuple[float, float] | None]]
-"""(id, memory, max layers, (TFLOP/s, GB/s)) of each offer; see `offers_key`."""
+
+class OfferSummary(NamedTuple):
+    """The properties of a device whose change justifies planning from scratch."""
+
+    device_id: str
+    memory: int
+    max_layers: int | None
+    tflops_and_bandwidth: tuple[float, float] | None
+    """None while the device is slower than usual, since its speed then keeps changing."""
+
+
+OffersKey = frozenset[OfferSummary]
 
 
 def inputs_from_members(
@@ -66,44 +77,36 @@ def inputs_from_records(
 
 def with_fixed_layers(inputs: PlanInputs, members: Members) -> PlanInputs:
     """Add the ranges of `--layers` to the inputs of a pinned model."""
-
-    def fixed(offer: DeviceOffer) -> DeviceOffer:
-        if (layers := members[offer.node].record.fixed_layers) is None:
-            return offer
-        start, end = layers
-        # A range without an end goes to the model's last layer.
-        end = end or max(inputs.model.layers, start + 1)
-        return msgspec.structs.replace(offer, fixed_layers=(start, end))
-
-    return msgspec.structs.replace(inputs, offers=tuple(map(fixed, inputs.offers)))
+    offers = []
+    for offer in inputs.offers:
+        fixed_layers = members[offer.node].record.fixed_layers
+        if fixed_layers is not None:
+            start, end = fixed_layers
+            if end == 0:  # An open range goes to the model's last layer.
+                end = max(inputs.model.layers, start + 1)
+            offer = msgspec.structs.replace(offer, fixed_layers=(start, end))
+        offers.append(offer)
+    return msgspec.structs.replace(inputs, offers=tuple(offers))
 
 
 def uses_missing_device(inputs: PlanInputs, placements: Iterable[Placement]) -> bool:
     """Whether one of these pipelines needs a device that is no longer offered."""
     offered = {offer.id for offer in inputs.offers}
-    return any(not offered >= devices_of(placement) for placement in placements)
+    return any(devices_of(placement) - offered for placement in placements)
 
 
 def find_surviving_stages(
     inputs: PlanInputs, current: ModelPlan, members: Members
 ) -> tuple[Spare, ...]:
-    """The stages of the model that are ready, from the loss of a node until it is served again.
+    """Return the stages that are still ready while a model recovers from the loss of a node.
 
-    At other times there are none: a plan that is loading is not given up for a worse one.
+    Returns nothing at other times, so that a plan that is loading is not given up for a worse one.
     """
-    broken = uses_missing_device(inputs, placements_to_keep(current))
-    pipelines = current.all_pipelines
-    lost = any(pipeline_status(pipeline, members).is_lost for pipeline in pipelines)
-    # `basis.loaded` is this function's result for the previous plan.
-    recovering = lost or (current.basis is not None and bool(current.basis.loaded))
-    if not broken and (
-        not recovering or any(pipeline_status(line, members).is_loaded for line in pipelines)
-    ):
+    if not _is_recovering_from_loss(inputs, current, members):
         return ()
     # Nodes drop the stages that are not in the plan, which their records may not show yet.
-    planned = {
-        placed for line in (*pipelines, *spares_as_pipelines(current)) for placed in line.placement
-    }
+    pipelines = (*current.all_pipelines, *spares_as_pipelines(current))
+    planned = {stage for pipeline in pipelines for stage in pipeline.placement}
     ready = {
         (make_device_id(node, report.device), report.start, report.end)
         for node in {offer.node for offer in inputs.offers}
@@ -113,12 +116,24 @@ def find_surviving_stages(
     return tuple(Spare(*stage) for stage in sorted(planned & ready))
 
 
+def _is_recovering_from_loss(inputs: PlanInputs, current: ModelPlan, members: Members) -> bool:
+    if uses_missing_device(inputs, placements_to_keep(current)):
+        return True
+    statuses = [pipeline_status(pipeline, members) for pipeline in current.all_pipelines]
+    if any(status.is_loaded for status in statuses):
+        return False
+    was_built_from_survivors = current.basis is not None and bool(current.basis.loaded)
+    return was_built_from_survivors or any(status.is_lost for status in statuses)
+
+
 def placements_to_keep(current: ModelPlan) -> tuple[Placement, ...]:
     """The pipelines that a new plan should keep as far as possible."""
     # Retiring pipelines count if the model is wanted again, or a drained node resumes.
     if current.all_pipelines:
         return tuple(
-            select_disjoint(line.placement for line in current.pipelines or current.retiring)
+            select_disjoint(
+                pipeline.placement for pipeline in current.pipelines or current.retiring
+            )
         )
     # A missing node without which nothing could be served may also come back.
     return current.basis.previous if current.basis is not None else ()
@@ -139,22 +154,28 @@ def without_machine(inputs: PlanInputs, machine: str) -> PlanInputs:
 
 
 def offers_key(inputs: PlanInputs) -> OffersKey:
-    """Return a key of the nodes, their memory and speed. While it stays the same, no plan from
-    scratch is needed. The speed of a slow node is left out, since it keeps changing."""
-    return frozenset(
-        (o.id, o.memory, o.max_layers, None if o.slow else (o.tflops, o.bandwidth))
-        for o in inputs.offers
-    )
+    """Summarize the devices. While the result stays the same, no plan from scratch is needed."""
+    summaries = []
+    for offer in inputs.offers:
+        speed = None if offer.slow else (offer.tflops, offer.bandwidth)
+        summaries.append(OfferSummary(offer.id, offer.memory, offer.max_layers, speed))
+    return frozenset(summaries)
 
 
 def participants_key(members: Members) -> frozenset[tuple[object, ...]]:
-    """Return which nodes take part in plans, and with what. While this stays the same, so do the
-    keys of all inputs."""
+    """Return a value that changes when the schedulable nodes, or what they offer, change."""
     return frozenset(
         (
             record.id,
-            tuple((dev.offer, dev.tflops, dev.bandwidth, dev.lost) for dev in record.devices),
-            tuple(s.model for s in record.stages if record.has_lost_gpu(s.device, s.model)),
+            tuple(
+                (device.offer, device.tflops, device.bandwidth, device.lost)
+                for device in record.devices
+            ),
+            tuple(
+                stage.model
+                for stage in record.stages
+                if record.has_lost_gpu(stage.device, stage.model)
+            ),
             record.max_layers,
             record.tensor_parallel,
             record.slow > 0,
@@ -182,8 +203,8 @@ def members_supporting(support: Sequence[Support], members: Members) -> Members:
     """The members that are known to run a model."""
     if not support:
         return members
-    able = {entry.software for entry in support if entry.can_run}
-    return {node: member for node, member in members.items() if member.record.software in able}
+    supported = {entry.software for entry in support if entry.can_run}
+    return {node: member for node, member in members.items() if member.record.software in supported}
 
 
 def schedulable_nodes(members: Members) -> Iterator[NodeRecord]:
@@ -218,13 +239,13 @@ def _usable_device_indices(record: NodeRecord, cost: ModelCost) -> list[int]:
 def _build_offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> DeviceOffer:
     """Build the offer of the node's device number `index` for a model."""
     device = record.devices[index]
-    reports = (stage for stage in record.stages if (stage.model, stage.device) == (model, index))
-    report = next((stage for stage in reports if stage.decode_s > 0 and stage.shard is None), None)
+    report = _find_timed_stage(record, index, model)
     # Speeds that a stage measured since the node became slow already include the slowness.
     slowdown = max(1.0, record.slow if report is None else report.slow)
     executors = usable_executors(device, cost) or device.executors_for_format(cost.gguf)
     kinds = [EXECUTOR_KINDS[name] for name in executors if name in EXECUTOR_KINDS]
-    planned_kind = EXECUTOR_KINDS.get(executor := planned_executor(record, index, model, cost))
+    executor = planned_executor(record, index, model, cost)
+    planned_kind = EXECUTOR_KINDS.get(executor)
     # Whether this GPU can keep experts in RAM. Only the last of its executors is checked.
     offloads = device.has_own_memory and all(kind.can_offload_experts for kind in kinds[-1:])
     fallback_cpus = [i for i in range(len(record.devices)) if record.is_fallback_cpu(i, cost.gguf)]
@@ -251,6 +272,15 @@ def _build_offer(record: NodeRecord, index: int, model: str, cost: ModelCost) ->
     )
 
 
+def _find_timed_stage(record: NodeRecord, device: int, model: str) -> StageReport | None:
+    """Return an unsharded stage of the model on this device that has measured its speed."""
+    for stage in record.stages:
+        is_timed = stage.decode_s > 0 and stage.shard is None
+        if stage.model == model and stage.device == device and is_timed:
+            return stage
+    return None
+
+
 def stage_overhead(device: Device, cost: ModelCost) -> int:
     """What a stage takes on a device beside weights, KV and `PlanSettings.working_bytes`; 0 if the
     device has not been measured."""
@@ -261,14 +291,14 @@ def stage_overhead(device: Device, cost: ModelCost) -> int:
     return overhead + working + helpers
 
 
-def _build_measured_speed(report: StageReport, slow: float) -> MeasuredSpeed:
-    """Return a stage's timings, multiplied by `slow`, for the layers that it does not skip."""
+def _build_measured_speed(report: StageReport, slowdown: float) -> MeasuredSpeed:
+    """Return a stage's timings, multiplied by `slowdown`, for the layers that it does not skip."""
     start = min(report.start + report.skipped, report.end)
     return MeasuredSpeed(
         start,
         report.end,
-        report.decode_s * slow,
-        report.prefill_s * slow,
+        report.decode_s * slowdown,
+        report.prefill_s * slowdown,
         report.decode_depth,
         report.prefill_depth,
         report.prefill_chunk,

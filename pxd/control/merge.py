@@ -7,11 +7,12 @@ and `spares` are loaded stages outside any pipeline.
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
-from pxd.cluster.plan_memory import iter_kv_capacities
+from pxd.cluster.plan_memory import pipeline_kv_capacity
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.capacity import MAX_LOADED_MODELS
 from pxd.control.snapshot import Snapshot
@@ -31,9 +32,9 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
     versions = {model.name: [model] for model in latest.models}
     for plan in earlier:
         for model in plan.models:
-            held = _keep_running_pipelines(model, versions.get(model.name, []), members)
-            if held.all_pipelines or model.name in versions:
-                versions.setdefault(model.name, []).append(held)
+            running = _keep_running_pipelines(model, versions.get(model.name, []), members)
+            if running.all_pipelines or model.name in versions:
+                versions.setdefault(model.name, []).append(running)
     models = [_merge_model(candidates, snapshot) for candidates in versions.values()]
     # Earlier models get their memory first.
     models.sort(key=lambda model: not _loaded_pipelines(model, members))
@@ -86,11 +87,7 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         for pipeline in candidates
         if pipeline.placement not in placements and pipeline_status(pipeline, members).is_loaded
     ]
-    spares = {
-        (spare.device_id, spare.start, spare.end): spare
-        for version in compatible
-        for spare in version.spares
-    }
+    spares = {spare.device_and_layers: spare for version in compatible for spare in version.spares}
     merged = replace(
         best,
         pipelines=tuple(pipeline for pipeline in candidates if pipeline.placement in placements),
@@ -107,15 +104,23 @@ def _drop_undersized_pipelines(
 ) -> list[PipelinePlan]:
     """Leave out the duplicates that are too small for the model's requests. The planner would
     enlarge them, at the cost of other models that serve on their nodes."""
-    contexts = {
-        pipeline.id: min(tokens for _, tokens in iter_kv_capacities(model, pipeline))
-        for pipeline in pipelines
-    }
+    contexts = {pipeline.id: pipeline_kv_capacity(model, pipeline) for pipeline in pipelines}
     needed = min(snapshot.usage_of(model.name).context_needed, max(contexts.values(), default=0))
     return [pipeline for pipeline in pipelines if contexts[pipeline.id] >= needed]
 
 
-def _preference(model: ModelPlan, snapshot: Snapshot) -> tuple[bool, bool, int, int, bool, bool]:
+class _Preference(NamedTuple):
+    """The criteria for choosing between two sides' plans for a model, most important first."""
+
+    has_current_revision: bool
+    is_loaded_with_current_options: bool
+    num_running_requests: int
+    num_loaded_stages: int
+    has_pipelines: bool
+    has_spares: bool
+
+
+def _preference(model: ModelPlan, snapshot: Snapshot) -> _Preference:
     """Rank one side's plan for a model; the greatest is preferred."""
     settings = snapshot.settings
     loaded = _loaded_pipelines(model, snapshot.members)
@@ -123,13 +128,13 @@ def _preference(model: ModelPlan, snapshot: Snapshot) -> tuple[bool, bool, int, 
     has_options = model.options == settings.for_model(model.name).options
     num_requests = sum(snapshot.members[pipeline.head].record.running for pipeline in loaded)
     num_stages = sum(len(pipeline.stages) for pipeline in loaded)
-    return (
-        model.spec.is_known and has_revision,
-        has_options and bool(loaded),
-        num_requests,
-        num_stages,
-        bool(model.pipelines),
-        bool(model.spares),
+    return _Preference(
+        has_current_revision=model.spec.is_known and has_revision,
+        is_loaded_with_current_options=has_options and bool(loaded),
+        num_running_requests=num_requests,
+        num_loaded_stages=num_stages,
+        has_pipelines=bool(model.pipelines),
+        has_spares=bool(model.spares),
     )
 
 

@@ -1,12 +1,11 @@
-"""Says how much of a model's plan may change, in the form of the planner's `ReplanInputs`.
+"""Decides how many replicas a model should have, and whether it may be planned from scratch.
 
-Nothing moves unasked while it works (rule 6 of README.md). This module decides how many pipelines a
-model should have, and whether it may be planned from scratch (`ReplanInputs.rebalance`). Pipelines
-that have lost a node are always repaired, and the others move only for a clear gain: see
+A busy pipeline is not moved unless the user asks for it (rule 6 of README.md). Pipelines that have
+lost a node are always repaired, and idle ones move only for a clear gain: see
 `pxd.planning.replan`.
-
-A pipeline's head is its first stage, which schedules its requests.
 """
+
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -37,43 +36,61 @@ CROWDED_SLOWDOWN = 1.5
 """Fewer requests also crowd a pipeline if they slow its tokens down by this factor."""
 
 
+class _ReplicaTarget(NamedTuple):
+    num_pipelines: int | None
+    """None asks for as many as fit."""
+    requests_per_pipeline: int = 0
+    """Set only if this load is the reason for adding a pipeline."""
+
+
 def build_replan_inputs(
     wanted: ModelPlan,
     inputs: PlanInputs,
     current: ModelPlan | None,
     snapshot: Snapshot,
-    memory: ReconcilerState,
+    state: ReconcilerState,
     timers: Timers,
 ) -> ReplanInputs:
     """Return the planner's starting point. `current` is the same variant in the plan in force.
 
-    Updates `memory.full_replans` and runs `timers`.
+    Updates `state.full_replans` and runs `timers`.
     """
     name = wanted.name
     is_pinned = wanted.name in snapshot.choice.names
-    limit, load = _wanted_pipelines(wanted, current, snapshot, timers)
+    target = _choose_num_replicas(wanted, current, snapshot, timers)
     on_disk = _machines_with_files(wanted, current, snapshot)
     if current is None:
-        _note_full_replan(name, inputs, snapshot, memory)
-        previous = () if is_pinned else memory.placements.get(name, ())
+        _note_full_replan(name, inputs, snapshot, state)
+        previous = () if is_pinned else state.placements.get(name, ())
         return ReplanInputs(
-            inputs=inputs, previous=previous, rebalance=True, max_pipelines=limit, on_disk=on_disk
+            inputs=inputs,
+            previous=previous,
+            rebalance=True,
+            max_pipelines=target.num_pipelines,
+            on_disk=on_disk,
         )
     basis = ReplanInputs(
         inputs=inputs,
         previous=placements_to_keep(current),
         spares=tuple(Spare(stage.device_id, stage.start, stage.end) for stage in current.spares),
         loaded=find_surviving_stages(inputs, current, snapshot.members),
-        max_pipelines=limit,
-        load=load,
+        max_pipelines=target.num_pipelines,
+        load=target.requests_per_pipeline,
         on_disk=on_disk,
     )
-    is_asked = wanted.options != current.options
-    return _with_full_replan(basis, current, snapshot, memory, timers, is_asked=is_asked)
+    options_changed = wanted.options != current.options
+    if _check_full_replan_due(
+        basis, current, snapshot, state, timers, options_changed=options_changed
+    ):
+        _note_full_replan(name, inputs, snapshot, state)
+        return replace(basis, rebalance=True)
+    return basis
 
 
 def is_loading(model: ModelPlan, snapshot: Snapshot) -> bool:
-    return any(pipeline_status(line, snapshot.members).is_starting for line in model.pipelines)
+    return any(
+        pipeline_status(pipeline, snapshot.members).is_starting for pipeline in model.pipelines
+    )
 
 
 def is_idle(name: str, snapshot: Snapshot, timers: Timers) -> bool:
@@ -81,38 +98,34 @@ def is_idle(name: str, snapshot: Snapshot, timers: Timers) -> bool:
     return not use.is_busy and timers.is_past(use.used_at + IDLE_S)
 
 
-def _wanted_pipelines(
+def _choose_num_replicas(
     wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
-) -> tuple[int | None, int]:
-    """Return how many pipelines are wanted (None for all that fit), and the load.
-
-    The load is the number of requests per pipeline if they call for another pipeline, else 0.
-
-    Without `--replicas`, a model gets one more pipeline while those that it has are crowded. Once
-    it is idle, it keeps one.
-    """
-    if replicas := wanted.options.replicas:
-        return (None if replicas == MAX_REPLICAS else replicas), 0
+) -> _ReplicaTarget:
+    """Follow `--replicas`, or else autoscale: one more while crowded, and back to one when idle."""
+    if wanted.options.replicas == MAX_REPLICAS:
+        return _ReplicaTarget(None)
+    if wanted.options.replicas:
+        return _ReplicaTarget(wanted.options.replicas)
     if current is None or not current.pipelines or is_idle(current.name, snapshot, timers):
-        return 1, 0
-    count = len(current.pipelines)
+        return _ReplicaTarget(1)
+    num_pipelines = len(current.pipelines)
     load = _crowding_load(current, snapshot)
-    if load and timers.has_lasted(("crowded", current.name, count), CROWDED_S):
-        return count + 1, load
-    return count, 0
+    if load and timers.has_lasted(("crowded", current.name, num_pipelines), CROWDED_S):
+        return _ReplicaTarget(num_pipelines + 1, requests_per_pipeline=load)
+    return _ReplicaTarget(num_pipelines)
 
 
 def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:
     """The mean requests per pipeline if they queue or slow each other markedly, else 0."""
     members = snapshot.members
-    heads = [head for line in model.pipelines if (head := head_report(line, members))]
+    heads = [head for pipeline in model.pipelines if (head := head_report(pipeline, members))]
     if not snapshot.usage_of(model.name).running or len(heads) < len(model.pipelines):
         return 0
     if any(head.testing for head in heads):
         return 0
     loads = [
-        dict(members[line.head].record.loads).get(line.stages[0].device, 0)
-        for line in model.pipelines
+        dict(members[pipeline.head].record.loads).get(pipeline.stages[0].device, 0)
+        for pipeline in model.pipelines
     ]
     mean = sum(loads) // len(loads)
     if mean >= CROWDED_REQUESTS or all(map(_is_crowded, heads, loads)):
@@ -122,8 +135,10 @@ def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:
 
 def _is_crowded(head: StageReport, requests: int) -> bool:
     """Whether requests queue on a pipeline, or so many would slow its tokens down markedly."""
-    if head.queued or not head.token_s or head.concurrent_requests < 2:
-        return head.queued
+    if head.queued:
+        return True
+    if not head.token_s or head.concurrent_requests < 2:
+        return False  # The effect of concurrency has not been measured yet.
     # The measured share by which each further request lengthens the time per token.
     per_request = (head.concurrent_token_s / head.token_s - 1) / (head.concurrent_requests - 1)
     return requests > 1 and 1 + per_request * (requests - 1) >= CROWDED_SLOWDOWN
@@ -135,68 +150,71 @@ def _machines_with_files(
     machines = {
         node
         for node, member in snapshot.members.items()
-        for held in member.record.models
-        if held.is_complete
-        and (held.name, held.fingerprint) == (wanted.name, wanted.spec.files_digest)
+        for stored in member.record.models
+        if stored.is_complete
+        and (stored.name, stored.fingerprint) == (wanted.name, wanted.spec.files_digest)
     }
     if current is not None:
         machines |= {standby.node for standby in current.standby}
     return tuple(sorted(machines & snapshot.members.keys()))
 
 
-def _with_full_replan(
+def _check_full_replan_due(
     basis: ReplanInputs,
     current: ModelPlan,
     snapshot: Snapshot,
-    memory: ReconcilerState,
+    state: ReconcilerState,
     timers: Timers,
     *,
-    is_asked: bool,
-) -> ReplanInputs:
-    """Return `basis`, with `rebalance` set if the model is due to be planned from scratch.
-
-    That happens once for each set of nodes and speeds, when another model has left and none takes
-    its place, when extra pipelines end, and when the options have changed (`is_asked`). A new
-    leader learns from its predecessor's plan which nodes were tried.
-    """
+    options_changed: bool,
+) -> bool:
+    """Update the model's entry in `state.full_replans`, and return whether to plan from scratch."""
     name = current.name
-    inputs = basis.inputs
-    key = offers_key(inputs)
-    num_others = _count_other_models(name, snapshot)
-    last = memory.full_replans.get(name)
-    if last is None:
+    num_other_models = _count_other_models(name, snapshot)
+    last_replan = _update_last_replan(current, num_other_models, state)
+
+    # This comes before any return, because a timer is reset unless it is polled in every call.
+    device_ids = {offer.id for offer in basis.inputs.offers}
+    is_device_away = any(offer.device_id not in device_ids for offer in last_replan.offers_key)
+    may_device_return = is_device_away and not timers.has_lasted(("away", name), AWAY_S)
+
+    if uses_missing_device(basis.inputs, basis.previous):
+        # Repair quickly now, and optimize later.
+        state.full_replans[name] = replace(last_replan, was_repaired=True)
+        return False
+    if options_changed:
+        return True
+    if is_loading(current, snapshot) or may_device_return:
+        return False
+    if current.pipelines and not is_idle(name, snapshot, timers):
+        return False
+
+    has_extra_replicas = not current.options.replicas and len(current.pipelines) > 1
+    nodes_changed = last_replan.was_repaired or offers_key(basis.inputs) != last_replan.offers_key
+    is_other_waiting = any(use.waiting for other, use in snapshot.uses.items() if other != name)
+    was_memory_freed = num_other_models < last_replan.max_other_models and not is_other_waiting
+    return has_extra_replicas or nodes_changed or was_memory_freed
+
+
+def _update_last_replan(
+    current: ModelPlan, num_other_models: int, state: ReconcilerState
+) -> FullReplan:
+    """Return the record of the model's last plan from scratch, with its model count updated."""
+    last_replan = state.full_replans.get(current.name)
+    if last_replan is None:
+        # A new leader learns from its predecessor's plan which devices were tried.
         tried = offers_key(current.basis.inputs) if current.basis else frozenset()
-        last = FullReplan(tried, num_others)
-    last = memory.full_replans[name] = replace(
-        last, max_other_models=max(last.max_other_models, num_others)
-    )
-    offer_ids = {offer.id for offer in inputs.offers}
-    is_device_away = any(offer not in offer_ids for offer, *_ in last.offers_key)
-    may_return = is_device_away and not timers.has_lasted(("away", name), AWAY_S)
-    # Repair first. `was_mended` makes a plan from scratch follow later.
-    if uses_missing_device(inputs, basis.previous):
-        memory.full_replans[name] = replace(last, was_repaired=True)
-        return basis
-    if not is_asked:
-        # Stages that load would be dropped for others that are not loaded either.
-        if is_loading(current, snapshot) or may_return:
-            return basis
-        if current.pipelines and not is_idle(name, snapshot, timers):
-            return basis
-    other_model_waits = any(use.waiting for other, use in snapshot.uses.items() if other != name)
-    load_has_ended = not current.options.replicas and len(current.pipelines) > 1
-    nodes_changed = last.was_repaired or key != last.offers_key
-    memory_was_freed = num_others < last.max_other_models and not other_model_waits
-    if is_asked or load_has_ended or nodes_changed or memory_was_freed:
-        _note_full_replan(name, inputs, snapshot, memory)
-        return replace(basis, rebalance=True)
-    return basis
+        last_replan = FullReplan(tried, num_other_models)
+    elif num_other_models > last_replan.max_other_models:
+        last_replan = replace(last_replan, max_other_models=num_other_models)
+    state.full_replans[current.name] = last_replan
+    return last_replan
 
 
 def _note_full_replan(
-    name: str, inputs: PlanInputs, snapshot: Snapshot, memory: ReconcilerState
+    name: str, inputs: PlanInputs, snapshot: Snapshot, state: ReconcilerState
 ) -> None:
-    memory.full_replans[name] = FullReplan(offers_key(inputs), _count_other_models(name, snapshot))
+    state.full_replans[name] = FullReplan(offers_key(inputs), _count_other_models(name, snapshot))
 
 
 def _count_other_models(name: str, snapshot: Snapshot) -> int:

@@ -25,12 +25,12 @@ from pxd.planning.result import PlanInputs, ReplanInputs
 def build_plan_requests(
     described: Mapping[str, Description],
     snapshot: Snapshot,
-    memory: ReconcilerState,
+    state: ReconcilerState,
     timers: Timers,
 ) -> dict[str, PlanRequest]:
     """Return a request for each model that has a spec, in the order of `described`."""
     variants = {
-        name: _build_variant_requests(name, description, snapshot, memory, timers)
+        name: _build_variant_requests(name, description, snapshot, state, timers)
         for name, description in described.items()
         if description.cause is None
     }
@@ -38,53 +38,60 @@ def build_plan_requests(
 
 
 def _build_variant_requests(
-    name: str, description: Description, snapshot: Snapshot, memory: ReconcilerState, timers: Timers
+    name: str, description: Description, snapshot: Snapshot, state: ReconcilerState, timers: Timers
 ) -> list[PlanRequest]:
     """Return the request for the preferred variant, then any text-only fallback."""
-    spec = description.spec
-    options = description.options
+    variants = _list_variants(name, description, snapshot)
     current = snapshot.model(name)
-    # One entry per variant: why it takes no images, or None if it does.
-    causes = [spec.why_no_images or _why_vision_is_disabled(name, description, snapshot)]
-    if causes == [None] and options.vision == "auto":
-        causes.append(Cause("vision-no-memory"))
-    plans = [
-        ModelPlan(
-            name=name,
-            spec=spec,
-            options=options,
-            variant=replace(
-                options.variant(spec.context), vision=not (why and spec.has_vision_encoder)
-            ),
-            why_no_images=why,
-        )
-        for why in causes
-    ]
     # Only the variant that is loaded can keep its pipelines. The other is planned from scratch.
-    loaded_variant = next(
-        (plan for plan in plans if current and plan.variant_id == current.variant_id), None
-    )
-    before = current if loaded_variant else None
-    main_variant = loaded_variant or plans[0]
-    basis = build_replan_inputs(
-        main_variant, _build_inputs(main_variant, snapshot), before, snapshot, memory, timers
-    )
-    goal = get_tp_constraints(basis, before, snapshot, timers)
-    return [
-        PlanRequest(plan, basis, before, goal)
-        if plan is main_variant
-        else PlanRequest(
-            plan,
-            ReplanInputs(
-                inputs=_build_inputs(plan, snapshot),
+    main_variant = variants[0]
+    loaded_plan = None
+    for variant in variants:
+        if current and variant.variant_id == current.variant_id:
+            main_variant = variant
+            loaded_plan = current
+            break
+    inputs = _build_inputs(main_variant, snapshot)
+    basis = build_replan_inputs(main_variant, inputs, loaded_plan, snapshot, state, timers)
+    tp_constraints = get_tp_constraints(basis, loaded_plan, snapshot, timers)
+
+    requests = []
+    for variant in variants:
+        if variant is main_variant:
+            requests.append(PlanRequest(variant, basis, loaded_plan, tp_constraints))
+        else:
+            from_scratch = ReplanInputs(
+                inputs=_build_inputs(variant, snapshot),
                 rebalance=True,
                 max_pipelines=basis.max_pipelines,
                 on_disk=basis.on_disk,
-            ),
-            grouping=goal,
-        )
-        for plan in plans
-    ]
+            )
+            requests.append(PlanRequest(variant, from_scratch, grouping=tp_constraints))
+    return requests
+
+
+def _list_variants(name: str, description: Description, snapshot: Snapshot) -> list[ModelPlan]:
+    """Return a plan without pipelines for each way to load the model, the preferred one first."""
+    why_no_images = description.spec.why_no_images
+    if why_no_images is None:
+        why_no_images = _why_vision_is_disabled(name, description, snapshot)
+    variants = [_make_variant(name, description, why_no_images)]
+    if why_no_images is None and description.options.vision == "auto":
+        variants.append(_make_variant(name, description, Cause("vision-no-memory")))
+    return variants
+
+
+def _make_variant(name: str, description: Description, why_no_images: Cause | None) -> ModelPlan:
+    spec = description.spec
+    omits_encoder = why_no_images is not None and spec.has_vision_encoder
+    variant = replace(description.options.variant(spec.context), vision=not omits_encoder)
+    return ModelPlan(
+        name=name,
+        spec=spec,
+        options=description.options,
+        variant=variant,
+        why_no_images=why_no_images,
+    )
 
 
 def _why_vision_is_disabled(
@@ -105,8 +112,8 @@ def _why_vision_is_disabled(
 
 def _build_inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
     assert plan.cost is not None, "only described models are planned"
-    able = members_supporting(plan.support, snapshot.members)
-    inputs = inputs_from_members(plan.name, plan.cost, able, plan.options.context)
+    members = members_supporting(plan.support, snapshot.members)
+    inputs = inputs_from_members(plan.name, plan.cost, members, plan.options.context)
     if plan.name in snapshot.choice.names and not plan.encoder:
         return with_fixed_layers(inputs, snapshot.members)
     return inputs
@@ -120,29 +127,37 @@ def _choose_variants(
     A model gets its vision encoder unless that keeps it, or a pinned model, from fitting. A change
     reloads all stages, so a model that serves text only gains the encoder when it may move anyway.
     """
-    chosen = {
-        name: next((variant for variant in requests if variant.current_plan), requests[0])
-        for name, requests in variants.items()
-    }
+    # Start with the variant that is loaded, or else the preferred one.
+    chosen = {}
+    for name, requests in variants.items():
+        loaded = [request for request in requests if request.current_plan]
+        chosen[name] = loaded[0] if loaded else requests[0]
 
-    def count_unplaced(request: PlanRequest) -> int:
-        name = request.model.name
-        beside = (variant for other, variant in chosen.items() if other in pinned and other != name)
-        return sum(not plan.pipelines for plan in plan_models([*beside, request], BytesByDevice()))
-
-    for name in sorted(variants, key=lambda name: name not in pinned):
-        with_vision, *text_only = variants[name]
-        if not text_only:
+    pinned_first = sorted(variants, key=lambda name: name not in pinned)
+    for name in pinned_first:
+        if len(variants[name]) == 1:
             continue
-        request = chosen[name]
-        # False if the model is new, or if the reason why it takes no images has changed.
-        is_decided = (
-            request.current_plan
-            and request.current_plan.why_no_images == request.model.why_no_images
-        )
-        may_gain = request is not with_vision and (request.basis.rebalance or not is_decided)
-        if may_gain or not keep_existing_pipelines(request, BytesByDevice()):
-            num_unplaced = count_unplaced(with_vision)
-            text_fits_better = num_unplaced > 0 and count_unplaced(text_only[0]) < num_unplaced
-            chosen[name] = text_only[0] if text_fits_better else with_vision
+        with_vision, text_only = variants[name]
+        if not _may_switch_variant(chosen[name], is_text_only=chosen[name] is text_only):
+            continue
+        other_pinned = [chosen[other] for other in chosen if other in pinned and other != name]
+        num_unplaced = _count_unplaced([*other_pinned, with_vision])
+        if num_unplaced > 0 and _count_unplaced([*other_pinned, text_only]) < num_unplaced:
+            chosen[name] = text_only
+        else:
+            chosen[name] = with_vision
     return chosen
+
+
+def _may_switch_variant(request: PlanRequest, *, is_text_only: bool) -> bool:
+    """Whether a model may be reloaded with or without its vision encoder now."""
+    current = request.current_plan
+    reason_changed = current is None or current.why_no_images != request.model.why_no_images
+    if is_text_only and (request.basis.rebalance or reason_changed):
+        return True
+    return keep_existing_pipelines(request, BytesByDevice()) is None
+
+
+def _count_unplaced(requests: list[PlanRequest]) -> int:
+    """Plan these models together, and count those that get no pipeline."""
+    return sum(1 for plan in plan_models(requests, BytesByDevice()) if not plan.pipelines)

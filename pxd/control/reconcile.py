@@ -1,9 +1,7 @@
-"""Makes the cluster's plan. README.md has the rules; there is no I/O and no clock here.
+"""Computes the cluster's next plan from a snapshot, without I/O or a clock.
 
-The leader calls `reconcile` with a snapshot of the cluster, and `_plan_models` lists the steps.
-Models in `snapshot.choice` are pinned: the owner chose to keep them loaded. Others are loaded on
-demand. Residents are the models that get memory now; `pending` ones are requested but not loaded.
-`ReconcilerState` is the leader's state between calls, not RAM.
+The leader calls `reconcile`, and `_plan_models` lists the steps. Models in `snapshot.choice` are
+pinned and stay loaded. All others are loaded on demand. README.md has the numbered rules.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -17,7 +15,7 @@ from pxd.cluster.plan_acceptance import find_model_plan_error
 from pxd.cluster.plan_memory import BytesByDevice, usable_bytes
 from pxd.cluster.plans import MAX_PENDING, Epoch, ModelPlan, Plan
 from pxd.control.allocated_context import round_up_context, with_allocated_context
-from pxd.control.capacity import ContextByModel, FitPlanner
+from pxd.control.capacity import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
 from pxd.control.inputs import placements_to_keep
@@ -34,52 +32,54 @@ MAX_PLACEMENTS = 64
 """For how many on-demand models the last placement is remembered."""
 
 
-def reconcile(snapshot: Snapshot, memory: ReconcilerState, now: float) -> Decision:
+def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decision:
     """Decide what all nodes are to hold. The same arguments give the same result, and are not
     changed. This may take seconds for a large cluster."""
-    timers = Timers(memory.timer_starts, now)
-    memory = ReconcilerState(
-        placements=dict(memory.placements), full_replans=dict(memory.full_replans)
+    timers = Timers(state.timer_starts, now)
+    state = ReconcilerState(
+        placements=dict(state.placements), full_replans=dict(state.full_replans)
     )
     merged = replace(snapshot, plan=merge_plans(snapshot))
-    models, pending, queries = _plan_models(merged, memory, timers)
+    models, pending, queries = _plan_models(merged, state, timers)
     # Nodes would refuse a flawed plan (rule 1). That is a bug, and may stem from what was kept of
     # earlier plans, so plan those models again from scratch.
-    if merged.plan and (flawed := {model.name for model in models if find_model_plan_error(model)}):
-        others = tuple(model for model in merged.models if model.name not in flawed)
-        memory.placements.clear()
-        without = replace(merged, plan=replace(merged.plan, models=others))
-        models, pending, queries = _plan_models(without, memory, timers)
+    if merged.plan and (
+        invalid_names := {model.name for model in models if find_model_plan_error(model)}
+    ):
+        others = tuple(model for model in merged.models if model.name not in invalid_names)
+        state.placements.clear()
+        without_invalid = replace(merged, plan=replace(merged.plan, models=others))
+        models, pending, queries = _plan_models(without_invalid, state, timers)
     models = [_fail_if_invalid(model) for model in models]
-    memory.timer_starts = timers.start_times
+    state.timer_starts = timers.start_times
     return Decision(
-        _build_plan_if_changed(snapshot, models, pending), memory, timers.wake_at, queries
+        _build_plan_if_changed(snapshot, models, pending), state, timers.wake_at, queries
     )
 
 
 def _plan_models(
-    snapshot: Snapshot, memory: ReconcilerState, timers: Timers
+    snapshot: Snapshot, state: ReconcilerState, timers: Timers
 ) -> tuple[list[ModelPlan], dict[str, Cause], frozenset[SpecQuery]]:
     """Return the models' plans, why other models are pending, and the specs to ask nodes for."""
     described = {name: describe(name, snapshot) for name in _list_wanted_models(snapshot)}
     undescribed = {
         name: description.cause for name, description in described.items() if description.cause
     }
-    capacity = FitPlanner(build_plan_requests(described, snapshot, memory, timers), snapshot)
-    residents = choose_residents(snapshot, capacity, undescribed, timers)
-    wanted = _place_residents(residents, capacity, snapshot) | {
-        name: _make_placeholder_plan(name, described[name])
-        for name in undescribed.keys() & snapshot.choice.names
-    }
+    planner = FitPlanner(build_plan_requests(described, snapshot, state, timers), snapshot)
+    residents = choose_residents(snapshot, planner, undescribed, timers)
+    wanted = _place_residents(residents, planner, snapshot)
+    for name in snapshot.choice.names:
+        if name in undescribed:
+            wanted[name] = _make_placeholder_plan(name, described[name])
     ordered = [wanted[name] for name in described if name in wanted]
     models = add_ending_models(ordered, residents.pending.values(), snapshot)
     # Whether a pinned model waits for memory. Stopped models then get less time to finish.
-    owner_waits = residents.is_pinned_waiting or any(
+    is_pinned_waiting = residents.is_pinned_waiting or any(
         model.cause and model.cause.code == "unload" and not model.on_demand for model in models
     )
-    models = roll_out(models, snapshot, timers, is_pinned_waiting=owner_waits)
+    models = roll_out(models, snapshot, timers, is_pinned_waiting=is_pinned_waiting)
     models = assign_standby_nodes(models, snapshot)
-    _update_state(memory, models, described)
+    _update_state(state, models, described)
     queries = frozenset(
         query for description in described.values() for query in description.queries
     )
@@ -96,32 +96,34 @@ def _list_wanted_models(snapshot: Snapshot) -> list[str]:
 
 
 def _place_residents(
-    residents: Residents, capacity: FitPlanner, snapshot: Snapshot
+    residents: Residents, planner: FitPlanner, snapshot: Snapshot
 ) -> dict[str, ModelPlan]:
     """Plan the residents beside the models that have yet to end."""
-    needs = dict(residents.contexts) | dict.fromkeys(residents.waiting_for_node, 0)
+    needs = dict(residents.contexts) | dict.fromkeys(residents.waiting_for_node, SHORTEST_CONTEXT)
     # If there is room, idle models keep the context that caches their last conversation.
     recent = {
         name: max(
-            tokens, min(snapshot.usage_of(name).context_needed, capacity.current_context(name))
+            tokens, min(snapshot.usage_of(name).context_needed, planner.current_context(name))
         )
         for name, tokens in needs.items()
     }
-    ample = {
+    with_headroom = {
         name: round_up_context(snapshot.model(name), tokens) for name, tokens in recent.items()
     }
     # Take the longest contexts with which all models fit, or else the shortest.
-    for contexts in (ample, recent, needs):
-        plans = capacity.plan(contexts, keep_others=True)
+    for contexts in (with_headroom, recent, needs):
+        plans = planner.plan(contexts, keep_others=True)
         if all(plan.pipelines for plan in plans.values()):
             break
-    ending = tuple(m.name for m in snapshot.models if m.name not in plans and m.all_pipelines)
+    ending = tuple(
+        model.name for model in snapshot.models if model.name not in plans and model.all_pipelines
+    )
     placed = {}
     for name, plan in plans.items():
-        if not plan.pipelines and ending and capacity.plan(needs)[name].pipelines:
+        if not plan.pipelines and ending and planner.plan(needs)[name].pipelines:
             # The model will fit once the ending models are gone.
             plan = replace(plan, cause=Cause("unload", ending[:MAX_CAUSE_ITEMS]))
-        context = capacity.max_context(name) if plan.pipelines else 0
+        context = planner.max_context(name) if plan.pipelines else 0
         on_demand = name not in snapshot.choice.names
         placed[name] = replace(plan, full_context=context, on_demand=on_demand)
     return placed
@@ -143,7 +145,7 @@ def _finalize(
 ) -> list[ModelPlan]:
     """Give the memory that is left to the KV caches, and add what only nodes need to know."""
     records = [member.record for member in snapshot.members.values()]
-    copies = BytesByDevice({record.id: record.copy_bytes for record in records})
+    scratch_bytes = BytesByDevice({record.id: record.copy_bytes for record in records})
     disk_sources = {
         entry.name: entry.source for record in records for entry in record.models if entry.source
     }
@@ -154,29 +156,30 @@ def _finalize(
             source=sources.get(model.name, ""),
             resumes=is_recovering(model, snapshot.model(model.name), snapshot.members),
         )
-        for model in divide_kv(models, usable_bytes(records) - copies)
+        for model in divide_kv(models, usable_bytes(records) - scratch_bytes)
     ]
 
 
 def _update_state(
-    memory: ReconcilerState, models: Sequence[ModelPlan], candidates: Collection[str]
+    state: ReconcilerState, models: Sequence[ModelPlan], candidates: Collection[str]
 ) -> None:
-    """Record where the on-demand models are placed, and drop stale entries from `memory`."""
-    placed = {m.name: placements_to_keep(m) for m in models if m.on_demand and m.pipelines}
-    earlier = {
-        name: placements for name, placements in memory.placements.items() if name not in placed
-    }
-    memory.placements = dict([*(earlier | placed).items()][-MAX_PLACEMENTS:])
-    memory.full_replans = {
-        n: replan for n, replan in memory.full_replans.items() if n in candidates
+    """Record where the on-demand models are placed, and drop stale entries from `state`."""
+    for model in models:
+        if model.on_demand and model.pipelines:
+            state.placements.pop(model.name, None)  # Move it to the end, as the most recent.
+            state.placements[model.name] = placements_to_keep(model)
+    for name in list(state.placements)[:-MAX_PLACEMENTS]:
+        del state.placements[name]
+    state.full_replans = {
+        name: replan for name, replan in state.full_replans.items() if name in candidates
     }
 
 
 def _fail_if_invalid(model: ModelPlan) -> ModelPlan:
     """Mark a model as failed if nodes would refuse its plan, so that the others go on (rule 1)."""
-    if not (flaw := find_model_plan_error(model)):
+    if not (error := find_model_plan_error(model)):
         return model
-    cause = Cause("bad-plan", detail=flaw[:MAX_REASON])
+    cause = Cause("bad-plan", detail=error[:MAX_REASON])
     return ModelPlan(
         name=model.name,
         options=model.options,
@@ -191,12 +194,9 @@ def _build_plan_if_changed(
 ) -> Plan | None:
     """Return the plan to publish, or None if the current plan can stay in force."""
 
-    def essence(plan: Plan) -> object:
-        return [_strip_volatile_fields(model) for model in plan.models], plan.pending
-
-    before = snapshot.plan
+    current = snapshot.plan
     term = snapshot.term
-    version = before.epoch.version + 1 if before and before.epoch.term == term else 1
+    version = current.epoch.version + 1 if current and current.epoch.term == term else 1
     epoch = Epoch(term, snapshot.leader, version)
     plan = Plan(
         epoch,
@@ -204,9 +204,13 @@ def _build_plan_if_changed(
         pending={name: pending[name] for name in sorted(pending)[:MAX_PENDING]},
         members=reachable_members(snapshot.members),
     )
-    if before is None or must_reissue(before, epoch, snapshot.members):
+    if current is None or must_reissue(current, epoch, snapshot.members):
         return plan
-    return None if essence(plan) == essence(before) else plan
+    new_models = [_strip_volatile_fields(model) for model in plan.models]
+    old_models = [_strip_volatile_fields(model) for model in current.models]
+    if new_models == old_models and plan.pending == current.pending:
+        return None
+    return plan
 
 
 def _strip_volatile_fields(model: ModelPlan) -> ModelPlan:

@@ -8,8 +8,7 @@ loading takes a bounded share of the time, and no model starves.
 
 A pinned model is one that the owner chose to keep loaded. Each call first grants memory to the
 loaded models that are still wanted, and then goes through those that requests wait for. A model is
-evicted by leaving it out of the result. Contexts are in tokens, and 0 asks for the shortest that is
-served.
+evicted by leaving it out of the result. Contexts are in tokens.
 """
 
 import math
@@ -20,7 +19,7 @@ import msgspec
 
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.model_status import ModelStatus, model_status
-from pxd.control.capacity import ContextByModel, FitPlanner
+from pxd.control.capacity import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 
@@ -48,14 +47,14 @@ class Residents(msgspec.Struct, frozen=True):
 
 
 def choose_residents(
-    snapshot: Snapshot, capacity: FitPlanner, undescribed: Mapping[str, Cause], timers: Timers
+    snapshot: Snapshot, planner: FitPlanner, undescribed: Mapping[str, Cause], timers: Timers
 ) -> Residents:
     """Decide which models to have loaded, and why the other requested models must wait.
 
     `undescribed` gives the cause for each wanted model that has no spec, and is therefore unknown
-    to `capacity`.
+    to `planner`.
     """
-    return _Residency(snapshot, capacity, undescribed, timers).decide()
+    return _Residency(snapshot, planner, undescribed, timers).decide()
 
 
 class _LoadTimes(NamedTuple):
@@ -69,12 +68,12 @@ class _Residency:
     def __init__(
         self,
         snapshot: Snapshot,
-        capacity: FitPlanner,
+        planner: FitPlanner,
         undescribed: Mapping[str, Cause],
         timers: Timers,
     ) -> None:
         self._snapshot = snapshot
-        self._planner = capacity
+        self._planner = planner
         self._timers = timers
         self._undescribed = undescribed
         self._pinned = [name for name in snapshot.choice.names if name not in undescribed]
@@ -96,21 +95,24 @@ class _Residency:
 
     def decide(self) -> Residents:
         staying = [name for name in self._statuses if self._is_still_wanted(name)]
-        stranded = self._keep_what_fits(staying)
+        waiting_for_node = self._keep_what_fits(staying)
         uses = self._snapshot.uses
         pinned = self._snapshot.choice.names
-        queue = [name for name, use in uses.items() if use.waiting and name not in stranded]
+        queue = [name for name, use in uses.items() if use.waiting and name not in waiting_for_node]
         # Pinned models go first, then the others in the order of arrival.
-        for name in sorted(queue, key=lambda n: (n not in pinned, uses[n].waiting_since, n)):
-            if name not in self._pending and (cause := self._admit(name)):
+        queue.sort(key=lambda name: (name not in pinned, uses[name].waiting_since, name))
+        for name in queue:
+            if name in self._pending:
+                continue
+            if cause := self._admit(name):
                 self._pending[name] = cause
         pending = {
             name: cause
             for name, cause in self._pending.items()
             if name not in self._granted and name not in pinned
         }
-        owner_waits = not self._promised.keys().isdisjoint(pinned)
-        return Residents(self._granted, stranded, pending, owner_waits)
+        is_pinned_waiting = not self._promised.keys().isdisjoint(pinned)
+        return Residents(self._granted, waiting_for_node, pending, is_pinned_waiting)
 
     def _track_load_times(self, name: str, status: ModelStatus) -> _LoadTimes | None:
         """Return when a model's last load began and ended, or None while it does not serve."""
@@ -134,12 +136,12 @@ class _Residency:
         # A stage also fails if the node from which it fetches has gone.
         if any(member.state == "suspect" for member in self._snapshot.members.values()):
             return failures
-        return failures | {
-            name: status.cause
-            for name, status in self._statuses.items()
-            if status.state == "failed" and status.cause
-            if timers.has_lasted(("failed", name), FAILED_S)
-        }
+        for name, status in self._statuses.items():
+            if status.state != "failed" or status.cause is None:
+                continue
+            if timers.has_lasted(("failed", name), FAILED_S):
+                failures[name] = status.cause
+        return failures
 
     def _is_still_wanted(self, name: str) -> bool:
         """Whether a model on demand is still wanted. `pxd stop` sets its `keep_alive` to 0."""
@@ -147,8 +149,10 @@ class _Residency:
         load = self._loads[name]
         if name in self._pending or name in self._undescribed:
             return False
-        if use.is_busy or not use.keep_alive:
-            return use.is_busy
+        if use.is_busy:
+            return True
+        if use.keep_alive == 0:
+            return False
         # A client that has given up on a long load usually asks again.
         if load is None:
             return True
@@ -164,25 +168,23 @@ class _Residency:
         if self._planner.fits(tokens_in_use):
             self._granted = tokens_in_use
             return []
-        self._granted = dict.fromkeys(self._pinned, 0)
-        stranded = []
+        self._granted = dict.fromkeys(self._pinned, SHORTEST_CONTEXT)
+        waiting_for_node = []
         for name in (*self._pinned, *self._most_wanted_first(residents)):
-            # Try the context in use, then the shortest.
-            for tokens in (tokens_in_use[name], 0):
-                if self._planner.fits(self._granted | {name: tokens}):
-                    self._granted[name] = tokens
-                    break
-            else:
-                if self._should_wait_for_node(name):
-                    stranded.append(name)
-        return stranded
+            if self._planner.fits(self._granted | {name: tokens_in_use[name]}):
+                self._granted[name] = tokens_in_use[name]
+            elif self._planner.fits(self._granted | {name: SHORTEST_CONTEXT}):
+                self._granted[name] = SHORTEST_CONTEXT
+            elif self._should_wait_for_node(name):
+                waiting_for_node.append(name)
+        return waiting_for_node
 
     def _should_wait_for_node(self, name: str) -> bool:
         """Return whether a model that no longer fits should wait for a lost node."""
         model = self._snapshot.model(name)
         members = self._snapshot.members
         # Do not wait if only other models are in the way, on demand or pinned ("crowded").
-        if model is None or self._planner.fits({name: 0}):
+        if model is None or self._planner.fits({name: SHORTEST_CONTEXT}):
             return False
         if self._planner.explain_no_fit(name).code == "crowded":
             return False
@@ -198,34 +200,38 @@ class _Residency:
     def _context_in_use(self, name: str) -> int:
         """Return the tokens of its current context that a model's requests need (rule 5)."""
         use = self._snapshot.usage_of(name)
-        holds = use.running or (use.waiting and not self._is_stopping(name))
-        return min(use.context_needed, self._planner.current_context(name)) if holds else 0
+        is_in_use = use.running or (use.waiting and not self._is_stopping(name))
+        return (
+            min(use.context_needed, self._planner.current_context(name))
+            if is_in_use
+            else SHORTEST_CONTEXT
+        )
 
     def _admit(self, name: str) -> Cause | None:
         """Grant a model the memory that its requests wait for, or begin to free it (rule 4).
 
         Returns None if the memory is granted, and otherwise the reason why not.
         """
-        capacity = self._planner
+        planner = self._planner
         granted = self._granted
         promised = self._promised
         if name in self._undescribed:
             return self._undescribed[name]
-        need = {name: min(self._snapshot.usage_of(name).context_needed, capacity.max_context(name))}
-        # The default is -1 because 0 is a valid grant.
-        if granted.get(name, -1) >= need[name]:
+        need = {name: min(self._snapshot.usage_of(name).context_needed, planner.max_context(name))}
+        if name in granted and granted[name] >= need[name]:
             return None
-        if not capacity.fits({name: 0}):
-            return capacity.explain_no_fit(name)
+        if not planner.fits({name: SHORTEST_CONTEXT}):
+            return planner.explain_no_fit(name)
 
         # Pinned models and earlier waiters cannot be evicted for this model.
         pinned = {other: granted[other] for other in self._pinned}
         required = pinned | promised | need
-        if not capacity.fits(required):
-            return _waiting_cause([*promised] or [other for other in pinned if pinned[other]])
+        if not planner.fits(required):
+            busy_pinned = [other for other, tokens in pinned.items() if tokens > SHORTEST_CONTEXT]
+            return _waiting_cause(list(promised) if promised else busy_pinned)
         evictable = [other for other in granted if other not in required]
         victims = self._choose_victims(evictable, required)
-        if not victims and capacity.fits(granted | promised | need, keep_others=True):
+        if not victims and planner.fits(granted | promised | need, keep_others=True):
             granted.update(need)
             return None
 
@@ -234,21 +240,21 @@ class _Residency:
         if all(self._is_turn_over(other, name) for other in victims):
             for other in victims:
                 del granted[other]
-        leaving = [model.name for model in self._snapshot.models if model.name not in granted]
-        return _waiting_cause(
-            victims or [other for other in (*leaving, *promised) if other != name]
-        )
+        if victims:
+            return _waiting_cause(victims)
+        unloading = [model.name for model in self._snapshot.models if model.name not in granted]
+        return _waiting_cause([other for other in (*unloading, *promised) if other != name])
 
     def _choose_victims(self, residents: list[str], needs: ContextByModel) -> list[str]:
         """Return the `residents` to evict so that `contexts` fit. The most wanted ones stay."""
-        held = {name: self._granted[name] for name in self._most_wanted_first(residents)}
-        if self._planner.fits(held | dict(needs)):
+        contexts = {name: self._granted[name] for name in self._most_wanted_first(residents)}
+        if self._planner.fits(contexts | dict(needs)):
             return []
         staying = dict(needs)
-        for name, tokens in held.items():
+        for name, tokens in contexts.items():
             if self._planner.fits(staying | {name: tokens}):
                 staying[name] = tokens
-        return [name for name in held if name not in staying]
+        return [name for name in contexts if name not in staying]
 
     def _is_turn_over(self, name: str, waiter: str) -> bool:
         """Return whether the model `name` must now give up its memory to the model `waiter`.

@@ -8,8 +8,7 @@ Stages that are no longer needed stay loaded as *spares* while nothing else need
 After a brief outage, a node therefore finds its neighbors' layers still loaded.
 
 A model that is no longer wanted is "outgoing" while it still takes requests until its successor
-serves, and "stopped" once it takes no new ones. `is_pinned_waiting` means that a pinned model, one
-that the owner chose to keep loaded, waits for memory. `BytesByDevice` are bytes by device.
+serves, and "stopped" once it takes no new ones.
 """
 
 import math
@@ -28,6 +27,7 @@ from pxd.cluster.plan_memory import (
     usable_bytes,
 )
 from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import quarantined_models
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
@@ -50,29 +50,47 @@ SPARE_TTL_S = 600.0
 """How long an unneeded stage stays loaded while nothing else needs its memory."""
 
 
+class _MemoryLedger:
+    """Tracks how much of each device's memory has been handed out."""
+
+    def __init__(self, members: Members) -> None:
+        self._usable = usable_bytes(member.record for member in members.values())
+        self._reserved = BytesByDevice()
+
+    def reserve(self, needed: BytesByDevice) -> None:
+        self._reserved += needed
+
+    def try_reserve(self, needed: BytesByDevice) -> bool:
+        """Reserve the memory if every device has enough left, and return whether it did."""
+        for device_id, num_bytes in needed.items():
+            if self._reserved[device_id] + num_bytes > self._usable[device_id]:
+                return False
+        self.reserve(needed)
+        return True
+
+
 def roll_out(
     models: Sequence[ModelPlan], snapshot: Snapshot, timers: Timers, *, is_pinned_waiting: bool
 ) -> list[ModelPlan]:
-    """Add retiring pipelines and spares to `models`. Outgoing and stopped models are left out once
-    none of their pipelines remain."""
+    """Add retiring pipelines and spares to `models`, and drop ending models that have none left.
+
+    `is_pinned_waiting` says that a pinned model waits for memory, which shortens grace periods.
+    """
     members = snapshot.members
     models = [_with_loaded_variant(model, snapshot.model(model.name)) for model in models]
     # Memory goes to the new pipelines first, then to retiring ones, and last to spares.
-    reservations = sum(
-        (bytes_reserved_by_pipelines(model, model.pipelines) for model in models), BytesByDevice()
-    )
-    usable = usable_bytes(member.record for member in members.values())
+    ledger = _MemoryLedger(members)
+    for model in models:
+        ledger.reserve(bytes_reserved_by_pipelines(model, model.pipelines))
     retiring: dict[str, list[PipelinePlan]] = {model.name: [] for model in models}
     for model in models:
         if (old := snapshot.model(model.name)) is None:
             continue
         for pipeline in _pipelines_to_retire(
-            model, old, snapshot, timers, owner_waits=is_pinned_waiting
+            model, old, snapshot, timers, is_pinned_waiting=is_pinned_waiting
         ):
-            needed = bytes_reserved_by_pipelines(old, [pipeline])
-            if _fits(needed, reservations, usable):
+            if ledger.try_reserve(bytes_reserved_by_pipelines(old, [pipeline])):
                 retiring[model.name].append(_shrink_pipeline_kv(old, pipeline))
-                reservations += needed
     rolled_out = []
     for model in models:
         model = msgspec.structs.replace(model, retiring=tuple(retiring[model.name]))
@@ -83,30 +101,32 @@ def roll_out(
                 (model.name, stage.device_id, stage.start, stage.end), SPARE_TTL_S
             )
         ]
-        spares, reservations = _choose_spares(model, unused, reservations, usable, members)
+        spares = _reserve_spares(model, unused, ledger, members)
         if model.retiring or model.state not in ("outgoing", "stopped"):
             rolled_out.append(msgspec.structs.replace(model, spares=spares))
     return rolled_out
 
 
 def _pipelines_to_retire(
-    model: ModelPlan, old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool
+    model: ModelPlan, old: ModelPlan, snapshot: Snapshot, timers: Timers, *, is_pinned_waiting: bool
 ) -> Iterator[PipelinePlan]:
     """Yield the pipelines of the `old` plan that should keep serving as retiring pipelines."""
     members = snapshot.members
     candidates = list(_retirement_candidates(model, old, members))
     if model.state == "stopped":
-        if candidates and not _can_unload(old, snapshot, timers, owner_waits=owner_waits):
+        if candidates and not _can_unload(
+            old, snapshot, timers, is_pinned_waiting=is_pinned_waiting
+        ):
             yield from candidates
         return
     # A node that leaves need not wait for a still newer pipeline, such as one with groups.
-    has_stand_in = model.state != "outgoing" and any(
+    has_other_ready_pipeline = model.state != "outgoing" and any(
         pipeline_status(candidate, members).is_ready and not has_leaving_node(candidate, members)
         for candidate in candidates
     )
     for pipeline in candidates:
         is_leaving = has_leaving_node(pipeline, members)
-        if is_replaced(model, members) or (has_stand_in and is_leaving):
+        if is_replaced(model, members) or (has_other_ready_pipeline and is_leaving):
             report = head_report(pipeline, members)
             grace_s = LEAVE_GRACE_S if is_leaving else GRACE_S
             if (report and report.requests == 0) or timers.has_lasted(pipeline.id, grace_s):
@@ -114,7 +134,9 @@ def _pipelines_to_retire(
         yield pipeline
 
 
-def _can_unload(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_waits: bool) -> bool:
+def _can_unload(
+    old: ModelPlan, snapshot: Snapshot, timers: Timers, *, is_pinned_waiting: bool
+) -> bool:
     """Return whether a model that takes no new requests can be unloaded now (rule 4).
 
     The model stays until its running requests have ended and its KV cache is offloaded, or until
@@ -122,27 +144,28 @@ def _can_unload(old: ModelPlan, snapshot: Snapshot, timers: Timers, *, owner_wai
     """
     if not old.on_demand:
         grace_s = REPLACED_GRACE_S
-    elif owner_waits:
+    elif is_pinned_waiting:
         grace_s = PREEMPTED_GRACE_S
     else:
         grace_s = math.inf
     stop_timer = ("stopped", old.name)
-    plan = snapshot.plan
-    live = (member for member in snapshot.members.values() if member.is_live)
-    all_nodes_know = old.state == "stopped" and all(
-        plan and m.record.plan == plan.epoch for m in live
-    )
-    # Not `or`: a timer runs only while it is asked about in every call.
-    all_nodes_know |= timers.has_lasted(stop_timer, PROPAGATION_S)
+    has_propagated = timers.has_lasted(stop_timer, PROPAGATION_S)
+    all_nodes_know = has_propagated or (old.state == "stopped" and _all_nodes_have_plan(snapshot))
     if timers.has_lasted(stop_timer, grace_s):
         return True
     if not all_nodes_know or snapshot.usage_of(old.name).running:
         return False
     heads = (head_report(pipeline, snapshot.members) for pipeline in old.all_pipelines)
-    has_waiters = owner_waits or any(use.waiting for use in snapshot.uses.values())
+    has_waiters = is_pinned_waiting or any(use.waiting for use in snapshot.uses.values())
     offload_limit_s = URGENT_OFFLOAD_S if has_waiters else OFFLOAD_S
     is_offloading = any(head and head.offloading for head in heads)
     return not is_offloading or timers.has_lasted(("offloading", old.name), offload_limit_s)
+
+
+def _all_nodes_have_plan(snapshot: Snapshot) -> bool:
+    plan = snapshot.plan
+    records = [member.record for member in snapshot.members.values() if member.is_live]
+    return all(plan is not None and record.plan == plan.epoch for record in records)
 
 
 def _shrink_pipeline_kv(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePlan:
@@ -152,37 +175,33 @@ def _shrink_pipeline_kv(model: ModelPlan, pipeline: PipelinePlan) -> PipelinePla
     return msgspec.structs.replace(pipeline, stages=tuple(stages))
 
 
-def _fits(needed: BytesByDevice, reserved: BytesByDevice, usable: BytesByDevice) -> bool:
-    return all(needed[node] + reserved[node] <= usable[node] for node in needed)
-
-
-def _choose_spares(
-    model: ModelPlan,
-    unused: Sequence[StagePlan],
-    reservations: BytesByDevice,
-    usable: BytesByDevice,
-    members: Members,
-) -> tuple[tuple[StagePlan, ...], BytesByDevice]:
-    """Return the spares that fit, and `reservations` with their memory added.
+def _reserve_spares(
+    model: ModelPlan, unused: Sequence[StagePlan], ledger: _MemoryLedger, members: Members
+) -> tuple[StagePlan, ...]:
+    """Return the spares that fit into memory and `--max-layers`, and charge them to `ledger`.
 
     The `unused` stages are already loaded, so they come before the planner's spares.
     """
-    kept: dict[tuple[str, int, int], StagePlan] = {}
-    stages = (stage for pipeline in model.pipelines for stage in pipeline.stages)
-    layers_by_offer = Counter({rank.device_id: s.end - s.start for s in stages for rank in s.ranks})
+    layers_by_device: Counter[str] = Counter()
+    for pipeline in model.pipelines:
+        for stage in pipeline.stages:
+            for rank in stage.ranks:
+                layers_by_device[rank.device_id] = stage.end - stage.start
+
+    spares: dict[tuple[str, int, int], StagePlan] = {}
     for spare in (*unused, *model.spares):
         member = members.get(spare.node)
-        key = (spare.device_id, spare.start, spare.end)
-        if member is None or key in kept:
+        if member is None or spare.device_and_layers in spares:
+            continue
+        num_layers = layers_by_device[spare.device_id] + spare.end - spare.start
+        max_layers = member.record.max_layers
+        if max_layers is not None and num_layers > max_layers:
             continue
         needed = bytes_reserved_by_pipelines(model, [PipelinePlan(SPARE_PREFIX, (spare,))])
-        num_layers = layers_by_offer[spare.device_id] + spare.end - spare.start
-        max_layers = member.record.max_layers
-        if _fits(needed, reservations, usable) and (max_layers is None or num_layers <= max_layers):
-            kept[key] = spare
-            reservations = reservations + needed  # `+=` would change the caller's counter.
-            layers_by_offer[spare.device_id] = num_layers
-    return tuple(kept.values()), reservations
+        if ledger.try_reserve(needed):
+            spares[spare.device_and_layers] = spare
+            layers_by_device[spare.device_id] = num_layers
+    return tuple(spares.values())
 
 
 def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
@@ -207,35 +226,35 @@ def _unused_stages(
     """
     if old is None or old.variant_id != model.variant_id or model.state in ("outgoing", "stopped"):
         return
-    needed = {
+    to_skip = {
         placed_stage for pipeline in model.all_pipelines for placed_stage in pipeline.placement
     }
     stages = (stage for pipeline in old.all_pipelines for stage in pipeline.stages)
     for stage in (*stages, *old.spares):
         member = members.get(stage.node)
-        if (
-            (stage.device_id, stage.start, stage.end) in needed
-            or member is None
-            or stage.other_ranks
-        ):
+        if stage.device_and_layers in to_skip or member is None or stage.other_ranks:
             continue
         # Yield each stage only once.
-        needed.add((stage.device_id, stage.start, stage.end))
-        record = member.record
-        if record.drained or record.leaving or model.name in quarantined_models(record):
-            continue
-        if any(report.state == "failed" for report in record.stages):
-            # The stage may have failed for lack of memory.
-            continue
-        # If nothing serves, stages that are loading may soon be needed again.
-        useful_states = {"ready"} if model.pipelines else {"ready", "loading", "restarting"}
-        if any(
-            (report.model, report.start, report.end) == (model.name, stage.start, stage.end)
-            and (report.device, report.shard) == (stage.device, None)
-            and report.state in useful_states
-            for report in record.stages
-        ):
+        to_skip.add(stage.device_and_layers)
+        if _is_worth_keeping(stage, model, member.record):
             yield stage
+
+
+def _is_worth_keeping(stage: StagePlan, model: ModelPlan, record: NodeRecord) -> bool:
+    """Whether an unused stage is still loaded, on a node that is healthy and stays."""
+    if record.drained or record.leaving or model.name in quarantined_models(record):
+        return False
+    if any(report.state == "failed" for report in record.stages):
+        return False  # That stage may have failed for lack of memory.
+    # If nothing serves, stages that are loading may soon be needed again.
+    useful_states = {"ready"} if model.pipelines else {"ready", "loading", "restarting"}
+    return any(
+        (report.model, report.start, report.end) == (model.name, stage.start, stage.end)
+        and report.device == stage.device
+        and report.shard is None
+        and report.state in useful_states
+        for report in record.stages
+    )
 
 
 def is_replaced(model: ModelPlan, members: Members) -> bool:
@@ -293,16 +312,19 @@ def add_ending_models(
     names = {model.name for model in wanted}
     pinned = (model for model in wanted if not model.on_demand)
     states = {model_status(model, snapshot.members).state for model in pinned}
-    is_settled = "serving" in states and "loading" not in states
+    are_successors_serving = "serving" in states and "loading" not in states
     # The code "unload" means that a model fits only once others have ended.
-    is_crowded = any(model.cause and model.cause.code == "unload" for model in wanted)
-    in_the_way = {name for cause in pending for name in cause.models if "loading" not in states}
+    is_memory_needed = any(model.cause and model.cause.code == "unload" for model in wanted)
+    in_the_way: set[str] = set()
+    if "loading" not in states:
+        in_the_way = {name for cause in pending for name in cause.models}
     ending = []
     for old in snapshot.models:
         if old.name in names or not old.all_pipelines:
             continue
-        stays = old.name in choice.outgoing and old.state != "stopped" and not old.on_demand
-        stays = stays and not (is_settled or is_crowded or old.name in in_the_way)
+        is_outgoing = old.name in choice.outgoing and old.state != "stopped" and not old.on_demand
+        must_stop = are_successors_serving or is_memory_needed or old.name in in_the_way
+        keeps_serving = is_outgoing and not must_stop
         ending.append(
             msgspec.structs.replace(
                 old,
@@ -310,8 +332,8 @@ def add_ending_models(
                 spares=(),
                 retiring=(),
                 full_context=0,
-                state="outgoing" if stays else "stopped",
-                cause=Cause("replaced", choice.names[:MAX_CAUSE_ITEMS]) if stays else None,
+                state="outgoing" if keeps_serving else "stopped",
+                cause=Cause("replaced", choice.names[:MAX_CAUSE_ITEMS]) if keeps_serving else None,
             )
         )
     return [*ending, *wanted]

@@ -1,15 +1,10 @@
 """Plans several models on the same nodes.
 
-Each model is planned in turn with the memory that the others leave. Every model gets its first
-pipeline before any gets a second one or a spare. Existing first pipelines stay. If memory is short,
-all aim at the same context, unless people or requests asked for more.
+`plan_models` has two phases. First it guarantees each model a pipeline, keeping existing ones where
+possible. Then it plans each model in full, with the memory that is neither planned for nor
+guaranteed to the others. So every model gets its first pipeline before any gets a second one.
 
-`plan_models` has two phases. First it *secures* pipelines for every model. Then it plans each model
-in full, with the memory that is neither planned nor secured for the others.
-
-`BytesByDevice` are bytes by device. A context is a range of tokens, from `min_kv_tokens` to
-`max_kv_tokens`, so `_with_max_context(request, 0)` asks for the shortest. A `PlanRequest` is a job
-for the planner, not an inference request.
+If memory is short, all models aim at the same context, unless a user or a request asked for more.
 """
 
 import math
@@ -74,37 +69,45 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
     The stages of all these models, together with `reserved`, never take more memory than a node
     offers. A single model with all memory is planned as in `pxd.planning.replan.replan`.
     """
-    secured: list[ModelPlan | None] = [None] * len(requests)
+    guaranteed: list[ModelPlan | None] = [None] * len(requests)
     if len(requests) > 1:
         requests = _with_common_context(requests, reserved)
-        secured = _guarantee_pipelines(requests, reserved)
+        guaranteed = _guarantee_pipelines(requests, reserved)
     # A model that lacks an absent node keeps its stages loaded, unless other models need the memory
     # for their first pipeline.
     loaded = [
-        request.current_plan for request, kept in zip(requests, secured, strict=True) if not kept
+        request.current_plan for request, kept in zip(requests, guaranteed, strict=True) if not kept
     ]
-    held_by_waiting = bytes_reserved_by_models(filter(None, loaded))
+    kept_for_recovery = bytes_reserved_by_models(filter(None, loaded))
     plans: list[ModelPlan] = []
     for index, request in enumerate(requests):
-        later_plans = filter(None, secured[index + 1 :])
+        later_plans = filter(None, guaranteed[index + 1 :])
         taken = reserved + bytes_reserved_by_models(plans) + bytes_reserved_by_models(later_plans)
         plan = None
-        if held_by_waiting and request.basis.previous and secured[index] is not None:
-            plan = _plan_model(request, taken + held_by_waiting, secured[index])
+        if kept_for_recovery and request.basis.previous and guaranteed[index] is not None:
+            plan = _plan_model(request, taken + kept_for_recovery, guaranteed[index])
         if plan is None or not plan.pipelines:
-            plan = _plan_model(request, taken, secured[index])
-        others = tuple(other.model.name for other in requests if other is not request)
-        # Name the other models if they are why this one does not fit.
-        if plan.cause and taken and others and _fits_alone(request):
-            cause = replace(plan.cause, code="crowded", models=others[:MAX_CAUSE_ITEMS])
-            plan = replace(plan, cause=cause)
+            plan = _plan_model(request, taken, guaranteed[index])
+        if taken:
+            plan = _blame_other_models(plan, request, requests)
         plans.append(plan)
     return plans
 
 
+def _blame_other_models(
+    plan: ModelPlan, request: PlanRequest, all_requests: Sequence[PlanRequest]
+) -> ModelPlan:
+    """If a model did not fit but would fit alone, name the other models in its `cause`."""
+    others = tuple(other.model.name for other in all_requests if other is not request)
+    if plan.cause is None or not others or not can_hold_model(request.basis.inputs):
+        return plan
+    cause = replace(plan.cause, code="crowded", models=others[:MAX_CAUSE_ITEMS])
+    return replace(plan, cause=cause)
+
+
 def plan_with_min_context(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
     """Plan one pipeline for each model that fits, with its minimum context."""
-    shortest = [_with_max_context(request, 0) for request in requests]
+    shortest = [_with_shortest_context(request) for request in requests]
     return [*filter(None, _reserve_pipelines(shortest, BytesByDevice(), first_only=True))]
 
 
@@ -119,8 +122,8 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     if kept and kept.basis:
         inputs = kept.basis.inputs
         contexts += [
-            max_context_without_offloading(inputs, line.placement, max_tokens)
-            for line in kept.pipelines
+            max_context_without_offloading(inputs, pipeline.placement, max_tokens)
+            for pipeline in kept.pipelines
         ]
     if not (kept and request.grouping):
         inputs = choose_context(with_memory_taken(request.basis.inputs, taken))
@@ -133,10 +136,6 @@ def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
     settings = request.basis.inputs.settings
     low = max(settings.min_kv_tokens, min(round_up_to_blocks(tokens), settings.max_kv_tokens))
     return _with_settings(request, min_kv_tokens=low)
-
-
-def _fits_alone(request: PlanRequest) -> bool:
-    return can_hold_model(request.basis.inputs)
 
 
 def _with_common_context(
@@ -174,6 +173,10 @@ def _min_bytes(request: PlanRequest, tokens: int) -> int:
     return math.ceil(min(weights, default=0)) + model.vision_bytes + settings.working_bytes + kv
 
 
+def _with_shortest_context(request: PlanRequest) -> PlanRequest:
+    return _with_settings(request, max_kv_tokens=request.basis.inputs.settings.min_kv_tokens)
+
+
 def _with_max_context(request: PlanRequest, tokens: int) -> PlanRequest:
     """Lower the request's maximum context to `tokens`, but not below its minimum."""
     settings = request.basis.inputs.settings
@@ -206,7 +209,7 @@ def _guarantee_pipelines(
     if None not in plans:
         return plans
     shortest = _reserve_pipelines(
-        [_with_max_context(request, 0) for request in requests], reserved, first_only=True
+        [_with_shortest_context(request) for request in requests], reserved, first_only=True
     )
     return shortest if shortest.count(None) < plans.count(None) else plans
 
@@ -220,7 +223,7 @@ def _reserve_pipelines(
     """
     plans: list[ModelPlan | None] = [None] * len(requests)
     # Two passes: every model gets its minimum context before any keeps a longer one.
-    for pass_requests in ([_with_max_context(request, 0) for request in requests], requests):
+    for pass_requests in ([_with_shortest_context(request) for request in requests], requests):
         for index, request in enumerate(pass_requests):
             others = bytes_reserved_by_models(filter(None, (*plans[:index], *plans[index + 1 :])))
             kept = keep_existing_pipelines(request, reserved + others)
@@ -248,12 +251,12 @@ def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> Mo
     if not existing:
         return None
     inputs = with_memory_taken(request.basis.inputs, reserved)
-    goal = request.grouping
-    if goal is not None:
+    constraints = request.grouping
+    if constraints is not None:
         # This keeps the planner from forming new TP groups across nodes.
-        goal = replace(goal, wait_reason="loading")
+        constraints = replace(constraints, wait_reason="loading")
     basis, _ = _choose_context_and_groups(
-        replace(request.basis, inputs=inputs, rebalance=False), goal
+        replace(request.basis, inputs=inputs, rebalance=False), constraints
     )
     problem = Problem(basis.inputs)
     kept = tuple(pipeline for pipeline in existing if can_serve(problem, pipeline.placement))
@@ -262,23 +265,23 @@ def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> Mo
 
 
 def _plan_model(
-    request: PlanRequest, taken: BytesByDevice, secured: ModelPlan | None = None
+    request: PlanRequest, taken: BytesByDevice, guaranteed: ModelPlan | None = None
 ) -> ModelPlan:
-    """Plan a model beside the reservations of others. `secured` holds the pipelines reserved for
+    """Plan a model beside the reservations of others. `guaranteed` holds the pipelines reserved for
     it."""
-    return _plan_model_cached(request, frozenset(taken.items()), secured)
+    return _plan_model_cached(request, frozenset(taken.items()), guaranteed)
 
 
 @lru_cache(maxsize=MAX_CACHED_PLANS)
 def _plan_model_cached(
-    request: PlanRequest, reserved: frozenset[tuple[str, int]], secured: ModelPlan | None
+    request: PlanRequest, reserved: frozenset[tuple[str, int]], guaranteed: ModelPlan | None
 ) -> ModelPlan:
     """Plan a model. This is cached because most calls of `reconcile` repeat the last one."""
     taken = BytesByDevice(dict(reserved))
     previous = request.basis.previous
-    if secured is not None:
+    if guaranteed is not None:
         previous = tuple(
-            dict.fromkeys((*(line.placement for line in secured.pipelines), *previous))
+            dict.fromkeys((*(pipeline.placement for pipeline in guaranteed.pipelines), *previous))
         )
     inputs = with_memory_taken(request.basis.inputs, taken)
     basis, grouping = _choose_context_and_groups(
@@ -295,68 +298,71 @@ def _plan_model_cached(
 
 @lru_cache(maxsize=MAX_CACHED_PLANS)
 def _choose_context_and_groups(
-    basis: ReplanInputs, goal: TpConstraints | None
+    basis: ReplanInputs, constraints: TpConstraints | None
 ) -> tuple[ReplanInputs, GroupingPlan | None]:
     """Decide on the context and the groups."""
-    if goal is None:
+    if constraints is None:
         return choose_replan_context(basis), None
-    choice = choose_groups(basis, goal)
-    return choice.basis, GroupingPlan(goal.failures, choice.why_no_group)
+    choice = choose_groups(basis, constraints)
+    return choice.basis, GroupingPlan(constraints.failures, choice.why_no_group)
 
 
 def _with_pipelines(
-    plan: ModelPlan, cluster_plan: ClusterPlan, before: ModelPlan | None
+    plan: ModelPlan, cluster_plan: ClusterPlan, current: ModelPlan | None
 ) -> ModelPlan:
-    """Convert the planner's pipelines to stages that nodes can follow, with the KV that they
-    reserve.
-
-    Moving experts from the host means loading a stage again, so they stay until a rebalance.
-    """
+    """Convert the planner's result to pipelines and spares that nodes can load."""
     assert plan.basis is not None, "plans are made from a basis"
     problem = Problem(plan.basis.inputs)
-    keeps_host_layers = not plan.basis.rebalance
-    old_pipelines = (
-        (*before.all_pipelines, *spares_as_pipelines(before))
-        if before and keeps_host_layers
-        else ()
-    )
-    on_host = {
-        (s.device_id, s.start, s.end): s.host_layers for line in old_pipelines for s in line.stages
-    }
+    # Moving experts back to the GPU reloads a stage, so they stay in RAM until a rebalance.
+    host_layers: dict[tuple[str, int, int], int] = {}
+    if current and not plan.basis.rebalance:
+        for pipeline in (*current.all_pipelines, *spares_as_pipelines(current)):
+            for stage in pipeline.stages:
+                host_layers[stage.device_and_layers] = stage.host_layers
 
-    def plan_stage(node: str, start: int, end: int) -> StagePlan:
-        allocated = allocate_stage(problem, node, start, end)
-        if group := problem.groups.get(node):
-            first, *others = (
-                RankPlan(*parse_device_id(offer), share, rank_needs.kv_bytes)
-                for (offer, share), rank_needs in zip(group.ranks, allocated.ranks, strict=True)
-            )
-            return replace(
-                StagePlan.from_device_id(first.device_id, start, end, first.kv_bytes),
-                share=first.share,
-                other_ranks=tuple(others),
-                collective=group.collective,
-            )
-        limit = problem.sizes.max_host_layers(problem.budgets[node], start, end)
-        host_layers = max(allocated.host_layers, min(on_host.get((node, start, end), 0), limit))
-        stage = StagePlan.from_device_id(node, start, end, allocated.kv_bytes)
-        return replace(stage, host_layers=host_layers)
-
-    pipelines = []
     # A pipeline's slowdown is its session time as a multiple of the fastest pipeline's.
-    slowdowns = {line.id: line.slowdown for line in before.pipelines} if before else {}
+    old_slowdowns = {old.id: old.slowdown for old in current.pipelines} if current else {}
     shortest_s = min(estimate.session_s for estimate in cluster_plan.estimates)
+    pipelines = []
     for allocation, estimate in zip(cluster_plan.pipelines, cluster_plan.estimates, strict=True):
-        stages = tuple(plan_stage(*placed_stage) for placed_stage in allocation.placement)
-        id = pipeline_id(plan.name, plan.variant_id, stages)
-        slowdown = _stabilize_slowdown(
-            min(estimate.session_s / shortest_s, MAX_SLOWDOWN), slowdowns.get(id, 1.0)
+        stages = tuple(
+            _build_stage(problem, node_id, start, end, host_layers)
+            for node_id, start, end in allocation.placement
         )
-        pipelines.append(PipelinePlan(id, stages, slowdown))
+        new_id = pipeline_id(plan.name, plan.variant_id, stages)
+        slowdown = min(estimate.session_s / shortest_s, MAX_SLOWDOWN)
+        slowdown = _stabilize_slowdown(slowdown, old_slowdowns.get(new_id, 1.0))
+        pipelines.append(PipelinePlan(new_id, stages, slowdown))
     spares = tuple(
-        plan_stage(s.node, s.start, s.end) for s in cluster_plan.spares if s.start < s.end
+        _build_stage(problem, spare.node, spare.start, spare.end, host_layers)
+        for spare in cluster_plan.spares
+        if spare.start < spare.end
     )
     return replace(plan, pipelines=tuple(pipelines), spares=spares)
+
+
+def _build_stage(
+    problem: Problem,
+    node_id: str,
+    start: int,
+    end: int,
+    current_host_layers: dict[tuple[str, int, int], int],
+) -> StagePlan:
+    """Build the stage of layers [start, end) on a device or TP group, with its reserved KV."""
+    allocated = allocate_stage(problem, node_id, start, end)
+    if group := problem.groups.get(node_id):
+        ranks = []
+        for (device_id, share), rank in zip(group.ranks, allocated.ranks, strict=True):
+            node, device = parse_device_id(device_id)
+            ranks.append(RankPlan(node, device, share, rank.kv_bytes))
+        stage = StagePlan.from_device_id(ranks[0].device_id, start, end, ranks[0].kv_bytes)
+        return replace(
+            stage, share=ranks[0].share, other_ranks=tuple(ranks[1:]), collective=group.collective
+        )
+    max_host_layers = problem.sizes.max_host_layers(problem.budgets[node_id], start, end)
+    kept_host_layers = min(current_host_layers.get((node_id, start, end), 0), max_host_layers)
+    stage = StagePlan.from_device_id(node_id, start, end, allocated.kv_bytes)
+    return replace(stage, host_layers=max(allocated.host_layers, kept_host_layers))
 
 
 def _stabilize_slowdown(slowdown: float, published: float) -> float:

@@ -47,53 +47,70 @@ def takeover_inputs(
 def _choose_standby(
     model: ModelPlan, models: Sequence[ModelPlan], snapshot: Snapshot
 ) -> tuple[Standby, ...]:
-    """Return the layers that each machine should store for `model`.
-
-    `model.critical_nodes` are the machines that all of its pipelines need. `--replicas 1` turns
-    standby off.
-    """
-    if model.on_demand or model.options.replicas == 1 or not (model.basis and model.critical_nodes):
+    """Return the layers that each machine should store for `model`."""
+    if model.on_demand or model.options.replicas == 1:  # `--replicas 1` turns standby off.
         return ()
-    before = snapshot.model(model.name)
-    if before and before.standby and _layout_key(snapshot.models) == _layout_key(models):
-        return before.standby  # Measurements alone must not start downloads.
+    if model.basis is None or not model.critical_nodes:
+        return ()
+    current = snapshot.model(model.name)
+    if current and current.standby and _layout_key(snapshot.models) == _layout_key(models):
+        return current.standby  # New speed measurements alone must not start downloads.
 
-    inputs = takeover_inputs(model.basis.inputs, model, models)
-    previous = tuple(pipeline.placement for pipeline in model.pipelines)
     on_disk = set(model.basis.on_disk)
-    # Most free memory first.
-    largest = sorted(inputs.offers, key=lambda offer: offer.taken - offer.memory)
-    others = [offer.node for offer in largest if offer.node not in model.critical_nodes]
-    candidates = {*model.critical_nodes, *on_disk, *others[:MAX_CANDIDATES]}
-    inputs = replace(inputs, offers=tuple(o for o in inputs.offers if o.node in candidates))
+    inputs = takeover_inputs(model.basis.inputs, model, models)
+    inputs = _limit_candidates(inputs, model.critical_nodes, on_disk)
+    standby: dict[str, Standby] = {}
+    for lost_node in model.critical_nodes:
+        new_stages = _simulate_loss(model, inputs, lost_node, on_disk | standby.keys())
+        for device_id, start, end in new_stages:
+            node, _ = parse_device_id(device_id)
+            # A machine stores one range, which is widened to cover each loss if its disk allows.
+            if node in standby:
+                start = min(start, standby[node].start)
+                end = max(end, standby[node].end)
+            member = snapshot.members.get(node)
+            limit = storable_layers(member.record, model.name, inputs.model) if member else None
+            if limit is None or end - start <= limit:
+                standby[node] = Standby(node, start, end)
+    return tuple(sorted(standby.values()))
 
-    ranges: dict[str, tuple[int, int]] = {}
-    for lost in model.critical_nodes:
-        basis = ReplanInputs(
-            inputs=without_machine(inputs, lost),
-            previous=previous,
-            max_pipelines=1,
-            on_disk=tuple(sorted(on_disk | ranges.keys())),
-        )
-        for pipeline in replan(choose_replan_context(basis)).pipelines:
-            for offer, start, end in set(pipeline.placement).difference(*previous):
-                node, _ = parse_device_id(offer)
-                # A machine stores one range, which is widened to cover each loss if its disk
-                # allows.
-                low, high = ranges.get(node, (start, end))
-                low, high = min(low, start), max(high, end)
-                member = snapshot.members.get(node)
-                limit = storable_layers(member.record, model.name, inputs.model) if member else None
-                if limit is None or high - low <= limit:
-                    ranges[node] = low, high
-    return tuple(Standby(node, *layers) for node, layers in sorted(ranges.items()))
+
+def _limit_candidates(
+    inputs: PlanInputs, critical_nodes: list[str], on_disk: set[str]
+) -> PlanInputs:
+    """Keep the critical machines, those that have the files, and the largest of the others."""
+    most_free_first = sorted(
+        inputs.offers, key=lambda offer: offer.memory - offer.taken, reverse=True
+    )
+    others = [offer.node for offer in most_free_first if offer.node not in critical_nodes]
+    candidates = {*critical_nodes, *on_disk, *others[:MAX_CANDIDATES]}
+    return replace(
+        inputs, offers=tuple(offer for offer in inputs.offers if offer.node in candidates)
+    )
+
+
+def _simulate_loss(
+    model: ModelPlan, inputs: PlanInputs, lost_node: str, on_disk: set[str]
+) -> list[tuple[str, int, int]]:
+    """Replan without `lost_node`, and return (device id, start, end) of the stages to be loaded."""
+    previous = tuple(pipeline.placement for pipeline in model.pipelines)
+    basis = ReplanInputs(
+        inputs=without_machine(inputs, lost_node),
+        previous=previous,
+        max_pipelines=1,
+        on_disk=tuple(sorted(on_disk)),
+    )
+    new_stages: list[tuple[str, int, int]] = []
+    for pipeline in replan(choose_replan_context(basis)).pipelines:
+        new_stages.extend(set(pipeline.placement).difference(*previous))
+    return new_stages
 
 
 def _layout_key(models: Sequence[ModelPlan]) -> object:
     """The pipelines of the pinned models, and the machines that they were planned for."""
     return [
         (
-            [line.id for line in model.pipelines],
+            [pipeline.id for pipeline in model.pipelines],
             model.options,
             [(offer.id, offer.memory, offer.max_layers) for offer in model.basis.inputs.offers],
         )

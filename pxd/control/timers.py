@@ -5,11 +5,13 @@ from collections.abc import Hashable, Mapping
 
 
 class Timers:
-    """The timers of one call of `reconcile`, at `now`. A condition is any hashable value.
+    """The timers of one call of `reconcile`, at the time `now`. Any hashable value names a timer.
 
-    Asking has side effects. A timer runs only while every call of `reconcile` passes its condition
-    to `keep_running` or `has_lasted`. Skipping that once, even by short-circuiting, resets the
-    timer.
+    A timer keeps running only while every call of `reconcile` polls it with `keep_running` or
+    `has_lasted`. So this fires after five seconds of uninterrupted failure, and needs no reset:
+
+        if has_failed and timers.has_lasted(("failed", name), 5.0):
+            ...
     """
 
     def __init__(self, previous_start_times: Mapping[Hashable, float], now: float) -> None:
@@ -25,10 +27,9 @@ class Timers:
         return condition in self._previous_start_times
 
     def keep_running(self, condition: Hashable, *, restart: bool = False) -> float:
-        """Note that a condition holds, and return since when. `restart` ignores earlier calls of
-        `reconcile`."""
-        began = self.now if restart else self._previous_start_times.get(condition, self.now)
-        return self.start_times.setdefault(condition, began)
+        """Start or continue a timer, and return its start time. `restart` drops earlier time."""
+        started_at = self.now if restart else self._previous_start_times.get(condition, self.now)
+        return self.start_times.setdefault(condition, started_at)
 
     def has_lasted(self, condition: Hashable, seconds: float) -> bool:
         """Note that a condition holds; return whether it has for so long."""

@@ -1,12 +1,11 @@
 """Synchronizes two members: they compare what they know and exchange only the differences.
 
-As in Cassandra's gossip, there are three steps. One member sends `build_digests`: the version and
-state of each node that it knows, about 80 bytes per node. The other runs `compare_digest`, and
-replies with `build_deltas`: what it has in a newer version, and which records it wants. The first
-then sends those.
+As in Cassandra's gossip, there are three steps:
 
-A *record* is a node's signed description of itself, ordered by (incarnation, version). A *claim*
-says that a node is suspect, dead or has left. Nodes are given by their peer ids.
+1. A sends the version and state of each node that it knows, about 80 bytes each (`build_digests`).
+2. B compares them with its own table (`compare_digest`). It replies with its newer node records and
+   failure claims, and asks for the records that it lacks (`build_deltas`).
+3. A sends those records.
 """
 
 from collections.abc import Iterable, Iterator
@@ -70,7 +69,7 @@ def compare_digest(table: MemberTable, sender: str, digest: Digest) -> Differenc
     """Compare a digest with the table. Neither side learns of dead nodes that it does not know."""
     difference = Difference()
     # The nodes about whose state the sender is behind.
-    to_claim: list[str] = []
+    nodes_to_correct: list[str] = []
     for entry in digest.entries:
         member = table.members.get(entry.node)
         if member is None:
@@ -79,7 +78,7 @@ def compare_digest(table: MemberTable, sender: str, digest: Digest) -> Differenc
             record_incarnation, _ = entry.record
             # If the node is known to have gone since, correct the sender instead of asking.
             if table.has_tombstone(entry.node, record_incarnation):
-                to_claim.append(entry.node)
+                nodes_to_correct.append(entry.node)
             elif not table.is_full:
                 difference.nodes_to_request.append(entry.node)
             continue
@@ -88,7 +87,7 @@ def compare_digest(table: MemberTable, sender: str, digest: Digest) -> Differenc
                 Claim(entry.node, entry.state, entry.incarnation, sender, entry.proof)
             )
         if state_precedence(member) > state_precedence(entry):
-            to_claim.append(entry.node)
+            nodes_to_correct.append(entry.node)
         if entry.record > member.record.order:
             # Even this node's own record: if a newer one is genuine, this node must refute it.
             difference.nodes_to_request.append(entry.node)
@@ -99,8 +98,10 @@ def compare_digest(table: MemberTable, sender: str, digest: Digest) -> Differenc
     for node, member in table.members.items():
         if node not in listed and member.is_live and _covers(digest, node):
             difference.records_to_send.append(table.signed_records[node])
-            to_claim.append(node)
-    difference.claims_to_send = [claim for node in to_claim if (claim := table.claim_about(node))]
+            nodes_to_correct.append(node)
+    difference.claims_to_send = [
+        claim for node in nodes_to_correct if (claim := table.claim_about(node))
+    ]
     return difference
 
 
@@ -120,17 +121,13 @@ def build_deltas(
         GossipDelta(updates=Updates(records=batch), is_reply=True)
         for batch in _split_into_batches(records)
     ]
-    # Even an empty reply is sent, since it tells the peer that it is in sync.
-    min_parts = 0 if parts else 1
-    for start in range(0, max(len(claims), len(wants), min_parts), MAX_ENTRIES_PER_MESSAGE):
-        updates = Updates(claims=tuple(claims[start : start + MAX_ENTRIES_PER_MESSAGE]))
-        parts.append(
-            GossipDelta(
-                updates=updates,
-                wants=tuple(wants[start : start + MAX_ENTRIES_PER_MESSAGE]),
-                is_reply=True,
-            )
-        )
+    for start in range(0, max(len(claims), len(wants)), MAX_ENTRIES_PER_MESSAGE):
+        end = start + MAX_ENTRIES_PER_MESSAGE
+        updates = Updates(claims=tuple(claims[start:end]))
+        parts.append(GossipDelta(updates=updates, wants=tuple(wants[start:end]), is_reply=True))
+    if not parts:
+        # An empty reply tells the peer that it is in sync.
+        parts.append(GossipDelta(updates=Updates(), is_reply=True))
     yield from parts
 
 

@@ -1,7 +1,7 @@
 """Spreads updates by gossip, and limits how often a node publishes its own.
 
 An update is a *record*, which is a node's signed description of itself, or a *claim* that a node is
-suspect, dead or has left. A node refutes a claim about itself with a *denial*: a record with a
+suspect, dead or has left. A node refutes a claim about itself by publishing a record with a
 greater incarnation number. Times are in seconds on a monotonic clock.
 """
 
@@ -128,8 +128,8 @@ class LocalUpdateLimiter:
         # The names of the record's fields that have changed since it was last spread.
         self._unpublished: set[str] = set()
         self._change_bucket = TokenBucket(RECORD_RATE, RECORD_BURST)
-        self._accused_incarnation = -1
-        """The greatest incarnation that is reported gone and not yet refuted; -1 if none."""
+        self._accused_incarnation: int | None = None
+        """The greatest incarnation that is reported gone and not yet refuted."""
         self._refutation_bucket = TokenBucket(_REFUTATION_RATE, _REFUTATION_BURST)
 
     def on_record_changed(self, fields: set[str], record: NodeRecord, num_members: int) -> None:
@@ -150,33 +150,41 @@ class LocalUpdateLimiter:
 
     def on_accused(self, incarnation: int) -> None:
         """Note that a member reports this node missing in `incarnation`."""
-        self._accused_incarnation = max(self._accused_incarnation, incarnation)
+        if self._accused_incarnation is None or incarnation > self._accused_incarnation:
+            self._accused_incarnation = incarnation
 
     def take_refutation(self, now: float, record: NodeRecord) -> NodeRecord | None:
         """Take the pending report that this node is gone, and return a record that refutes it.
 
         Returns None if there is no report, or if the rate limit makes it wait.
         """
-        if self._accused_incarnation < record.incarnation or not self._refutation_bucket.take(now):
+        accused = self._accused_incarnation
+        if accused is None or accused < record.incarnation:
             return None
-        incarnation = min(self._accused_incarnation + 1, MAX_COUNT)
-        # After the last possible incarnation, a later version must do.
+        if not self._refutation_bucket.take(now):
+            return None
+        self._accused_incarnation = None
+        incarnation = min(accused + 1, MAX_COUNT)
+        # If the incarnation is at its maximum, raise the version instead.
         version = record.version if incarnation > record.incarnation else record.version + 1
-        self._accused_incarnation = -1
         return msgspec.structs.replace(
             record, incarnation=incarnation, version=min(version, MAX_COUNT)
         )
 
     def next_wakeup(self, record: NodeRecord) -> float:
-        """Return when a change or a denial may next be sent; infinity if none is pending."""
-        return min(
-            self._change_bucket.ready_at(self._tokens_needed) if self._unpublished else math.inf,
-            self._refutation_bucket.ready_at()
-            if self._accused_incarnation >= record.incarnation
-            else math.inf,
-        )
+        """Return when a change or a refutation may next be sent; infinity if none is pending."""
+        wake_at = math.inf
+        if self._unpublished:
+            wake_at = self._change_bucket.ready_at(self._tokens_needed)
+        accused = self._accused_incarnation
+        if accused is not None and accused >= record.incarnation:
+            wake_at = min(wake_at, self._refutation_bucket.ready_at())
+        return wake_at
 
     @property
     def _tokens_needed(self) -> float:
-        """Tokens needed to spread the changes. Mere load leaves half of them for other changes."""
-        return 1 + RECORD_BURST / 2 if self._unpublished <= _LOAD_FIELDS else 1.0
+        """How full the bucket must be before the pending changes are published."""
+        if self._unpublished.issubset(_LOAD_FIELDS):
+            # Load statistics must leave half of the bucket for more important changes.
+            return 1 + RECORD_BURST / 2
+        return 1.0

@@ -4,7 +4,7 @@ The cheapest checks come first, so that a malicious member costs others little.
 
 Throughout, `peer` is the member that sent an update, and `node` is the one that the update is
 about. Each peer has a budget for the work that it causes, and each node one for how often its
-record changes. The checks spend these budgets, even those named `is_...`.
+record changes. Every check is charged to these budgets.
 """
 
 from typing import Literal, TypeVar
@@ -92,13 +92,19 @@ class GossipFilter:
         """Verify a record's signature. Also returns False if `peer` is over its rate limit."""
         if not self._charge_for_verification(now, peer, signed.node):
             return False
-        return self._penalize_if_forged(now, peer, signed.node, verify_record(signed, self._signer))
+        is_valid = verify_record(signed, self._signer)
+        if not is_valid:
+            self._penalize_forgery(now, peer, signed.node)
+        return is_valid
 
     def check_proof(self, now: float, peer: str, claim: Claim) -> bool:
         """Verify a claim's proof. Also returns False if `peer` is over its rate limit."""
         if not claim.proof or not self._charge_for_verification(now, peer, claim.node):
             return False
-        return self._penalize_if_forged(now, peer, claim.node, verify_claim(claim, self._signer))
+        is_valid = verify_claim(claim, self._signer)
+        if not is_valid:
+            self._penalize_forgery(now, peer, claim.node)
+        return is_valid
 
     def limit_reply(self, now: float, peer: str, items: list[T]) -> list[T]:
         """Return as many of the requested items as the peer's budget allows, and charge for
@@ -124,13 +130,10 @@ class GossipFilter:
         self._report_once("flood", peer, node)
         return False
 
-    def _penalize_if_forged(self, now: float, peer: str, node: str, genuine: bool) -> bool:
-        """Charge and report `peer` unless the update is `genuine`, and return `genuine`."""
-        if not genuine:
-            # An honest member passes on only what it has verified itself.
-            self._get_limits(peer).allowance.take_up_to(now, _FORGERY_COSTS)
-            self._report_once("forged", peer, node)
-        return genuine
+    def _penalize_forgery(self, now: float, peer: str, node: str) -> None:
+        """Blame the sender, since an honest member passes on only what it has verified."""
+        self._get_limits(peer).allowance.take_up_to(now, _FORGERY_COSTS)
+        self._report_once("forged", peer, node)
 
     def _report_once(self, reason: IgnoredReason, peer: str, node: str) -> None:
         reported = self._get_limits(peer).reported

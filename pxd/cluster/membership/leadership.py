@@ -18,6 +18,7 @@ derived leader *takes office* by beginning a new *term*, a counter as in Raft. A
 
 import math
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import msgspec
 
@@ -61,6 +62,16 @@ class TookOffice(LeadershipEvent, frozen=True):
 
 class LeftOffice(LeadershipEvent, frozen=True):
     """This node no longer leads: another one is the derived leader, or this node is leaving."""
+
+
+class _Candidate(NamedTuple):
+    """A member that could lead. Candidates are compared field by field, and the smallest leads."""
+
+    negated_priority: int
+    is_api_only: bool
+    negated_term_in_office: int
+    seniority: int
+    node_id: str
 
 
 class Leadership:
@@ -145,12 +156,11 @@ class Leadership:
     def _settle_at(self) -> float:
         if self._synced_at is not None:
             return self._synced_at + SETTLE_S
-        alone = not self._expects_peers
-        return self._started + (SETTLE_ALONE_S if alone else SETTLE_TIMEOUT_S)
+        is_alone = not self._expects_peers
+        return self._started + (SETTLE_ALONE_S if is_alone else SETTLE_TIMEOUT_S)
 
     def _derive_leader(self, now: float, members: Mapping[str, Member]) -> list[LeadershipEvent]:
-        ratings = (self._rating(member) for member in members.values())
-        _, leader = min((rating for rating in ratings if rating), default=(None, None))
+        leader = self._choose_best_candidate(members)
         if leader == self.leader:
             self._silent_since = None
             return []
@@ -164,8 +174,10 @@ class Leadership:
         is_gone = previous is not None and (
             previous.state == "left" or previous.record.leaving or previous.vanished
         )
-        alone = not any(member.is_live for node, member in members.items() if node != self._node_id)
-        self._next_term_allowed_at = now if is_gone or alone else now + TAKEOVER_DELAY_S
+        is_alone = not any(
+            member.is_live for node, member in members.items() if node != self._node_id
+        )
+        self._next_term_allowed_at = now if is_gone or is_alone else now + TAKEOVER_DELAY_S
         self.leader = leader
         return [LeaderChanged(leader, self.term)]
 
@@ -197,11 +209,9 @@ class Leadership:
         is_another_silent = any(_is_silent(member, window_start) for member in others)
         if is_another_silent and not any(member.state == "alive" for member in others):
             return ISOLATED_TIMEOUT_S
-        return (
-            UNSTABLE_TIMEOUT_S
-            if is_another_silent or self._leader_changed_at > window_start
-            else LEADER_TIMEOUT_S
-        )
+        if is_another_silent or self._leader_changed_at > window_start:
+            return UNSTABLE_TIMEOUT_S
+        return LEADER_TIMEOUT_S
 
     def _take_or_leave_office(
         self, now: float, members: Mapping[str, Member]
@@ -215,7 +225,8 @@ class Leadership:
         if self.in_office:
             contested = self._is_contested(members)
             if contested and not self._was_contested:
-                # After a partition, a later term is known before its holder is: give way to it.
+                # After a partition we may hear of a newer term before we hear of its leader. Wait
+                # for that leader's record instead of outbidding it at once.
                 self._next_term_allowed_at = max(self._next_term_allowed_at, now + TAKEOVER_DELAY_S)
             self._was_contested = contested
             if not contested:
@@ -225,7 +236,7 @@ class Leadership:
         self.term = min(self.term + 1, MAX_COUNT)
         self.leads = self.term
         self._was_contested = False
-        # If views differ for long, terms must not race each other.
+        # Rate-limit new terms, in case two nodes both believe that they lead.
         self._next_term_allowed_at = now + TAKEOVER_DELAY_S
         return [TookOffice(self.leader, self.term)]
 
@@ -246,26 +257,38 @@ class Leadership:
                 return True
         return False
 
-    def _rating(self, member: Member) -> tuple[tuple[int, ...], str] | None:
-        """Return (sort key, id) of a candidate, or None for others. The smallest rating leads."""
-        record = member.record
-        is_self = record.id == self._node_id
-        seniority = self.seniority if is_self else record.seniority
-        leads = self.leads if is_self else record.leads
-        if not member.is_live or record.leaving or seniority == 0:
-            return None
-        # A greater term than `self.term` is one that `observe` has ignored as absurd.
-        incumbency = leads if leads <= self.term else 0
-        is_api_only = not record.devices
-        return (-record.priority, is_api_only, -incumbency, seniority), record.id
+    def _choose_best_candidate(self, members: Mapping[str, Member]) -> str | None:
+        """Return the id of the member that should lead, or None if no member can."""
+        candidates = []
+        for member in members.values():
+            record = member.record
+            is_self = record.id == self._node_id
+            seniority = self.seniority if is_self else record.seniority
+            if not member.is_live or record.leaving or seniority == 0:
+                continue
+            term_in_office = self.leads if is_self else record.leads
+            if term_in_office > self.term:
+                term_in_office = 0  # `observe` has rejected this term as implausibly high.
+            candidates.append(
+                _Candidate(
+                    negated_priority=-record.priority,
+                    is_api_only=not record.devices,
+                    negated_term_in_office=-term_in_office,
+                    seniority=seniority,
+                    node_id=record.id,
+                )
+            )
+        return min(candidates).node_id if candidates else None
 
     def _compute_wakeup(self, members: Mapping[str, Member]) -> float:
         if self.seniority == 0:
             return self._settle_at
         if self._silent_since is not None:
             return self._silent_since + self._silence_timeout_s
-        waits = self.leader == self._node_id and (not self.in_office or self._is_contested(members))
-        return self._next_term_allowed_at if waits else math.inf
+        needs_new_term = self.leader == self._node_id and (
+            not self.in_office or self._is_contested(members)
+        )
+        return self._next_term_allowed_at if needs_new_term else math.inf
 
 
 def _is_silent(member: Member, since: float) -> bool:

@@ -49,8 +49,10 @@ class NoGroupReason(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class GroupFailure(msgspec.Struct, frozen=True):
-    """The group of these sorted `devices` has failed so many `times` with this `collective`. Once
-    that has `expired`, it may be formed again."""
+    """Records how many `times` a group of `devices` (sorted ids) has failed with a collective.
+
+    `expired` is set once the backoff is over and the group may be tried again.
+    """
 
     devices: Ids
     collective: CollectiveKind
@@ -60,10 +62,10 @@ class GroupFailure(msgspec.Struct, frozen=True):
 
 
 class TpConstraints(msgspec.Struct, frozen=True, kw_only=True):
-    """What groups depend on beside a plan's `ReplanInputs`."""
+    """What limits the choice of TP groups: running work, and earlier failures."""
 
-    wait_reason: Literal["", "loading", "busy"] = ""
-    """Why the pipelines are to stay as they are for now, if they are."""
+    wait_reason: Literal["loading", "busy"] | None = None
+    """Set while regrouping must wait, because stages are loading or requests are running."""
     failures: tuple[GroupFailure, ...] = ()
     tls_only_devices: frozenset[str] = frozenset()
     """The offers whose groups use TLS, even on a trusted link."""
@@ -91,7 +93,7 @@ class TpConstraints(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupingChoice(msgspec.Struct, frozen=True):
-    """`basis` has the groups and the context."""
+    """The planner's inputs with groups and context filled in, and why any device is ungrouped."""
 
     basis: ReplanInputs
     why_no_group: NoGroupReason | None = None
