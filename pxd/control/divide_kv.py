@@ -25,7 +25,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import DEFAULT_CONTEXT, bisect_max_tokens
 from pxd.planning.model import covers_all_layers
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 from pxd.scheduler.cache_sizes import MAX_RUNNING
 
 
@@ -89,7 +89,7 @@ def _collect_caches(models: Sequence[ModelPlan]) -> dict[str, _PipelineCache]:
             if covers_all_layers(pipeline.placement, sizes.model.layers):
                 caches[pipeline.id] = _PipelineCache(
                     stages=[split_into_ranks(model, sizes, stage) for stage in pipeline.stages],
-                    context=whole_blocks(model.max_context or DEFAULT_CONTEXT),
+                    context=round_up_to_blocks(model.max_context or DEFAULT_CONTEXT),
                     is_preallocated=sizes.model.gguf,
                 )
     return caches

@@ -192,7 +192,7 @@ class _Residency:
         nodes.intersection_update(members)
         # A drained node was taken out on purpose.
         if not self._snapshot.usage_of(name).is_busy and any(
-            members[n].record.drained for n in nodes
+            members[node].record.drained for node in nodes
         ):
             return False
         return not self._timers.has_lasted(("no fit", name), NO_FIT_S)

@@ -3,9 +3,9 @@
 A stage needs its weights, its executor's overhead, the working memory of its largest step, and KV
 for the context. The first one also has the vision encoder.
 
-A cut is a layer boundary at which the model may be split. The model's ends are its embedding and
-`lm_head`. Stored bytes are sizes in the files; a device that must dequantize needs `expansion`
-times as many. A GPU's host is the CPU whose RAM can hold its routed experts.
+A cut is a layer boundary at which the model may be split. Stored bytes are sizes in the files; a
+device that must dequantize needs `expansion` times as many. A GPU's host is the CPU whose RAM can
+hold its routed experts.
 """
 
 import math
@@ -84,15 +84,19 @@ def compute_budgets(inputs: PlanInputs) -> dict[str, Budget]:
     """
     offers = {offer.id: offer for offer in inputs.offers}
     budgets = {
-        id: compute_budget(offer, inputs.model, inputs.settings) for id, offer in offers.items()
+        device_id: compute_budget(offer, inputs.model, inputs.settings)
+        for device_id, offer in offers.items()
     }
     for group in inputs.groups:
-        members = [offer for offer, _ in group.ranks]
-        if len(budgets.keys() & offers.keys() & {*members}) < len(members):
+        members = group.device_ids
+        available = {
+            device_id for device_id in members if device_id in offers and device_id in budgets
+        }
+        if len(available) < len(members):
             raise ValueError("a group has a device that is not on offer")
         budgets[group.id] = group_budget(group, budgets, offers[members[0]].executor)
-        for offer in members:
-            del budgets[offer]
+        for device_id in members:
+            del budgets[device_id]
     return budgets | _with_expert_offloading(inputs, budgets)
 
 
@@ -103,27 +107,37 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     The rest of the RAM remains for a stage on the CPU.
     """
     model = inputs.model
-    gpus: dict[str, list[str]] = {}
+    gpus_by_host: dict[str, list[str]] = {}
     for offer in inputs.offers:
         if offer.host and offer.id in budgets:
-            gpus.setdefault(offer.host, []).append(offer.id)
-    if not gpus or not any(model.experts):
+            gpus_by_host.setdefault(offer.host, []).append(offer.id)
+    if not gpus_by_host or not any(model.experts):
         return {}
     sizes = StageSizes(model, inputs.settings.min_kv_tokens)
-    experts = sizes.expert_bytes(0, model.layers)
-    stays_on_gpu = max(1, sum(model.layer_bytes) - experts + sizes.min_kv_bytes(0, model.layers))
+    expert_bytes = sizes.expert_bytes(0, model.layers)
+    gpu_only_bytes = max(
+        1, sum(model.layer_bytes) - expert_bytes + sizes.min_kv_bytes(0, model.layers)
+    )
     changed = {}
-    for host in (offer for offer in inputs.offers if offer.id in gpus and offer.id in budgets):
+    for host in inputs.offers:
+        if host.id not in gpus_by_host or host.id not in budgets:
+            continue
         # The host also holds the GPU's checkpoints of recurrent state.
         overhead = host.overhead + sum(model.state_bytes)
-        free = (host.memory - host.taken - host.reserved) // len(gpus[host.id]) - overhead
+        ram_per_gpu = (host.memory - host.taken - host.reserved) // len(
+            gpus_by_host[host.id]
+        ) - overhead
         taken = host.taken
-        for gpu in gpus[host.id]:
-            useful = min(experts, experts * budgets[gpu].total_bytes // stays_on_gpu)
-            lent = min(useful, int(free / host.expansion))
-            if lent > 0:
-                changed[gpu] = msgspec.structs.replace(budgets[gpu], host_expert_bytes=lent)
-                taken += math.ceil(lent * host.expansion) + overhead
+        for gpu in gpus_by_host[host.id]:
+            useful_bytes = min(
+                expert_bytes, expert_bytes * budgets[gpu].total_bytes // gpu_only_bytes
+            )
+            offloaded_bytes = min(useful_bytes, int(ram_per_gpu / host.expansion))
+            if offloaded_bytes > 0:
+                changed[gpu] = msgspec.structs.replace(
+                    budgets[gpu], host_expert_bytes=offloaded_bytes
+                )
+                taken += math.ceil(offloaded_bytes * host.expansion) + overhead
         rest = msgspec.structs.replace(host, taken=taken)
         changed[host.id] = compute_budget(rest, model, inputs.settings)
     return changed
@@ -146,7 +160,7 @@ def max_replicas(offers: Iterable[DeviceOffer], model: ModelCost, settings: Plan
 
 
 def layer_capacity(weights: int, model: ModelCost, *, embedding: bool, lm_head: bool) -> int:
-    """Count the layers of mean size that fit into `weight_bytes` bytes beside these ends."""
+    """Count the layers of mean size that fit into `weight_bytes` bytes beside the given parts."""
     budget = weights - model.non_layer_bytes(embedding=embedding, lm_head=lm_head)
     if embedding:
         budget -= model.vision_bytes
@@ -262,9 +276,9 @@ class StageSizes:
             return last
         # The last cut is left out: it alone adds `lm_head`, so sizes below it grow steadily.
         inner = self.cuts[start_cut + 1 : last]
-        return start_cut + bisect_left(
-            inner, True, key=lambda end: not self.fits(budget, start, end)
-        )
+        # Binary search for the first end that is too far.
+        num_fitting = bisect_left(inner, True, key=lambda end: not self.fits(budget, start, end))
+        return start_cut + num_fitting
 
     def can_hold_any_stage(self, budget: Budget) -> bool:
         """Whether the node could hold at least one piece between neighboring cuts."""

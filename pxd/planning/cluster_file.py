@@ -115,30 +115,32 @@ def _resolve_machine(node: _Node, where: str) -> MachineSpec:
     if node.memory_gib and node.memory_gb and node.memory_gib != node.memory_gb:
         raise ValueError(f"{where}: memory_gib and memory_gb differ")
     # Without a catalog entry, all values are missing (0) unless the file gives them.
-    known = MachineSpec("", "", 0.0, 0.0, 0.0, "")
+    defaults = MachineSpec("", "", 0.0, 0.0, 0.0, "")
     if node.machine is not None:
         try:
-            known = find_machine(node.machine)
+            defaults = find_machine(node.machine)
         except ValueError as error:
             raise ValueError(f"{where}: {error}") from error
     elif node.device == "cpu" or (node.ram_gib and not (node.memory_gib or node.memory_gb)):
-        known = CPU
-    if known == CPU and node.ram_gib:
-        known = msgspec.structs.replace(CPU, memory_gib=node.ram_gib)
+        defaults = CPU
+    if defaults == CPU and node.ram_gib:
+        defaults = msgspec.structs.replace(CPU, memory_gib=node.ram_gib)
     values = {
-        "tflops_fp16": node.tflops_fp16 or known.tflops,
-        "memory_gib": node.memory_gib or node.memory_gb or known.memory_gib,
-        "memory_bandwidth_gbps": node.memory_bandwidth_gbps or known.bandwidth,
+        "tflops_fp16": node.tflops_fp16 or defaults.tflops,
+        "memory_gib": node.memory_gib or node.memory_gb or defaults.memory_gib,
+        "memory_bandwidth_gbps": node.memory_bandwidth_gbps or defaults.bandwidth,
     }
     missing = [name for name, value in values.items() if not value]
     if missing:
         raise ValueError(f"{where}: {missing[0]} is missing, and so is a machine to take it from")
     tflops, memory, bandwidth = values.values()
-    device = node.device or known.device
-    name = f"{known.name}, changed" if known.name else f"{device} {memory:g} GiB".strip()
-    if (tflops, memory, bandwidth) == (known.tflops, known.memory_gib, known.bandwidth):
-        name = known.name
-    return MachineSpec(name, device, tflops, memory, bandwidth, known.source, known.integrated)
+    device = node.device or defaults.device
+    name = f"{defaults.name}, changed" if defaults.name else f"{device} {memory:g} GiB".strip()
+    if (tflops, memory, bandwidth) == (defaults.tflops, defaults.memory_gib, defaults.bandwidth):
+        name = defaults.name
+    return MachineSpec(
+        name, device, tflops, memory, bandwidth, defaults.source, defaults.integrated
+    )
 
 
 def _parse_links(file: _File, nodes: Mapping[str, DeviceOffer]) -> Iterator[Link]:
@@ -205,20 +207,20 @@ _PLAIN_WORDING = {
 
 def format_validation_error(error: msgspec.ValidationError) -> str:
     """Reword a validation error for users. Field names are untrusted, so they are sanitized."""
-    what, _, where = str(error).partition(" - at `$")
+    message, _, where = str(error).partition(" - at `$")
     for word, plain in _PLAIN_WORDING.items():
-        what = what.replace(word, plain)
-    what = "".join(c if c.isprintable() else "\ufffd" for c in what[:_MAX_REASON])
-    what = what[0].lower() + what[1:]
+        message = message.replace(word, plain)
+    message = "".join(c if c.isprintable() else "\ufffd" for c in message[:_MAX_REASON])
+    message = message[0].lower() + message[1:]
     path = where.strip("`.")
-    return f"{path}: {what}" if path else what
+    return f"{path}: {message}" if path else message
 
 
-def _add_line_and_column(what: str, raw: bytes) -> str:
+def _add_line_and_column(message: str, raw: bytes) -> str:
     """Replace the byte offset in a decoder's error message with a line and column."""
-    match = re.search(r"^(?:JSON is malformed: )?(.*) \(byte (\d+)\)$", what)
+    match = re.search(r"^(?:JSON is malformed: )?(.*) \(byte (\d+)\)$", message)
     if match is None:
-        return what[0].lower() + what[1:]
+        return message[0].lower() + message[1:]
     position = int(match[2])
     line = raw.count(b"\n", 0, position) + 1
     column = position - (raw.rfind(b"\n", 0, position) + 1) + 1

@@ -54,7 +54,9 @@ def choose_context(inputs: PlanInputs) -> PlanInputs:
     if low == high:
         return with_exact_context(inputs, low)
     # Layers on the CPU beside a GPU are so slow that they do not go there for context alone.
-    offers = tuple(replace(o, max_layers=0) if o.fallback else o for o in inputs.offers)
+    offers = tuple(
+        replace(offer, max_layers=0) if offer.fallback else offer for offer in inputs.offers
+    )
     tokens = find_max_context(replace(inputs, offers=offers), low, high)
     if not tokens and offers != inputs.offers:
         tokens = find_max_context(inputs, low, high)
@@ -73,13 +75,12 @@ def can_hold_model(inputs: PlanInputs) -> bool:
     ):
         return False
     # With memory to spare any order will do, and the search for one is slow in a large cluster.
-    reached = 0
+    cut_index = 0
     for budget in budgets.values():
-        reached = sizes.farthest_cut(budget, reached)
-        if sizes.cuts[reached] == inputs.model.layers:
+        cut_index = sizes.farthest_cut(budget, cut_index)
+        if sizes.cuts[cut_index] == inputs.model.layers:
             return True
-    farthest_layer, _ = find_farthest_chain(sizes, budgets)
-    return farthest_layer == inputs.model.layers
+    return find_farthest_chain(sizes, budgets).end_layer == inputs.model.layers
 
 
 def with_exact_context(inputs: PlanInputs, tokens: int) -> PlanInputs:

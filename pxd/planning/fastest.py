@@ -6,9 +6,7 @@ A set of machines counts only if it beats the plans of all its subsets by `MACHI
 not depend on the machines outside the set, so another machine can never lengthen the session.
 In a large cluster, only the most promising machines are tried.
 
-A session is a coding agent's conversation. A node is a device or tensor-parallel group, as an index
-into `Problem.node_ids`; a fallback is the CPU beside a GPU. `NO_PIPELINE` has infinite seconds and
-an empty `order`, so it loses every `min`, and `best.order` tests whether anything was found.
+A node is a device or tensor-parallel group, given as an index into `Problem.node_ids`.
 """
 
 import math
@@ -53,46 +51,51 @@ class SessionSearch:
         self._timer = SessionTimer(problem)
         self._cache: dict[tuple[tuple[Machine, ...], bool], TimedPipeline] = {}
         self._graph = StageGraph(problem, self._timer)
-        whole = self._timer.serial_times.plus(
+        session_s_by_class = self._timer.serial_times.plus(
             self._timer.num_chunks - 1, self._timer.chunk_times
         ).whole_model_s
-        self._solo_session_s = [float(whole[kind]) for kind in problem.class_index]
+        self._solo_session_s = [float(session_s_by_class[row]) for row in problem.class_index]
         """The session on each node alone, if it had the memory."""
 
     def session_seconds(self, pipeline: ScoredPipeline) -> float:
         """The time of the session on a pipeline."""
         return self._timer.session_seconds(pipeline.order, pipeline.ends)
 
-    def find_fastest(self, nodes: Iterable[int], *, frugal: bool = False) -> ScoredPipeline | None:
+    def find_fastest(
+        self, nodes: Iterable[int], *, minimize_machines: bool = False
+    ) -> ScoredPipeline | None:
         """Return the best pipeline on some of `nodes`; None if they do not hold the model.
 
         Args:
-            frugal: Use another machine only for its memory, and never for its speed.
+            minimize_machines: Use another machine only for its memory, and never for its speed.
         """
         machines = group_by_machine(self._problem, nodes)
         if len(machines) <= MAX_EXACT_MACHINES:
-            best = self._search_subsets(tuple(machines), frugal)
+            best = self._search_subsets(tuple(machines), minimize_machines)
         else:
             best = min(
-                self._search_subsets(shortlist, frugal) for shortlist in self._shortlists(machines)
+                self._search_subsets(shortlist, minimize_machines)
+                for shortlist in self._shortlists(machines)
             )
-            if not best.order:
+            if not best.is_found:
                 best = self._search_tight_fit(machines)
-        return score_pipeline(self._problem, best.order, best.ends) if best.order else None
+        return score_pipeline(self._problem, best.order, best.ends) if best.is_found else None
 
-    def _search_subsets(self, machines: tuple[Machine, ...], frugal: bool) -> TimedPipeline:
+    def _search_subsets(
+        self, machines: tuple[Machine, ...], minimize_machines: bool
+    ) -> TimedPipeline:
         """Return the best pipeline on these machines or on a subset of them."""
-        if (machines, frugal) in self._cache:
-            return self._cache[machines, frugal]
+        if (machines, minimize_machines) in self._cache:
+            return self._cache[machines, minimize_machines]
         best = NO_PIPELINE
         if self._has_memory_for_weights(machines):
             if len(machines) <= MAX_EXACT_MACHINES:
                 subsets = combinations(machines, len(machines) - 1)
-                best = min(self._search_subsets(subset, frugal) for subset in subsets)
-            if not (frugal and best.order):
+                best = min(self._search_subsets(subset, minimize_machines) for subset in subsets)
+            if not (minimize_machines and best.is_found):
                 for devices in self._device_choices(machines):
                     best = min(best, self._search_devices(devices, best.seconds / MACHINE_GAIN))
-        self._cache[machines, frugal] = best
+        self._cache[machines, minimize_machines] = best
         return best
 
     def _device_choices(self, machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
@@ -101,10 +104,9 @@ class SessionSearch:
         If the GPUs hold the model, they come first, and then again with the CPUs that may help.
         Like another machine, those CPUs must shorten the session by `MACHINE_GAIN`.
         """
-        fallbacks = self._problem.fallback_cpus
+        cpus = self._problem.fallback_cpus
         gpus = [
-            tuple(node for node in machine if node not in fallbacks) or machine
-            for machine in machines
+            tuple(node for node in machine if node not in cpus) or machine for machine in machines
         ]
         if gpus == list(machines) or not self._find_fitting_order(gpus):
             yield machines
@@ -124,9 +126,11 @@ class SessionSearch:
     def _fits_without_offloading(self, gpus: Machine) -> bool:
         """Whether these GPUs hold the model without keeping experts in RAM."""
         problem = self._problem
-        names = (problem.node_ids[node] for node in gpus)
-        budgets = {name: replace(problem.budgets[name], host_expert_bytes=0) for name in names}
-        return find_farthest_chain(problem.sizes, budgets)[0] == problem.model.layers
+        node_ids = (problem.node_ids[node] for node in gpus)
+        budgets = {
+            node_id: replace(problem.budgets[node_id], host_expert_bytes=0) for node_id in node_ids
+        }
+        return find_farthest_chain(problem.sizes, budgets).end_layer == problem.model.layers
 
     def _search_devices(self, machines: Sequence[Machine], limit_s: float) -> TimedPipeline:
         """Return the best pipeline on these devices, if it takes less than `limit_s` seconds."""
@@ -142,7 +146,7 @@ class SessionSearch:
             best = min(
                 best, self._graph.search_fixed_order(order, min(limit_s, best.seconds * ALMOST_ONE))
             )
-        if not best.order and limit_s == math.inf:
+        if not best.is_found and limit_s == math.inf:
             return self._search_tight_fit(machines)
         return best
 
@@ -156,12 +160,12 @@ class SessionSearch:
         problem = self._problem
         if not self._has_memory_for_weights(machines):
             return []
-        names = (problem.node_ids[node] for node in chain(*machines))
-        budgets = {name: problem.budgets[name] for name in names}
-        reached, order = find_farthest_chain(problem.sizes, budgets)
-        return (
-            [problem.node_index[name] for name in order] if reached == problem.model.layers else []
-        )
+        node_ids = (problem.node_ids[node] for node in chain(*machines))
+        budgets = {node_id: problem.budgets[node_id] for node_id in node_ids}
+        farthest = find_farthest_chain(problem.sizes, budgets)
+        if farthest.end_layer != problem.model.layers:
+            return []
+        return [problem.node_index[node_id] for node_id in farthest.node_ids]
 
     def _time_single_device(self, node: int, limit_s: float) -> TimedPipeline:
         problem = self._problem
@@ -175,8 +179,7 @@ class SessionSearch:
         )
 
     def _has_memory_for_weights(self, machines: Iterable[Machine]) -> bool:
-        """Whether the machines have room for the weights alone. `ALMOST_ONE` is 1 but for rounding
-        errors."""
+        """Whether the machines together have enough memory for the weights alone."""
         return sum(map(self._weight_share, machines)) >= ALMOST_ONE
 
     def _weight_share(self, machine: Machine) -> float:
@@ -189,33 +192,33 @@ class SessionSearch:
     def _shortlists(self, machines: list[Machine]) -> Iterator[tuple[Machine, ...]]:
         """Yield four sets of machines to search in a large cluster: the fastest, the largest, and
         the best neighbors of the very fastest and of the very largest."""
-
-        def seconds(machine: Machine) -> float:
-            return self._solo_session_s[machine[0]]
-
-        def neighbors(first: Machine) -> list[Machine]:
-            def with_hops(machine: Machine) -> float:
-                hop = self._timer.serial_hop_seconds((first[0], machine[0]))[0]
-                return seconds(machine) + hop / min(1.0, self._weight_share(machine))
-
-            return sorted(machines, key=with_hops)
-
-        fastest = sorted(machines, key=seconds)
+        fastest = sorted(machines, key=lambda machine: self._solo_session_s[machine[0]])
         largest = sorted(fastest, key=lambda machine: -min(1.0, self._weight_share(machine)))
-        for ranked in (fastest, largest, neighbors(fastest[0]), neighbors(largest[0])):
+        near_fastest = self._rank_partners(fastest[0], machines)
+        near_largest = self._rank_partners(largest[0], machines)
+        for ranked in (fastest, largest, near_fastest, near_largest):
             count = max(MAX_EXACT_MACHINES, self._count_machines_needed(ranked))
             yield tuple(sorted(ranked[:count]))
+
+    def _rank_partners(self, anchor: Machine, machines: list[Machine]) -> list[Machine]:
+        """Sort machines by compute plus network time to `anchor`. Small ones need more hops."""
+        seconds = {}
+        for machine in machines:
+            hop_s, _ = self._timer.serial_hop_seconds((anchor[0], machine[0]))
+            network_s = hop_s / min(1.0, self._weight_share(machine))
+            seconds[machine] = self._solo_session_s[machine[0]] + network_s
+        return sorted(machines, key=lambda machine: seconds[machine])
 
     def _count_machines_needed(self, machines: Sequence[Machine]) -> int:
         """How many of the first machines hold the model, if each is filled in turn."""
         problem = self._problem
-        reached = 0
+        cut_index = 0
         for count, machine in enumerate(machines, 1):
             for node in machine:
                 if node not in problem.fallback_cpus:
-                    reached = problem.sizes.farthest_cut(
-                        problem.budgets[problem.node_ids[node]], reached
+                    cut_index = problem.sizes.farthest_cut(
+                        problem.budgets[problem.node_ids[node]], cut_index
                     )
-            if reached == problem.last_cut_index:
+            if cut_index == problem.last_cut_index:
                 return count
         return len(machines)

@@ -9,6 +9,7 @@ the model may be split, and a piece is what lies between two neighboring cuts.
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,25 +19,47 @@ from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import devices_of
 
 
+class FixedRange(NamedTuple):
+    """The layers [start, end) that `--layers` assigns to a node."""
+
+    node: str
+    start: int
+    end: int
+
+
+class _Segment(NamedTuple):
+    """One node's layers [start, end), divided into stages on its devices."""
+
+    start: int
+    end: int
+    stages: Placement
+    can_skip_layers: bool
+
+
 def has_fixed_layers(inputs: PlanInputs) -> bool:
     return any(offer.fixed_layers for offer in inputs.offers)
 
 
-def devices_by_fixed_range(inputs: PlanInputs) -> dict[tuple[str, int, int], list[str]]:
-    """Map each fixed range, as (node, start, end), to the node's groups and devices, in order."""
+def devices_by_fixed_range(inputs: PlanInputs) -> dict[FixedRange, list[str]]:
+    """Return the ids of the devices and TP groups that may hold each fixed range, in order."""
     offers = {offer.id: offer for offer in inputs.offers}
-    first_ranks = {group.id: offers[group.ranks[0][0]] for group in inputs.groups}
-    grouped = {offer for group in inputs.groups for offer, _ in group.ranks}
-    devices = first_ranks | {id: offer for id, offer in offers.items() if id not in grouped}
-    # The CPU beside another rank does not hold these layers a second time.
-    other_rank_nodes = {offers[id].node for id in grouped} - {
-        offer.node for offer in first_ranks.values()
-    }
-    holders: dict[tuple[str, int, int], list[str]] = {}
-    for id, offer in sorted(devices.items(), key=lambda item: (item[1].node, item[1].device)):
+    rank0_by_group = {group.id: offers[group.device_ids[0]] for group in inputs.groups}
+    grouped_ids = {device_id for group in inputs.groups for device_id in group.device_ids}
+    ungrouped = {offer.id: offer for offer in inputs.offers if offer.id not in grouped_ids}
+    # A node that only has other ranks must not hold the same layers again on its CPU.
+    rank0_nodes = {offer.node for offer in rank0_by_group.values()}
+    other_rank_nodes = {offers[device_id].node for device_id in grouped_ids} - rank0_nodes
+
+    candidates = rank0_by_group | ungrouped
+    devices: dict[FixedRange, list[str]] = {}
+    for device_id in sorted(
+        candidates, key=lambda key: (candidates[key].node, candidates[key].device)
+    ):
+        offer = candidates[device_id]
         if offer.fixed_layers and offer.node not in other_rank_nodes:
-            holders.setdefault((offer.node, *offer.fixed_layers), []).append(id)
-    return holders
+            start, end = offer.fixed_layers
+            devices.setdefault(FixedRange(offer.node, start, end), []).append(device_id)
+    return devices
 
 
 def place_range_on_devices(
@@ -47,34 +70,35 @@ def place_range_on_devices(
     The node's RAM takes experts, and then layers, only if the GPUs are full. Returns an empty
     placement if the layers do not fit.
     """
-    if not {start, end} <= {*sizes.cuts}:
+    if start not in sizes.cuts or end not in sizes.cuts:
         return ()
-    first = sizes.cuts.index(start)
-    last = sizes.cuts.index(end)
-    with_ram = {device: budgets[device] for device in devices}
+    first_cut = sizes.cuts.index(start)
+    last_cut = sizes.cuts.index(end)
+    with_offloading = {device: budgets[device] for device in devices}
     gpus = [device for device in devices if not budgets[device].is_fallback]
     for count in range(1, len(gpus) + 1):
-        without_ram = {
+        gpu_only = {
             device: replace(budgets[device], host_expert_bytes=0) for device in gpus[:count]
         }
-        for max_pieces in (math.ceil((last - first) / count), last - first):
-            if stages := _fill_devices(without_ram, sizes, first, last, max_pieces):
+        for max_pieces in (math.ceil((last_cut - first_cut) / count), last_cut - first_cut):
+            if stages := _fill_devices(gpu_only, sizes, first_cut, last_cut, max_pieces):
                 return stages
-    return _fill_devices(with_ram, sizes, first, last, last - first)
+    return _fill_devices(with_offloading, sizes, first_cut, last_cut, last_cut - first_cut)
 
 
 def _fill_devices(
-    budgets: Mapping[str, Budget], sizes: StageSizes, first: int, last: int, max_pieces: int
+    budgets: Mapping[str, Budget], sizes: StageSizes, first_cut: int, last_cut: int, max_pieces: int
 ) -> Placement:
-    """Fill devices in turn from the cut `first` on; empty if they do not get to the cut `last`."""
+    """Fill devices in turn from the cut `first_cut` on; empty if they do not get to the cut
+    `last_cut`."""
     stages = []
-    start = first
+    start = first_cut
     for device, budget in budgets.items():
-        end = min(sizes.farthest_cut(budget, start), start + max_pieces, last)
+        end = min(sizes.farthest_cut(budget, start), start + max_pieces, last_cut)
         if end > start:
             stages.append((device, sizes.cuts[start], sizes.cuts[end]))
         start = end
-    return tuple(stages) if start == last else ()
+    return tuple(stages) if start == last_cut else ()
 
 
 def build_fixed_pipelines(
@@ -84,40 +108,59 @@ def build_fixed_pipelines(
 
     A pipeline in `kept` stays if each of its nodes holds exactly its fixed range.
     """
-    holders = devices_by_fixed_range(inputs)
+    devices_by_range = devices_by_fixed_range(inputs)
     budgets = compute_budgets(inputs)
-    placements = [placement for placement in kept if _matches_fixed_layers(placement, holders)]
-    skipping = {offer.id for offer in inputs.offers if offer.skips_layers}
-    # A segment is the stages of one node. It is empty if the node's range does not fit.
-    segments = [
-        place_range_on_devices(devices, start, end, sizes, budgets)
-        for (_, start, end), devices in holders.items()
+    layer_skipping_ids = {offer.id for offer in inputs.offers if offer.skips_layers}
+    segments = []
+    for fixed, devices in devices_by_range.items():
+        stages = place_range_on_devices(devices, fixed.start, fixed.end, sizes, budgets)
+        if stages:
+            first_device, _, _ = stages[0]
+            can_skip_layers = first_device in layer_skipping_ids
+            segments.append(_Segment(fixed.start, fixed.end, stages, can_skip_layers))
+    segments.sort(key=lambda segment: segment.start)
+
+    placements = [
+        placement for placement in kept if _matches_fixed_layers(placement, devices_by_range)
     ]
-    # Each round chains the segments of free nodes, by start layer, into one more pipeline.
     while True:
-        busy = {
-            parse_device_id(offer)[0] for placement in placements for offer in devices_of(placement)
-        }
-        routes: dict[int, Placement] = {0: ()}  # by the layer that they reach
-        for stages in sorted(filter(None, segments), key=lambda segment: segment[0][1]):
-            device, start, end = stages[0]
-            if any(parse_device_id(offer)[0] in busy for offer in devices_of(stages)):
-                continue
-            for reached in sorted(routes):
-                if can_follow(reached, start, end) and (reached == start or device in skipping):
-                    _, _, segment_end = stages[-1]
-                    routes.setdefault(segment_end, routes[reached] + stages)
-        if inputs.model.layers not in routes:
+        used_nodes = {node for placement in placements for node in _nodes_of(placement)}
+        free = [segment for segment in segments if used_nodes.isdisjoint(_nodes_of(segment.stages))]
+        pipeline = _chain_segments(free, inputs.model.layers)
+        if pipeline is None:
             return placements
-        placements.append(routes[inputs.model.layers])
+        placements.append(pipeline)
+
+
+def _nodes_of(placement: Placement) -> set[str]:
+    return {parse_device_id(device_id)[0] for device_id in devices_of(placement)}
+
+
+def _chain_segments(segments: Sequence[_Segment], num_layers: int) -> Placement | None:
+    """Chain segments, which are sorted by their start, into one pipeline over all layers."""
+    chain_by_end_layer: dict[int, Placement] = {0: ()}
+    for segment in segments:
+        _, _, first_stage_end = segment.stages[0]
+        for layer, chain in sorted(chain_by_end_layer.items()):
+            if not can_follow(layer, segment.start, first_stage_end):
+                continue
+            if layer == segment.start or segment.can_skip_layers:
+                chain_by_end_layer.setdefault(segment.end, chain + segment.stages)
+    return chain_by_end_layer.get(num_layers)
 
 
 def _matches_fixed_layers(
-    placement: Placement, holders: Mapping[tuple[str, int, int], Sequence[str]]
+    placement: Placement, devices_by_range: Mapping[FixedRange, Sequence[str]]
 ) -> bool:
     """Whether each node of a pipeline has fixed layers, and holds exactly these."""
-    owners = {device: key for key, devices in holders.items() for device in devices}
-    held: dict[tuple[str, int, int] | None, list[int]] = {}
+    range_by_device = {
+        device: fixed for fixed, devices in devices_by_range.items() for device in devices
+    }
+    placed_layers: dict[FixedRange, list[int]] = {}
     for device, start, end in placement:
-        held.setdefault(owners.get(device), []).extend(range(start, end))
-    return all(key and layers == [*range(*key[1:])] for key, layers in held.items())
+        if device not in range_by_device:
+            return False
+        placed_layers.setdefault(range_by_device[device], []).extend(range(start, end))
+    return all(
+        layers == list(range(fixed.start, fixed.end)) for fixed, layers in placed_layers.items()
+    )

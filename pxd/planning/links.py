@@ -89,12 +89,10 @@ class Links:
 
     def rtt(self, a: str, b: str) -> float:
         """Seconds between two nodes, there and back."""
-        pair = self._machines_of(a, b)
-        return (
-            _LOCAL_RTT_S
-            if pair[0] == pair[1] and a != b
-            else self._rtt.get(pair, self._unmeasured_rtt)
-        )
+        machine_a, machine_b = self._machines_of(a, b)
+        if machine_a == machine_b and a != b:
+            return _LOCAL_RTT_S
+        return self._rtt.get((machine_a, machine_b), self._unmeasured_rtt)
 
     def transfer_seconds(self, a: str, b: str, size: float) -> float:
         """Seconds until `size` bytes sent by `a` have arrived at `b`."""

@@ -58,7 +58,7 @@ _ADA_X2 = "NVIDIA GeForce RTX 40 specifications; FP16 tensor is twice FP32 (Ada 
 _BLACKWELL = "NVIDIA RTX Blackwell whitepaper, FP16 tensor with FP32 accumulate"
 _BLACKWELL_X2 = "NVIDIA GeForce RTX 50 specifications; FP16 tensor is twice FP32 (whitepaper)"
 
-# (name, TFLOP/s, GiB, GB/s, source). A source must begin with the maker: see `_DEVICES`.
+# (name, TFLOP/s, GiB, GB/s, source). A source must begin with the maker: see `_DEVICE_BY_MAKER`.
 _CARDS: tuple[tuple[str, float, float, float, str], ...] = (
     ("rtx-3060-12", 25.5, 12, 360, _AMPERE_X2),
     ("rtx-3070", 40.6, 8, 448, _AMPERE),
@@ -152,35 +152,36 @@ _UNIFIED: tuple[tuple[str, float, float, tuple[int, ...], str], ...] = (
 )
 
 
-_DEVICES = {"NVIDIA": "cuda", "AMD": "rocm", "Apple": "mlx"}
+_DEVICE_BY_MAKER = {"NVIDIA": "cuda", "AMD": "rocm", "Apple": "mlx"}
 
 _INTEGRATED = ("dgx-spark", "jetson", "ryzen")
 
 CPU = MachineSpec("cpu", "cpu", 0.8, 64, 55, "A typical desktop processor with two memory channels")
-_GPUS = tuple(
-    MachineSpec(
-        name,
-        _DEVICES[source.split()[0]],
-        tflops,
-        memory,
-        bandwidth,
-        source,
-        name.startswith(_INTEGRATED),
+
+
+def _make_gpu(
+    name: str, tflops: float, memory_gib: float, bandwidth: float, source: str
+) -> MachineSpec:
+    maker = source.split()[0]
+    is_integrated = name.startswith(_INTEGRATED)
+    return MachineSpec(
+        name, _DEVICE_BY_MAKER[maker], tflops, memory_gib, bandwidth, source, is_integrated
     )
-    for name, tflops, memory, bandwidth, source in (
-        *_CARDS,
-        *(
-            (f"{chip}-{memory}", tflops, memory, bandwidth, source)
-            for chip, tflops, bandwidth, memories, source in _UNIFIED
-            for memory in memories
-        ),
-    )
-)
-MACHINES = (*_GPUS, CPU)
+
+
+def _list_gpus() -> list[MachineSpec]:
+    gpus = [_make_gpu(*card) for card in _CARDS]
+    for chip, tflops, bandwidth, memory_sizes, source in _UNIFIED:
+        for memory_gib in memory_sizes:
+            gpus.append(_make_gpu(f"{chip}-{memory_gib}", tflops, memory_gib, bandwidth, source))
+    return gpus
+
+
+MACHINES = (*_list_gpus(), CPU)
 
 
 def _normalize_name(name: str) -> str:
-    """The part that all spellings of one machine have in common."""
+    """Reduce a name to what all its spellings share: "NVIDIA RTX 4090 24GB" -> "409024"."""
     key = re.sub(r"[^a-z0-9]", "", _MEMORY_UNIT.sub("", name.casefold()))
     key = _BRAND_PREFIX.sub("", key) or key
     for nickname, known in _NICKNAMES.items():
@@ -188,20 +189,23 @@ def _normalize_name(name: str) -> str:
     return key
 
 
-_STEMS = [machine.name.removesuffix(f"-{machine.memory_gib:g}") for machine in MACHINES]
-# By the name alone where memory tells nothing apart, by name and memory, and by the whole name.
-_BY_KEY = {
-    **{
-        _normalize_name(stem): m
-        for stem, m in zip(_STEMS, MACHINES, strict=True)
-        if _STEMS.count(stem) == 1
-    },
-    **{
-        _normalize_name(f"{machine.name}-{machine.memory_gib:g}"): machine
-        for machine in reversed(MACHINES)
-    },
-    **{_normalize_name(machine.name): machine for machine in MACHINES},
-}
+def _index_by_name() -> dict[str, MachineSpec]:
+    """Map every accepted name, normalized, to its machine. Later rules override earlier ones."""
+    index = {}
+    # Without the memory size, if there is only one: "rtx-3060" for "rtx-3060-12".
+    stems = [machine.name.removesuffix(f"-{machine.memory_gib:g}") for machine in MACHINES]
+    for stem, machine in zip(stems, MACHINES, strict=True):
+        if stems.count(stem) == 1:
+            index[_normalize_name(stem)] = machine
+    # With the memory size added: "rtx-4090-24" for "rtx-4090".
+    for machine in reversed(MACHINES):
+        index[_normalize_name(f"{machine.name}-{machine.memory_gib:g}")] = machine
+    for machine in MACHINES:
+        index[_normalize_name(machine.name)] = machine
+    return index
+
+
+_MACHINES_BY_NAME = _index_by_name()
 
 
 def find_machine(name: str) -> MachineSpec:
@@ -210,10 +214,11 @@ def find_machine(name: str) -> MachineSpec:
     Raises ValueError with near names when there is none.
     """
     key = _normalize_name(name)
-    if key in _BY_KEY:
-        return _BY_KEY[key]
+    if key in _MACHINES_BY_NAME:
+        return _MACHINES_BY_NAME[key]
     names = [machine.name for machine in MACHINES]
-    near = [known for known in names if key and _normalize_name(known).startswith(key)]
-    near = near or difflib.get_close_matches(name.casefold(), names, _SUGGESTIONS)
-    hint = f" (did you mean {' or '.join(near[:_SUGGESTIONS])}?)" if near else ""
+    similar = [known for known in names if key and _normalize_name(known).startswith(key)]
+    if not similar:
+        similar = difflib.get_close_matches(name.casefold(), names, _SUGGESTIONS)
+    hint = f" (did you mean {' or '.join(similar[:_SUGGESTIONS])}?)" if similar else ""
     raise ValueError(f"unknown machine {name!r}{hint}")

@@ -243,8 +243,9 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
             self.state_bytes,
             self.experts,
         )
-        lengths = {len(values) for values in optional if values}
-        return self.layers > 0 and lengths | {len(self.kv_bytes_per_token)} == {self.layers}
+        if self.layers == 0 or len(self.kv_bytes_per_token) != self.layers:
+            return False
+        return all(len(values) == self.layers for values in optional if values)
 
     @property
     def is_unsplittable_gguf(self) -> bool:
@@ -257,7 +258,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
         return sum(self.layer_bytes) + self.non_layer_bytes()
 
     def non_layer_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
-        """Bytes beside the layers on a node that has these ends of the model."""
+        """Return the bytes of the embedding and/or `lm_head`, counting tied weights once."""
         if lm_head and self.mtp_bytes > 0 and not self.gguf:
             embedding = True  # The MTP head embeds tokens.
         if embedding and lm_head and self.tied:
@@ -316,20 +317,26 @@ Placement = Annotated[tuple[tuple[_Holder, Layer, Layer], ...], msgspec.Meta(max
 
 
 def can_follow(previous_end: int, start: int, end: int) -> bool:
-    """Whether a stage of layers [start, end) can go on where layers [0, reached) have run.
+    """Whether a stage of layers [start, end) can follow one that ends at `previous_end`.
 
-    It skips the layers before `previous_end`. A stage that embeds is always the first.
+    It skips any layers that both hold. A stage with layer 0 embeds tokens, so it must be the first.
     """
     return start <= previous_end < end and (start > 0 or previous_end == 0)
 
 
 def covers_all_layers(placement: Placement, layers: int) -> bool:
     """Whether the stages run all layers of a model, in order."""
-    ends = [0, *(end for *_, end in placement)]
-    return ends[-1] == layers and all(
-        can_follow(reached, start, end)
-        for reached, (_, start, end) in zip(ends, placement, strict=False)
-    )
+    previous_end = 0
+    for _, start, end in placement:
+        if not can_follow(previous_end, start, end):
+            return False
+        previous_end = end
+    return previous_end == layers
+
+
+def node_ids_of(placement: Placement) -> set[str]:
+    """Return the ids of the devices and TP groups that run a pipeline's stages."""
+    return {node_id for node_id, _, _ in placement}
 
 
 class Allocation(msgspec.Struct, frozen=True):
@@ -345,21 +352,17 @@ class Allocation(msgspec.Struct, frozen=True):
 MAX_RANGES = 16
 
 ShortageCode = Literal[
-    # The nodes lack `memory` in sum, `max-layers` limits them, or no `division` fits them, or not
-    # in the `order` that a cluster file asks for.
-    "memory",
-    "max-layers",
-    "division",
-    "order",
-    # No node's `--layers` has `ranges`, or they overlap where no stage can skip layers.
-    "layers-missing",
-    "layers-overlap",
-    # The `ranges` of `node` lie beyond the model or not at its cuts, or exceed its `--max-layers`
-    # or its memory.
-    "layers-beyond",
-    "layers-cut",
-    "layers-limit",
-    "layers-memory",
+    "memory",  # The nodes have too little memory in total.
+    "max-layers",  # `--max-layers` allows too few layers.
+    "division",  # The total suffices, but no split of the layers fits the devices.
+    "order",  # No split fits the order that a cluster file asks for.
+    # The rest are about `--layers`. `Shortage.node` and `ranges` say where the problem is.
+    "layers-missing",  # No node has some of the layers.
+    "layers-overlap",  # Ranges overlap where no stage can skip layers.
+    "layers-beyond",  # A range goes past the model's last layer.
+    "layers-cut",  # The model cannot be split at an end of the range.
+    "layers-limit",  # The range exceeds the node's `--max-layers`.
+    "layers-memory",  # The range exceeds the node's memory.
 ]
 _Amount = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -397,10 +400,8 @@ SizesT = TypeVar("SizesT", bound=msgspec.Struct)
 def with_larger_sizes(sizes: SizesT, other: SizesT) -> SizesT:
     """Count each layer with the larger of its weights and caches on two executors. Takes a
     `ModelCost`, or an executor's description with the same fields."""
-    larger = {
-        field: tuple(
-            map(max, zip_longest(getattr(sizes, field), getattr(other, field), fillvalue=0))
-        )
-        for field in ("layer_bytes", "kv_bytes_per_token", "state_bytes")
-    }
+    larger = {}
+    for field in ("layer_bytes", "kv_bytes_per_token", "state_bytes"):
+        pairs = zip_longest(getattr(sizes, field), getattr(other, field), fillvalue=0)
+        larger[field] = tuple(max(pair) for pair in pairs)
     return msgspec.structs.replace(sizes, **larger)

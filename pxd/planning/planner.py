@@ -128,8 +128,8 @@ def _find_candidate_plans(problem: Problem, nodes: Sequence[int]) -> list[list[S
     best_seeds = best_seeds[:NUM_SEARCH_SEEDS]
     effort = (SEARCH_EFFORT + EFFORT_PER_NODE * len(nodes)) // len(best_seeds)
     candidates = [*(improver.improve(seed, effort) for seed in best_seeds), *seeds]
-    if estimate_search_cost(problem, nodes, thrifty=True) <= EXACT_EFFORT:
-        candidates += find_best_partitions(problem, nodes, thrifty=True)
+    if estimate_search_cost(problem, nodes, quick=True) <= EXACT_EFFORT:
+        candidates += find_best_partitions(problem, nodes, quick=True)
     return candidates
 
 
@@ -141,8 +141,8 @@ def run_classic_allocator(
     problem: Problem, nodes: Sequence[int], strategy: Strategy
 ) -> list[ScoredPipeline]:
     """The pipelines of a classic allocator over some nodes of the problem."""
-    names = {problem.node_ids[node] for node in nodes}
-    offers = [offer for offer in problem.inputs.offers if offer.id in names]
+    node_ids = {problem.node_ids[node] for node in nodes}
+    offers = [offer for offer in problem.inputs.offers if offer.id in node_ids]
     allocator = allocate_greedy if strategy == "greedy" else allocate_dp
     placements = allocator(problem.model, offers, problem.inputs.settings)
     return [score_placement(problem, placement) for placement in placements]
@@ -162,17 +162,13 @@ def build_cluster_plan(
     offers = problem.inputs.offers
     sizes = problem.sizes
     placements = {score_placement(problem, placement): placement for placement in kept}
-    allocations = [
-        Allocation(
-            tuple(
-                allocate_stage(problem, *stage)
-                for stage in placements.get(pipeline) or as_placement(problem, pipeline)
-            )
-        )
-        for pipeline in pipelines
-    ]
+    allocations = []
+    for pipeline in pipelines:
+        placement = placements.get(pipeline) or as_placement(problem, pipeline)
+        stages = [allocate_stage(problem, node_id, start, end) for node_id, start, end in placement]
+        allocations.append(Allocation(tuple(stages)))
     used = {problem.node_ids[node] for pipeline in pipelines for node in pipeline.order}
-    used |= {offer for group in problem.inputs.groups for offer, _ in group.ranks}
+    used |= {device_id for group in problem.inputs.groups for device_id in group.device_ids}
     unused = [offer.id for offer in offers if offer.id not in used]
     timer = SessionTimer(problem)
     return ClusterPlan(
@@ -217,17 +213,17 @@ def _allocate_by_region(problem: Problem, groups: list[list[int]]) -> list[Score
         pipeline for group in groups for pipeline in run_classic_allocator(problem, group, "dp")
     ]
     used = {node for pipeline in pipelines for node in pipeline.order}
-    left = [node for group in groups for node in group if node not in used]
-    return pipelines + run_classic_allocator(problem, sorted(left), "dp")
+    leftover = [node for group in groups for node in group if node not in used]
+    return pipelines + run_classic_allocator(problem, sorted(leftover), "dp")
 
 
 def _find_tight_fit(problem: Problem, nodes: Sequence[int]) -> list[ScoredPipeline]:
     """Find a tight fit, which the allocators miss because they assume layers of mean size."""
     budgets = {problem.node_ids[node]: problem.budgets[problem.node_ids[node]] for node in nodes}
-    reached, names = find_farthest_chain(problem.sizes, budgets)
-    if reached < problem.model.layers:
+    chain = find_farthest_chain(problem.sizes, budgets)
+    if chain.end_layer < problem.model.layers:
         return []
-    order = tuple(problem.node_index[name] for name in names)
+    order = tuple(problem.node_index[node_id] for node_id in chain.node_ids)
     [pipeline] = find_best_pipelines(
         problem, [[order, *candidate_orders(problem, order)]], thorough=True
     )

@@ -16,12 +16,11 @@ Terms:
 - A cut is a layer boundary at which the model may be split. `Problem.cuts` lists them.
 - A `Placement` is a pipeline as (node id, start layer, end layer) per stage. It outlives a plan.
 - A `ScoredPipeline` is a pipeline within one `Problem`: node indices (`order`), the cut indices at
-  which their stages end (`ends`), and a throughput score (`value`).
+  which their stages end (`ends`), and a throughput `score`.
 """
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -45,7 +44,7 @@ from pxd.planning.context import (
 from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, group_by_machine
 from pxd.planning.fixed_layers import has_fixed_layers
 from pxd.planning.loaded_stages import join_loaded_stages
-from pxd.planning.model import Placement, covers_all_layers
+from pxd.planning.model import Placement, covers_all_layers, node_ids_of
 from pxd.planning.planner import build_cluster_plan, partition_for_throughput, plan_fixed_layers
 from pxd.planning.result import ClusterPlan, ReplanInputs
 from pxd.planning.tensor_parallel.groups import devices_of
@@ -85,9 +84,9 @@ def choose_replan_context(basis: ReplanInputs) -> ReplanInputs:
     if not kept_tokens:
         kept_tokens = [best_tokens]
     min_gain = 0.0 if best_tokens == target_context(settings) else CONTEXT_GAIN
-    grows = basis.rebalance and best_tokens > max(kept_tokens) * (1 + min_gain)
+    should_grow = basis.rebalance and best_tokens > max(kept_tokens) * (1 + min_gain)
     return replace(
-        basis, inputs=with_exact_context(inputs, best_tokens if grows else min(kept_tokens))
+        basis, inputs=with_exact_context(inputs, best_tokens if should_grow else min(kept_tokens))
     )
 
 
@@ -123,9 +122,10 @@ class _Replanner:
         self._search = SessionSearch(problem)
         self._session_seconds = self._search.session_seconds
         # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
-        self._num_wanted = (
-            1 if problem.model.encoder else basis.max_pipelines or len(problem.node_ids)
-        )
+        if problem.model.encoder:
+            self._num_wanted = 1
+        else:
+            self._num_wanted = basis.max_pipelines or len(problem.node_ids)
         self.loaded_ranges: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
         """The layer ranges of each node in the previous plan, as a stage or as a spare."""
         for node_id, start, end in (stage for placement in basis.previous for stage in placement):
@@ -193,38 +193,38 @@ class _Replanner:
         pipelines = self._add_replicas([first])
         if len(pipelines) < self._num_wanted and len(first.order) > 1:
             # The first pipeline may have taken machines that could serve by themselves.
-            further = pipelines[1:]
-            num_missing = self._num_wanted - len(further)
+            extra_pipelines = pipelines[1:]
+            num_missing = self._num_wanted - len(extra_pipelines)
             nodes = [
                 node
-                for node in self._free_nodes(further)
+                for node in self._free_nodes(extra_pipelines)
                 if node not in self._problem.fallback_cpus
             ]
             replicas = self._divide_into_replicas(nodes, num_missing)[:num_missing]
-            return max(pipelines, replicas + further, key=len)
+            return max(pipelines, replicas + extra_pipelines, key=len)
         return pipelines
 
     def _find_fastest_pipeline(
-        self, fetch_gain: float, *, frugal: bool = False
+        self, fetch_gain: float, *, minimize_machines: bool = False
     ) -> ScoredPipeline | None:
         """Return the pipeline with the shortest session, or None if the model does not fit.
 
         Machines that lack the model's files take part only if that makes the session `fetch_gain`
         times as fast.
 
-        With `frugal`, a machine is added only for its memory, and never for its speed.
+        With `minimize_machines`, a machine is added only for its memory, and never for its speed.
         """
         problem = self._problem
         nodes = self._free_nodes([])
         # `--tp` asks for groups, whether or not they pay.
         groups = [node for node in nodes if problem.node_ids[node] in problem.groups]
-        if grouped := self._search.find_fastest(groups, frugal=frugal):
+        if grouped := self._search.find_fastest(groups, minimize_machines=minimize_machines):
             return grouped
-        best = self._search.find_fastest(nodes, frugal=frugal)
+        best = self._search.find_fastest(nodes, minimize_machines=minimize_machines)
         if best is None:
             return None
         nodes_with_files = [node for node in nodes if self._has_files(node)]
-        no_fetch = self._search.find_fastest(nodes_with_files, frugal=frugal)
+        no_fetch = self._search.find_fastest(nodes_with_files, minimize_machines=minimize_machines)
         if no_fetch and self._session_seconds(no_fetch) <= self._session_seconds(best) * fetch_gain:
             [pipeline] = self._reuse_loaded_layers([no_fetch], nodes_with_files)
         else:
@@ -249,12 +249,12 @@ class _Replanner:
         for placement in broken:
             if len(pipelines) >= self._num_wanted:
                 break
-            if mended := self._repair(placement, pipelines, reserved_ids):
-                pipelines.append(mended)
+            if repaired := self._repair(placement, pipelines, reserved_ids):
+                pipelines.append(repaired)
         # Look for an alternative only if there is at most one repair, and it has yet to load.
         if kept or len(pipelines) > 1 or any(map(self._is_loaded, pipelines)):
             return pipelines
-        new = self._find_fastest_pipeline(FETCH_GAIN, frugal=True)
+        new = self._find_fastest_pipeline(FETCH_GAIN, minimize_machines=True)
         if new is None:
             return pipelines
         if (
@@ -292,46 +292,50 @@ class _Replanner:
         # Without a surviving stage, this would be a new pipeline rather than a repair.
         if not any(node_id in free_ids for node_id, _, _ in broken):
             return None
-        token_s = problem.decode_times(1).whole_model_s
-
-        def penalized_token_s(node_id: str) -> float:
-            node = problem.node_index[node_id]
-            penalty = 1 if self._has_files(node) else FETCH_GAIN
-            return float(token_s[problem.class_index[node]]) * penalty
-
-        stand_ins = sorted(
-            (node_id for node_id in free_ids if node_id not in reserved_ids), key=penalized_token_s
-        )
+        replacements = [node_id for node_id in free_ids if node_id not in reserved_ids]
+        replacements.sort(key=self._penalized_decode_seconds)
         stages = []
         for node_id, start, end in broken:
             if node_id not in free_ids:
-                able = [other for other in stand_ins if problem.can_hold(other, start, end)]
-                if not able:
+                large_enough = [
+                    other for other in replacements if problem.can_hold(other, start, end)
+                ]
+                if not large_enough:
                     return None
                 # Prefer a node that has exactly these layers loaded, and otherwise the fastest.
                 node_id = min(
-                    able, key=lambda other: (start, end) not in self.loaded_ranges.get(other, ())
+                    large_enough,
+                    key=lambda other: (start, end) not in self.loaded_ranges.get(other, ()),
                 )
-                stand_ins.remove(node_id)
+                replacements.remove(node_id)
             stages.append((node_id, start, end))
         return (
             score_placement(problem, tuple(stages)) if can_serve(problem, tuple(stages)) else None
         )
+
+    def _penalized_decode_seconds(self, node_id: str) -> float:
+        """A node's time per token for the whole model, with a penalty if it must fetch files."""
+        node = self._problem.node_index[node_id]
+        decode_s = self._problem.decode_times(1).whole_model_s[self._problem.class_index[node]]
+        penalty = 1 if self._has_files(node) else FETCH_GAIN
+        return float(decode_s) * penalty
 
     def _add_replicas(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
         """Add pipelines on free nodes, up to the wanted number."""
         num_missing = self._num_wanted - len(pipelines)
         if not pipelines or num_missing <= 0:
             return pipelines
-        further = self._divide_into_replicas(self._free_nodes(pipelines), num_missing)
+        extra_pipelines = self._divide_into_replicas(self._free_nodes(pipelines), num_missing)
         # `load` is the number of requests per pipeline if crowding calls for the replica, else 0.
         if self._basis.load:
             # A slower pipeline would answer hardly sooner than the crowded ones.
             limit_s = self._basis.load / REPLICA_GAIN * min(map(self._session_seconds, pipelines))
-            further = [
-                pipeline for pipeline in further if self._session_seconds(pipeline) < limit_s
+            extra_pipelines = [
+                pipeline
+                for pipeline in extra_pipelines
+                if self._session_seconds(pipeline) < limit_s
             ]
-        return pipelines + further[:num_missing]
+        return pipelines + extra_pipelines[:num_missing]
 
     def _divide_into_replicas(self, nodes: Sequence[int], wanted: int) -> list[ScoredPipeline]:
         """Divide `nodes` into pipelines for throughput, and return them best first.
@@ -343,14 +347,16 @@ class _Replanner:
         pipelines = []
         leftover = []
         for machine in group_by_machine(problem, nodes):
-            alone = [node for node in machine if self._can_hold_whole_model(node)]
+            standalone = [node for node in machine if self._can_hold_whole_model(node)]
             pipelines += [
-                score_pipeline(problem, (node,), (problem.last_cut_index,)) for node in alone
+                score_pipeline(problem, (node,), (problem.last_cut_index,)) for node in standalone
             ]
             gpus = [
-                node for node in machine if node not in alone and node not in problem.fallback_cpus
+                node
+                for node in machine
+                if node not in standalone and node not in problem.fallback_cpus
             ]
-            if gpus and not alone and (pipeline := self._search.find_fastest(machine)):
+            if gpus and not standalone and (pipeline := self._search.find_fastest(machine)):
                 # The machine holds the model. Use only its GPUs if they suffice.
                 pipelines += partition_for_throughput(problem, gpus) or [pipeline]
             else:
@@ -359,12 +365,11 @@ class _Replanner:
             divided = partition_for_throughput(problem, sorted(leftover), wanted - len(pipelines))
             pipelines += self._reuse_loaded_layers(divided, leftover)
 
-        def value(pipeline: ScoredPipeline) -> float:
-            return pipeline.score * (
-                MOVE_GAIN if all(map(self._has_files, pipeline.order)) else 1.0
-            )
+        return sorted(pipelines, key=self._score_with_file_bonus, reverse=True)
 
-        return sorted(pipelines, key=value, reverse=True)
+    def _score_with_file_bonus(self, pipeline: ScoredPipeline) -> float:
+        has_files = all(self._has_files(node) for node in pipeline.order)
+        return pipeline.score * MOVE_GAIN if has_files else pipeline.score
 
     def _can_hold_whole_model(self, node: int) -> bool:
         """Whether a node other than a fallback holds the model without keeping experts in RAM."""
@@ -392,11 +397,8 @@ class _Replanner:
         for pipeline in pipelines:
             best = claim_equivalent_nodes(self._problem, pipeline, unclaimed, self.loaded_ranges)
             shifted = _align_with_loaded_ranges(self._problem, self.loaded_ranges, best)
-            adapted.append(
-                best
-                if self._session_seconds(best) * MOVE_GAIN < self._session_seconds(shifted)
-                else shifted
-            )
+            is_too_slow = self._session_seconds(shifted) > self._session_seconds(best) * MOVE_GAIN
+            adapted.append(best if is_too_slow else shifted)
         return adapted
 
 
@@ -419,13 +421,17 @@ def _previous_and_joined_pipelines(problem: Problem, basis: ReplanInputs) -> lis
     still loading.
     """
     loaded = {(stage.node, stage.start, stage.end) for stage in basis.loaded}
-    intact = (old for old in basis.previous if loaded.issuperset(old) and can_serve(problem, old))
-    busy = {node_id for placement in intact for node_id, _, _ in placement}
-    joined = join_loaded_stages(problem, [stage for stage in loaded if stage[0] not in busy])
-    used = {node_id for placement in joined for node_id, _, _ in placement}
-    return [
-        old for old in basis.previous if used.isdisjoint(node_id for node_id, _, _ in old)
-    ] + joined
+    serving_ids: set[str] = set()
+    for placement in basis.previous:
+        if loaded.issuperset(placement) and can_serve(problem, placement):
+            serving_ids |= node_ids_of(placement)
+    orphaned = [
+        (node_id, start, end) for node_id, start, end in loaded if node_id not in serving_ids
+    ]
+    joined = join_loaded_stages(problem, orphaned)
+    joined_ids = {node_id for placement in joined for node_id in node_ids_of(placement)}
+    untouched = [old for old in basis.previous if joined_ids.isdisjoint(node_ids_of(old))]
+    return untouched + joined
 
 
 def can_serve(problem: Problem, placement: Placement) -> bool:
@@ -434,16 +440,18 @@ def can_serve(problem: Problem, placement: Placement) -> bool:
     Each node may have one stage. A stage may overlap the previous one only if its node can skip
     layers.
     """
-    node_ids = {node_id for node_id, _, _ in placement}
-    return (
-        len(node_ids) == len(placement)
-        and covers_all_layers(placement, problem.model.layers)
-        and all(problem.can_hold(*stage) for stage in placement)
-        and all(
-            start == reached or node_id in problem.layer_skipping_ids
-            for (_, _, reached), (node_id, start, _) in pairwise(placement)
-        )
-    )
+    if len(node_ids_of(placement)) < len(placement):
+        return False
+    if not covers_all_layers(placement, problem.model.layers):
+        return False
+    previous_end = 0
+    for node_id, start, end in placement:
+        if not problem.can_hold(node_id, start, end):
+            return False
+        if start != previous_end and node_id not in problem.layer_skipping_ids:
+            return False
+        previous_end = end
+    return True
 
 
 class _PartialSplit(NamedTuple):
@@ -455,6 +463,18 @@ class _PartialSplit(NamedTuple):
     ends: tuple[int, ...]
 
 
+def _loaded_cut_ranges(
+    problem: Problem, loaded_ranges: LoadedRanges, node: int
+) -> set[tuple[int, int]]:
+    """Return the layer ranges that a node has loaded, as pairs of cut indices."""
+    cut_index = problem.cut_index
+    return {
+        (cut_index[start], cut_index[end])
+        for start, end in loaded_ranges.get(problem.node_ids[node], ())
+        if start in cut_index and end in cut_index
+    }
+
+
 def _align_with_loaded_ranges(
     problem: Problem, loaded_ranges: LoadedRanges, pipeline: ScoredPipeline
 ) -> ScoredPipeline:
@@ -463,16 +483,7 @@ def _align_with_loaded_ranges(
     This is a dynamic program over the stages, whose nodes and order stay. A stage may end where it
     does now, where a range that its node holds ends, or where one of the next node starts.
     """
-    cut_at = problem.cut_index
-    # For each stage, the ranges that its node has loaded, as pairs of cut indices.
-    ranges = [
-        {
-            (cut_at[a], cut_at[b])
-            for a, b in loaded_ranges.get(problem.node_ids[node], ())
-            if a in cut_at and b in cut_at
-        }
-        for node in pipeline.order
-    ]
+    ranges = [_loaded_cut_ranges(problem, loaded_ranges, node) for node in pipeline.order]
     if not any(ranges):
         return pipeline
     layer_at = problem.cuts

@@ -56,21 +56,25 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     if (sizes.model.encoder or sizes.model.is_unsplittable_gguf) and len(offers) > 1:
         # The model cannot be split, so only the largest device counts.
         largest = max(
-            offers, key=lambda o: (o.memory - o.taken - overhead_bytes(o, settings), o.id)
+            offers,
+            key=lambda offer: (
+                offer.memory - offer.taken - overhead_bytes(offer, settings),
+                offer.id,
+            ),
         )
         return replace(_memory_shortage(replace(inputs, offers=(largest,)), sizes), one_node=True)
-    reached, _ = find_farthest_chain(sizes, compute_budgets(inputs))
+    num_placed_layers = find_farthest_chain(sizes, compute_budgets(inputs)).end_layer
     free = [_free_bytes(offer) for offer in offers]
     # Some nodes hold weights in a wider dtype than the files have.
     stored = sum(size / offer.expansion for size, offer in zip(free, offers, strict=True))
     expansion = sum(free) / stored if stored else 1.0
     needed = _bytes_needed_from_layer(sizes, settings, 0, expansion)
-    missing = _bytes_needed_from_layer(sizes, settings, reached, expansion)
-    fixed = [overhead_bytes(offer, settings) for offer in offers]
+    missing = _bytes_needed_from_layer(sizes, settings, num_placed_layers, expansion)
+    overheads = [overhead_bytes(offer, settings) for offer in offers]
     # Each node loses its fixed overhead, or all its free memory if that is less.
-    needed += sum(map(min, free, fixed))
+    needed += sum(map(min, free, overheads))
     # If no node can even cover its overhead, the one that comes closest must make up the rest.
-    deficits = (overhead - size for size, overhead in zip(free, fixed, strict=True))
+    deficits = (overhead - size for size, overhead in zip(free, overheads, strict=True))
     needed += max(0, min(deficits, default=0))
     allowed = _allowed_layers(inputs)
     is_short = needed > sum(free) or not offers
@@ -85,7 +89,7 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     return Shortage(
         code=code,
         layers=layers,
-        missing_layers=layers - reached,
+        missing_layers=layers - num_placed_layers,
         allowed_layers=allowed,
         missing_bytes=needed - sum(free) if is_short else missing,
         needed_bytes=needed,
@@ -102,17 +106,17 @@ def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     range that does not fit its node. If it is none of these, the ranges must overlap.
     """
     layers = sizes.model.layers
-    holders = devices_by_fixed_range(inputs)
+    devices_by_range = devices_by_fixed_range(inputs)
     budgets = compute_budgets(inputs)
-    for node, start, end in holders:
-        if not {start, end} <= {*sizes.cuts}:
+    for node, start, end in devices_by_range:
+        if start not in sizes.cuts or end not in sizes.cuts:
             wrong = Shortage(code="layers-cut", layers=layers, node=node, ranges=((start, end),))
             return replace(wrong, code="layers-beyond") if end > layers else wrong
-    if gaps := _uncovered_ranges([(start, end) for _, start, end in holders], layers):
+    if gaps := _uncovered_ranges([(start, end) for _, start, end in devices_by_range], layers):
         count = sum(end - start for start, end in gaps)
         ranges = tuple(gaps[:MAX_RANGES])
         return Shortage(code="layers-missing", layers=layers, missing_layers=count, ranges=ranges)
-    for (node, start, end), devices in holders.items():
+    for (node, start, end), devices in devices_by_range.items():
         if place_range_on_devices(devices, start, end, sizes, budgets):
             continue
         offers = [offer for offer in inputs.offers if offer.node == node]
@@ -121,17 +125,20 @@ def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
             start, end
         )
         needed += sum(overhead_bytes(offer, inputs.settings) for offer in offers)
+        free_bytes = sum(_free_bytes(offer) for offer in offers)
+        missing_bytes = needed - free_bytes
+        if missing_bytes <= 0:
+            # The total suffices but no split fits the devices, so ask for one more layer's memory.
+            missing_bytes = sizes.weight_bytes(end - 1, end)
         return Shortage(
             code="layers-limit" if allowed < end - start else "layers-memory",
             layers=layers,
             missing_layers=end - start,
             allowed_layers=allowed,
-            # If only its division among the devices fails, room for one more layer is missing.
-            missing_bytes=max(0, needed - sum(map(_free_bytes, offers)))
-            or sizes.weight_bytes(end - 1, end),
+            missing_bytes=missing_bytes,
             needed_bytes=needed,
             offered_bytes=sum(offer.memory for offer in offers),
-            free_bytes=sum(map(_free_bytes, offers)),
+            free_bytes=free_bytes,
             node=node,
             ranges=((start, end),),
         )

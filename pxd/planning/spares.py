@@ -1,8 +1,7 @@
 """Assigns unused nodes as standbys for the stages where they help most."""
 
-from collections import Counter
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
 
 from pxd.planning.auto.cutting import LoadedRanges, as_placement
 from pxd.planning.auto.estimate import ScoredPipeline
@@ -10,10 +9,15 @@ from pxd.planning.auto.problem import Problem
 from pxd.planning.result import Spare
 
 
-class _Stage(NamedTuple):
-    priority: tuple[float, int, int]
-    """Lower values get a spare first."""
-    layers: tuple[int, int]
+@dataclass
+class _Stage:
+    """A stage of a running pipeline, and how many spares back it up so far."""
+
+    start: int
+    end: int
+    pipeline_score: float
+    weight_bytes: int
+    num_spares: int = 0
 
 
 def assign_spares(
@@ -24,38 +28,46 @@ def assign_spares(
 ) -> tuple[Spare, ...]:
     """Return a spare for each of `nodes`, with an empty range if the node can back up no stage.
 
-    A spare keeps a stage's layers loaded, so that it can take over at once. A node prefers a range
-    that it already holds, then the stage with the fewest spares, then the pipeline with the most
-    tokens/s, and then the largest stage, which takes longest to load.
+    A spare keeps a stage's layers loaded, so that it can take over at once.
     """
     stages = [
-        _Stage((-pipeline.score, -problem.sizes.weight_bytes(start, end), start), (start, end))
+        _Stage(start, end, pipeline.score, problem.sizes.weight_bytes(start, end))
         for pipeline in pipelines
         for _, start, end in as_placement(problem, pipeline)
     ]
-    num_spares: Counter[int] = Counter()
+    # Nodes that have layers loaded choose first, so that they can keep them.
+    ordered_nodes = sorted(
+        nodes, key=lambda node: (node not in loaded_ranges, problem.node_index.get(node, -1), node)
+    )
     spares = []
-    indices = problem.node_index
-    # Nodes that have layers loaded (`loaded_ranges`) choose first, so that they can keep them.
-    for node in sorted(
-        nodes, key=lambda node: (node not in loaded_ranges, indices.get(node, -1), node)
-    ):
-        budget = problem.budgets.get(node)
-        loaded = loaded_ranges.get(node, ())
-        fitting = [
-            index
-            for index, stage in enumerate(stages)
-            if budget is not None
-            and not budget.is_fallback
-            and problem.sizes.fits(budget, *stage.layers)
-        ]
-        if not fitting or problem.model.encoder:
-            spares.append(Spare(node, 0, 0))
+    for node in ordered_nodes:
+        candidates = [stage for stage in stages if _can_back_up(problem, node, stage)]
+        if not candidates:
+            spares.append(Spare(node, start=0, end=0))
             continue
-        chosen = min(
-            fitting,
-            key=lambda i: (stages[i].layers not in loaded, num_spares[i], stages[i].priority),
-        )
-        num_spares[chosen] += 1
-        spares.append(Spare(node, *stages[chosen].layers))
+        chosen = _choose_stage(candidates, loaded_ranges.get(node, ()))
+        chosen.num_spares += 1
+        spares.append(Spare(node, chosen.start, chosen.end))
     return tuple(spares)
+
+
+def _can_back_up(problem: Problem, node: str, stage: _Stage) -> bool:
+    budget = problem.budgets.get(node)
+    # Encoders get no spares, and the CPU beside a GPU never becomes one.
+    if budget is None or budget.is_fallback or problem.model.encoder:
+        return False
+    return problem.sizes.fits(budget, stage.start, stage.end)
+
+
+def _choose_stage(stages: list[_Stage], loaded: Container[tuple[int, int]]) -> _Stage:
+    """Choose the stage to back up, for a node that has the layer ranges in `loaded`."""
+    return min(
+        stages,
+        key=lambda stage: (
+            (stage.start, stage.end) not in loaded,  # Prefer layers that need no loading,
+            stage.num_spares,  # then the least protected stage,
+            -stage.pipeline_score,  # then the pipeline with the most throughput,
+            -stage.weight_bytes,  # then the stage that takes longest to load.
+            stage.start,
+        ),
+    )

@@ -1,12 +1,15 @@
 """Finds the best order and cuts for some devices, as a shortest path through their stages.
 
-A session's time is a sum over stages and hops, plus a multiple of the slowest one's time for a
-chunk. So the sum is minimized again and again, each time under a lower limit for that chunk.
+The objective is the time of a coding agent's session (`session.py`):
 
-A session is a coding agent's conversation (`session.py`). Its *serial* costs are those of the steps
-that pass through the stages one at a time; its *chunk* costs are for one chunk of the first prompt,
-whose chunks overlap. Nodes are indices into `Problem.node_ids`. A cut is a layer boundary at which
-the model may be split.
+    sum of the serial costs of all stages and hops + (num_chunks - 1) * slowest chunk cost
+
+Serial costs are for steps that pass through the stages one at a time. Chunk costs are for one chunk
+of the first prompt, whose chunks are pipelined. A shortest-path search can minimize only the sum,
+so it is repeated under tighter and tighter limits on the chunk cost.
+
+Nodes are indices into `Problem.node_ids`. A cut is a layer boundary at which the model may be
+split.
 """
 
 import math
@@ -34,8 +37,13 @@ class TimedPipeline(NamedTuple):
     order: Order = ()
     ends: tuple[int, ...] = ()
 
+    @property
+    def is_found(self) -> bool:
+        return bool(self.order)
+
 
 NO_PIPELINE = TimedPipeline(math.inf)
+"""The result of a search that found nothing. It is slower than any real pipeline."""
 
 
 @dataclass(eq=False)
@@ -60,7 +68,7 @@ class StageGraph:
     def __init__(self, problem: Problem, timer: SessionTimer) -> None:
         self._problem = problem
         self._timer = timer
-        # `hops` of a pair of nodes gives [the hop onward, the token's way back].
+        # The hop times of a pair of nodes are [the hop onward, the token's way back].
         self._serial = _Costs(
             cache(lambda node: problem.stage_table(timer.serial_times, problem.class_index[node])),
             cache(lambda a, b: timer.serial_hop_seconds((a, b))[0]),
@@ -71,8 +79,8 @@ class StageGraph:
         )
         self._return_hop = cache(lambda first, last: timer.serial_hop_seconds((first, last))[1])
 
-    def search_any_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
-        """The best pipeline on some of `nodes`, if it takes less than `limit` seconds. The effort
+    def search_any_order(self, nodes: Sequence[int], limit_s: float) -> TimedPipeline:
+        """The best pipeline on some of `nodes`, if it takes less than `limit_s` seconds. The effort
         doubles with each node."""
         machine_of = self._problem.machine_of
         # Paths share a vertex if they have the same first machine, set of nodes and last node.
@@ -80,57 +88,63 @@ class StageGraph:
         vertices: list[_Vertex] = []
         while level:
             vertices += level.values()
-            following: dict[tuple[str, frozenset[int], int], _Vertex] = {}
+            next_level: dict[tuple[str, frozenset[int], int], _Vertex] = {}
             for (machine, used, _), vertex in level.items():
                 for node in nodes:
                     if node not in used:
                         key = machine, used | {node}, node
-                        successor = following.setdefault(key, _Vertex(node, vertex.head_node))
+                        successor = next_level.setdefault(key, _Vertex(node, vertex.head_node))
                         successor.predecessors.append(vertex)
-            level = following
-        return self._find_shortest_session(vertices, limit)
+            level = next_level
+        return self._find_shortest_session(vertices, limit_s)
 
-    def search_fixed_order(self, nodes: Sequence[int], limit: float) -> TimedPipeline:
+    def search_fixed_order(self, nodes: Sequence[int], limit_s: float) -> TimedPipeline:
         """Like `search_any_order`, but keep the order of `nodes`. Any but the first may be left
         out."""
         vertices: list[_Vertex] = []
         for node in nodes:
             vertices.append(_Vertex(node, nodes[0], list(vertices)))
-        return self._find_shortest_session(vertices, limit)
+        return self._find_shortest_session(vertices, limit_s)
 
-    def _find_shortest_session(self, vertices: Sequence[_Vertex], limit: float) -> TimedPipeline:
-        """Return the path with the shortest session below `limit` seconds, or `NO_PIPELINE`."""
+    def _find_shortest_session(self, vertices: Sequence[_Vertex], limit_s: float) -> TimedPipeline:
+        """Return the path with the shortest session below `limit_s` seconds, or `NO_PIPELINE`."""
         timer = self._timer
         num_later_chunks = timer.num_chunks - 1
-        reached = self._compute_min_costs(vertices, self._chunk, np.maximum)
-        min_chunk_s = min(float(seconds[-1]) for seconds in reached.values())
+        min_costs = self._compute_min_costs(vertices, self._chunk, np.maximum)
+        min_chunk_s = min(float(seconds[-1]) for seconds in min_costs.values())
         best = NO_PIPELINE
         # A stack of limits on a chunk's seconds. The tightest, which balances the stages, is tried
         # first. It is often the best, and then rules out most others.
-        bounds = [math.inf, min_chunk_s]
-        while bounds and min_chunk_s < math.inf:
+        chunk_limits = [math.inf, min_chunk_s]
+        while chunk_limits and min_chunk_s < math.inf:
             serial_s, order, ends = self._find_shortest_path(
-                vertices, self._serial_costs_with_chunk_limit(bounds.pop())
+                vertices, self._serial_costs_with_chunk_limit(chunk_limits.pop())
             )
-            if serial_s + num_later_chunks * min_chunk_s >= limit:
+            if serial_s + num_later_chunks * min_chunk_s >= limit_s:
                 continue
             seconds = timer.session_seconds(order, ends)
-            if seconds < limit:
+            if seconds < limit_s:
                 best = TimedPipeline(seconds, order, ends)
-                limit = seconds * ALMOST_ONE
+                limit_s = seconds * ALMOST_ONE
             slowest_s = max(self._chunk_seconds(order, ends))
             if num_later_chunks and slowest_s > min_chunk_s:
                 # No path under this bound has a smaller sum, so a better one needs a faster chunk.
-                bounds.append(min(slowest_s * ALMOST_ONE, (limit - serial_s) / num_later_chunks))
+                chunk_limits.append(
+                    min(slowest_s * ALMOST_ONE, (limit_s - serial_s) / num_later_chunks)
+                )
         return best
 
-    def _serial_costs_with_chunk_limit(self, bound: float) -> _Costs:
-        """The serial costs of the stages and hops that take at most `bound` for a chunk."""
+    def _serial_costs_with_chunk_limit(self, chunk_limit_s: float) -> _Costs:
+        """The serial costs of the stages and hops that take at most `chunk_limit_s` for a chunk."""
         serial = self._serial
         chunk = self._chunk
         return _Costs(
-            cache(lambda node: np.where(chunk.stages(node) <= bound, serial.stages(node), np.inf)),
-            lambda a, b: serial.hop(a, b) if chunk.hop(a, b) <= bound else math.inf,
+            cache(
+                lambda node: np.where(
+                    chunk.stages(node) <= chunk_limit_s, serial.stages(node), np.inf
+                )
+            ),
+            lambda a, b: serial.hop(a, b) if chunk.hop(a, b) <= chunk_limit_s else math.inf,
         )
 
     def _chunk_seconds(self, order: Order, ends: Sequence[int]) -> Iterator[float]:
@@ -139,27 +153,28 @@ class StageGraph:
         yield from map(self._chunk.hop, order, order[1:])
 
     def _compute_min_costs(
-        self, vertices: Sequence[_Vertex], costs: _Costs, join: np.ufunc
+        self, vertices: Sequence[_Vertex], costs: _Costs, combine: np.ufunc
     ) -> dict[_Vertex, Floats]:
         """Return, for each vertex, the minimum cost of ending its stage at each cut.
 
-        `join` combines costs along a path: `np.add` for their sum, `np.maximum` for the bottleneck.
+        `combine` combines costs along a path: `np.add` for their sum, `np.maximum` for the
+        bottleneck.
         """
-        reached: dict[_Vertex, Floats] = {}
+        min_costs: dict[_Vertex, Floats] = {}
         for vertex in vertices:
             stages = costs.stages(vertex.node)
             if vertex.predecessors:
-                arrived = _arrival_costs(vertex, reached, costs, join).min(axis=0)
-                reached[vertex] = join(arrived[:, None], stages).min(axis=0)
+                arrived = _arrival_costs(vertex, min_costs, costs, combine).min(axis=0)
+                min_costs[vertex] = combine(arrived[:, None], stages).min(axis=0)
             else:
-                reached[vertex] = stages[0]
-        return reached
+                min_costs[vertex] = stages[0]
+        return min_costs
 
     def _find_shortest_path(self, vertices: Sequence[_Vertex], costs: _Costs) -> TimedPipeline:
         """The pipeline with the least sum of `costs`."""
-        reached = self._compute_min_costs(vertices, costs, np.add)
+        min_costs = self._compute_min_costs(vertices, costs, np.add)
         totals = {
-            vertex: float(reached[vertex][-1]) + self._return_hop(vertex.head_node, vertex.node)
+            vertex: float(min_costs[vertex][-1]) + self._return_hop(vertex.head_node, vertex.node)
             for vertex in vertices
         }
         total = min(totals.values())
@@ -171,7 +186,7 @@ class StageGraph:
         # Walk back from the last stage to recover the path.
         while vertex.predecessors:
             seconds = (
-                _arrival_costs(vertex, reached, costs, np.add)
+                _arrival_costs(vertex, min_costs, costs, np.add)
                 + costs.stages(vertex.node)[:, ends[0]]
             )
             index, start = np.unravel_index(seconds.argmin(), seconds.shape)
@@ -182,12 +197,12 @@ class StageGraph:
 
 
 def _arrival_costs(
-    vertex: _Vertex, reached: dict[_Vertex, Floats], costs: _Costs, join: np.ufunc
+    vertex: _Vertex, min_costs: dict[_Vertex, Floats], costs: _Costs, combine: np.ufunc
 ) -> Floats:
     """The seconds with which a vertex's stage can begin: (previous vertex, cut)."""
     return np.array(
         [
-            join(reached[before], costs.hop(before.node, vertex.node))
-            for before in vertex.predecessors
+            combine(min_costs[predecessor], costs.hop(predecessor.node, vertex.node))
+            for predecessor in vertex.predecessors
         ]
     )

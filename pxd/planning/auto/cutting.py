@@ -6,24 +6,23 @@ trip takes longer than the slowest stage needs for all micro-batches, that stage
 to shorten the round trip.
 
 A cut is a layer boundary at which the model may be split. An order is a tuple of indices into
-`Problem.node_ids`, and `ends` are the cut indices at which their stages end. A pipeline's value is
+`Problem.node_ids`, and `ends` are the cut indices at which their stages end. A pipeline's score is
 its tokens/s, reduced if one request's time per token exceeds the latency bound (`token_limit_s`).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
-from pxd.planning.auto.estimate import ScoredPipeline, batching_options, score_pipeline
+from pxd.planning.auto.estimate import Batching, ScoredPipeline, batching_options, score_pipeline
 from pxd.planning.auto.node_orders import Order
 from pxd.planning.auto.problem import Problem, StepTimes
 from pxd.planning.model import Placement
 from pxd.planning.speed import Floats
 
-Load = tuple[int, int, int]
-"""(concurrent requests, micro-batches, requests per micro-batch)"""
 LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
 """The ranges of layers that nodes have loaded."""
 
@@ -40,6 +39,13 @@ _NUM_REFINED_THOROUGH = 4
 """How many are refined in a thorough search if the best pipeline breaks the latency bound."""
 _MAX_ELEMENTS = 1 << 20
 """The maximum elements of one array in a batch of orders, which bounds memory."""
+
+
+class _RoughEstimate(NamedTuple):
+    """The best score that an order is expected to reach, and the batching that gives it."""
+
+    score: float
+    batching: Batching
 
 
 def as_placement(problem: Problem, pipeline: ScoredPipeline) -> Placement:
@@ -89,36 +95,37 @@ def find_best_pipelines(
     pipelines that break the latency bound, at several times the cost.
     """
     orders = [order for choice in choices for order in choice]
-    owners = [index for index, choice in enumerate(choices) for _ in choice]
+    choice_indices = [index for index, choice in enumerate(choices) for _ in choice]
     if not orders or len(orders[0]) > problem.last_cut_index:
         return [None] * len(choices)
-    batch_size = max(1, _MAX_ELEMENTS // len(problem.cuts) ** 2)
+    orders_per_batch = max(1, _MAX_ELEMENTS // len(problem.cuts) ** 2)
     relaxations = _RELAXATIONS if thorough else ()
-    # For each choice: the best estimated value of each order, and the load that gives it.
-    picks: list[dict[Order, tuple[float, Load]]] = [{} for _ in choices]
-    for index in range(0, len(orders), batch_size):
-        batch_orders = orders[index : index + batch_size]
-        for load, values in _estimate_orders(problem, batch_orders, relaxations):
-            for order, owner, value in zip(batch_orders, owners[index:], values, strict=False):
-                if value > picks[owner].get(order, (0.0, load))[0] * _TOLERANCE:
-                    picks[owner][order] = float(value), load
-    return [_refine_best_orders(problem, estimated, relaxations) for estimated in picks]
+    estimates_by_choice: list[dict[Order, _RoughEstimate]] = [{} for _ in choices]
+    for offset in range(0, len(orders), orders_per_batch):
+        batch_orders = orders[offset : offset + orders_per_batch]
+        for batching, scores in _estimate_orders(problem, batch_orders, relaxations):
+            for index, order in enumerate(batch_orders):
+                estimates = estimates_by_choice[choice_indices[offset + index]]
+                best_score = estimates[order].score if order in estimates else 0.0
+                if scores[index] > best_score * _TOLERANCE:
+                    estimates[order] = _RoughEstimate(float(scores[index]), batching)
+    return [
+        _refine_best_orders(problem, estimates, relaxations) for estimates in estimates_by_choice
+    ]
 
 
 def _refine_best_orders(
-    problem: Problem, estimated: dict[Order, tuple[float, Load]], relaxations: Sequence[float]
+    problem: Problem, estimates: dict[Order, _RoughEstimate], relaxations: Sequence[float]
 ) -> ScoredPipeline | None:
     """Score the orders with the best estimates exactly, and return the best pipeline."""
     best: ScoredPipeline | None = None
-    ranked = sorted(estimated, key=lambda order: -estimated[order][0])
+    ranked = sorted(estimates, key=lambda order: -estimates[order].score)
     for index, order in enumerate(ranked[: _NUM_REFINED_THOROUGH if relaxations else _NUM_REFINED]):
         # The estimates rank orders well enough, unless the latency bound is broken.
         if index >= _NUM_REFINED and best and best.token_s <= problem.workload.token_limit_s:
             break
-        # Bisection often yields the same cuts.
-        for ends in dict.fromkeys(
-            _candidate_ends(problem, order, estimated[order][1], relaxations)
-        ):
+        candidates = _candidate_ends(problem, order, estimates[order].batching, relaxations)
+        for ends in dict.fromkeys(candidates):  # Bisection often yields duplicates.
             scored = score_pipeline(problem, order, ends)
             if best is None or scored.score > best.score * _TOLERANCE:
                 best = scored
@@ -127,36 +134,38 @@ def _refine_best_orders(
 
 def _estimate_orders(
     problem: Problem, orders: Sequence[Order], relaxations: Sequence[float]
-) -> Iterator[tuple[Load, Floats]]:
-    """For decreasing loads, a quick estimate of each order's value, (orders,); 0 if it does not
-    fit."""
+) -> Iterator[tuple[Batching, Floats]]:
+    """Yield rough scores, shape (orders,), under lighter and lighter loads until none improves.
+
+    An order that does not fit scores 0.
+    """
     hops_s = np.array([sum(problem.hop_seconds(order)) for order in orders])
-    possible = np.isfinite(
-        _StageTimes(problem, orders, problem.decode_times(1), 1).min_seconds(np.maximum)
+    is_feasible = np.isfinite(
+        _StageTimes(problem, orders, problem.decode_times(1), 1).min_bottleneck_seconds()
     )
-    best_value = np.zeros(len(orders))
-    for load in batching_options(len(orders[0]), problem.workload.max_requests):
-        requests, num_batches, batch_size = load
-        steps = _StageTimes(problem, orders, problem.balancing_times(batch_size), requests)
-        min_bottleneck_s = steps.min_seconds(np.maximum)
+    best_scores = np.zeros(len(orders))
+    for batching in batching_options(len(orders[0]), problem.workload.max_requests):
+        requests, num_batches, batch_size = batching
+        stage_times = _StageTimes(problem, orders, problem.balancing_times(batch_size), requests)
+        min_bottleneck_s = stage_times.min_bottleneck_seconds()
         single_share = _single_request_share(problem, orders, batch_size)
-        value = np.zeros(len(orders))
+        scores = np.zeros(len(orders))
         for factor in (_TOLERANCE, *relaxations):
             bottleneck_s = min_bottleneck_s * factor
-            total_s = steps.min_seconds(np.add, bottleneck_s)
+            total_s = stage_times.min_total_seconds(bottleneck_s)
             # Orders that do not fit have infinite times, and are masked below.
             with np.errstate(invalid="ignore"):
                 speed = requests / np.maximum(num_batches * bottleneck_s, total_s + hops_s)
-                lateness = (total_s * single_share + hops_s) / problem.workload.token_limit_s
-                penalized = speed / np.maximum(1.0, lateness) ** 2
-            value = np.maximum(value, np.where(np.isfinite(total_s), penalized, 0.0))
-            if not (np.isfinite(total_s) & (lateness > 1)).any():
+                latency_ratio = (total_s * single_share + hops_s) / problem.workload.token_limit_s
+                penalized = speed / np.maximum(1.0, latency_ratio) ** 2
+            scores = np.maximum(scores, np.where(np.isfinite(total_s), penalized, 0.0))
+            if not (np.isfinite(total_s) & (latency_ratio > 1)).any():
                 break
-        yield load, value
-        is_past_peak = (value > 0) & (value <= best_value)
-        if (is_past_peak | ~possible).all():
+        yield batching, scores
+        is_past_peak = (scores > 0) & (scores <= best_scores)
+        if (is_past_peak | ~is_feasible).all():
             break
-        best_value = np.maximum(best_value, value)
+        best_scores = np.maximum(best_scores, scores)
 
 
 def _single_request_share(problem: Problem, orders: Sequence[Order], batch: int) -> Floats:
@@ -170,31 +179,31 @@ def _single_request_share(problem: Problem, orders: Sequence[Order], batch: int)
 
 
 def _candidate_ends(
-    problem: Problem, order: Order, load: Load, relaxations: Sequence[float]
+    problem: Problem, order: Order, batching: Batching, relaxations: Sequence[float]
 ) -> Iterator[tuple[int, ...]]:
     """Yield the stage ends that are worth scoring exactly."""
-    requests, num_batches, batch_size = load
+    requests, num_batches, batch_size = batching
     hops_s = sum(problem.hop_seconds(order))
-    steps = _StageTimes(problem, [order], problem.balancing_times(batch_size), requests)
-    low = float(steps.min_seconds(np.maximum)[0])
-    total_s, ends = steps.min_latency_split(low * _TOLERANCE)
+    stage_times = _StageTimes(problem, [order], problem.balancing_times(batch_size), requests)
+    low = float(stage_times.min_bottleneck_seconds()[0])
+    total_s, ends = stage_times.min_latency_split(low * _TOLERANCE)
     yield ends
     if num_batches * low < total_s + hops_s:
         # The round trip limits throughput. Bisect for the stage time at which both limits meet.
         high = (total_s + hops_s) / num_batches
         for _ in range(_BISECTION_STEPS):
             middle = (low + high) / 2
-            relaxed_total_s, ends = steps.min_latency_split(middle)
+            relaxed_total_s, ends = stage_times.min_latency_split(middle)
             yield ends
             if num_batches * middle < relaxed_total_s + hops_s:
                 low = middle
             else:
                 high = middle
-        _, ends = steps.min_latency_split(high)
+        _, ends = stage_times.min_latency_split(high)
         yield ends
     if total_s + hops_s > problem.workload.token_limit_s:
         for factor in relaxations:
-            _, ends = steps.min_latency_split(low * factor)
+            _, ends = stage_times.min_latency_split(low * factor)
             yield ends
         # Finally, the lowest latency for a single request, however uneven the stages are.
         _, ends = _StageTimes(problem, [order], problem.decode_times(1), 1).min_latency_split(
@@ -209,46 +218,52 @@ class _StageTimes:
     def __init__(
         self, problem: Problem, orders: Sequence[Order], tables: StepTimes, requests: int
     ) -> None:
-        kinds = np.array([[problem.class_index[node] for node in order] for order in orders])
+        node_classes = np.array([[problem.class_index[node] for node in order] for order in orders])
         self._num_orders = len(orders)
         self._num_cuts = len(problem.cuts)
         self._seconds: list[Floats] = []
-        for index in range(kinds.shape[1]):
-            distinct, inverse = np.unique(kinds[:, index], return_inverse=True)
-            stage_s = np.array([problem.stage_table(tables, kind) for kind in distinct])
+        for index in range(node_classes.shape[1]):
+            distinct, inverse = np.unique(node_classes[:, index], return_inverse=True)
+            stage_s = np.array([problem.stage_table(tables, node_class) for node_class in distinct])
             if requests > 1:
-                lacks_kv = np.array([problem.max_requests(kind) < requests for kind in distinct])
+                lacks_kv = np.array(
+                    [problem.max_requests(node_class) < requests for node_class in distinct]
+                )
                 stage_s[lacks_kv] = np.inf
             # If all orders have the same kind of node here, one table is broadcast to all.
             self._seconds.append(stage_s if len(distinct) == 1 else stage_s[inverse])
 
-    def min_seconds(self, join: np.ufunc, limit: Floats | None = None) -> Floats:
-        """Return each order's minimum time over all splits, with shape (orders,).
+    def min_bottleneck_seconds(self) -> Floats:
+        """Return each order's lowest possible time for its slowest stage, shape (orders,)."""
+        return self._minimize(np.maximum)
 
-        `join` combines the stages' times: `np.maximum` gives the slowest stage, and `np.add` the
-        total latency. No stage may take longer than its order's entry in `limit`.
-        """
-        reached = np.full((self._num_orders, self._num_cuts), np.inf)
-        reached[:, 0] = 0.0
+    def min_total_seconds(self, stage_limit_s: Floats) -> Floats:
+        """Return each order's lowest total time with no stage above its limit, shape (orders,)."""
+        return self._minimize(np.add, stage_limit_s)
+
+    def _minimize(self, combine: np.ufunc, limit: Floats | None = None) -> Floats:
+        """Minimize over all splits, where `combine` combines the times of consecutive stages."""
+        best_s_by_cut = np.full((self._num_orders, self._num_cuts), np.inf)
+        best_s_by_cut[:, 0] = 0.0
         for stage_s in self._seconds:
             if limit is not None:
                 stage_s = np.where(stage_s <= limit[:, None, None], stage_s, np.inf)
-            reached = join(reached[:, :, None], stage_s).min(axis=1)
-        return reached[:, -1]
+            best_s_by_cut = combine(best_s_by_cut[:, :, None], stage_s).min(axis=1)
+        return best_s_by_cut[:, -1]
 
     def min_latency_split(self, limit: float) -> tuple[float, tuple[int, ...]]:
         """Return the minimum total seconds and the stage ends, with no stage above `limit`.
 
         Only the first order is considered.
         """
-        reached = np.full(self._num_cuts, np.inf)
-        reached[0] = 0.0
+        best_s_by_cut = np.full(self._num_cuts, np.inf)
+        best_s_by_cut[0] = 0.0
         backpointers = []
         for stage_s in self._seconds:
-            total_s = reached[:, None] + np.where(stage_s[0] <= limit, stage_s[0], np.inf)
+            total_s = best_s_by_cut[:, None] + np.where(stage_s[0] <= limit, stage_s[0], np.inf)
             backpointers.append(total_s.argmin(axis=0))
-            reached = total_s.min(axis=0)
+            best_s_by_cut = total_s.min(axis=0)
         ends = [self._num_cuts - 1]
         for came_from in reversed(backpointers[1:]):
             ends.insert(0, int(came_from[ends[0]]))
-        return float(reached[-1]), tuple(ends)
+        return float(best_s_by_cut[-1]), tuple(ends)

@@ -1,11 +1,10 @@
-"""Finds the best division of few nodes into pipelines: every possible set of nodes is tried.
+"""Finds the best partition of a few nodes into pipelines, by dynamic programming over subsets.
 
-Interchangeable nodes are only counted, so many nodes of few kinds stay cheap to search. The
-best plan for a set of nodes is that without one of them, or the best placement of some of them
-beside the best plan for the rest (dynamic programming over multisets).
+Interchangeable nodes are only counted, so many nodes of few types stay cheap to search. With three
+RTX 4090s and two Macs, the subset (2, 1) means any two of the cards and either Mac.
 
-Nodes are indices into `Problem.node_ids`. A group here is a set of interchangeable nodes, not a
-tensor-parallel group. A pipeline's value is its throughput score.
+The best partition of a subset either leaves one node unused, or is one pipeline plus the best
+partition of the rest. Nodes are indices into `Problem.node_ids`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,16 +24,16 @@ from pxd.planning.auto.redundancy import is_redundant
 MAX_PARTITIONS = 60_000
 """The maximum number of ways to split a set into a part and a rest, over all sets."""
 MAX_QUICK_EXHAUSTIVE_STAGES = 3
-"""A `thrifty` search tries only a few orders for pipelines with more stages than this."""
+"""A `quick` search tries only a few orders for pipelines with more stages than this."""
 MAX_STAGES = 8
 """Longer placements are left to the local search."""
 
 Counts = tuple[int, ...]
-"""A set of nodes: how many there are of each group that are alike."""
+"""A subset of the nodes, as the number taken from each group of interchangeable ones."""
 
 
 class Partition(NamedTuple):
-    """The node sets of some pipelines, and the sum of those pipelines' values."""
+    """The node sets of some pipelines, and the sum of those pipelines' scores."""
 
     score: float
     parts: tuple[Counts, ...]
@@ -47,7 +46,7 @@ def _group_equivalent_nodes(problem: Problem, nodes: Sequence[int]) -> list[list
     return list(groups.values())
 
 
-def estimate_search_cost(problem: Problem, nodes: Sequence[int], *, thrifty: bool = False) -> float:
+def estimate_search_cost(problem: Problem, nodes: Sequence[int], *, quick: bool = False) -> float:
     """The effort of `find_best_partitions` of these nodes, in stages times pairs of cuts.
 
     Infinite where there are too many ways to divide them.
@@ -57,56 +56,75 @@ def estimate_search_cost(problem: Problem, nodes: Sequence[int], *, thrifty: boo
     if prod((count + 1) * (count + 2) // 2 for count in all_counts) > MAX_PARTITIONS:
         return float("inf")
     # The number of sets of each size: a product of polynomials.
-    sets = reduce(np.convolve, (np.ones(count + 1) for count in all_counts), np.ones(1))
-    tries = 0.0
-    for stages in range(1, min(len(nodes), MAX_STAGES, problem.last_cut_index) + 1):
-        few = thrifty and stages > MAX_QUICK_EXHAUSTIVE_STAGES
-        tries += stages * max_num_orders(problem, stages, few=few) * float(sets[stages])
-    return tries * len(problem.cuts) ** 2
+    num_subsets_by_size = reduce(
+        np.convolve, (np.ones(count + 1) for count in all_counts), np.ones(1)
+    )
+    num_evaluated_stages = 0.0
+    for num_stages in range(1, min(len(nodes), MAX_STAGES, problem.last_cut_index) + 1):
+        few = quick and num_stages > MAX_QUICK_EXHAUSTIVE_STAGES
+        num_evaluated_stages += (
+            num_stages
+            * max_num_orders(problem, num_stages, few=few)
+            * float(num_subsets_by_size[num_stages])
+        )
+    return num_evaluated_stages * len(problem.cuts) ** 2
 
 
 def find_best_partitions(
-    problem: Problem, nodes: Sequence[int], *, thrifty: bool = False
+    problem: Problem, nodes: Sequence[int], *, quick: bool = False
 ) -> list[list[ScoredPipeline]]:
-    """Return the division of `nodes` into pipelines with the greatest total value.
+    """Return the partition of `nodes` into pipelines with the greatest total score.
 
-    If that division does not survive the loss of a machine, the best one found that does follows
-    it. Each lists its best pipeline first. With `thrifty`, long pipelines are tried only in their
+    If that partition does not survive the loss of a machine, the best one found that does follows
+    it. Each lists its best pipeline first. With `quick`, long pipelines are tried only in their
     most promising orders.
     """
     groups = _group_equivalent_nodes(problem, nodes)
     all_counts = tuple(len(group) for group in groups)
-    placements = _solve_all_subsets(problem, groups, all_counts, thrifty=thrifty)
+    pipeline_by_subset = _solve_all_subsets(problem, groups, all_counts, quick=quick)
     best: dict[Counts, Partition] = {(0,) * len(all_counts): Partition(0.0, ())}
     for counts in _subsets(all_counts):
         best[counts] = max(
-            _candidate_partitions(counts, placements, best), key=_partition_preference
+            _candidate_partitions(counts, pipeline_by_subset, best), key=_partition_preference
         )
-    divisions = [best[all_counts]]
-
-    def survives(division: Partition) -> bool:
-        return is_redundant([placements[part] for part in division.parts])
-
-    if best[all_counts].parts and not survives(best[all_counts]):
-        redundant = [*filter(survives, _candidate_partitions(all_counts, placements, best))]
+    partitions = [best[all_counts]]
+    if best[all_counts].parts and not _survives_machine_loss(best[all_counts], pipeline_by_subset):
+        redundant = [
+            partition
+            for partition in _candidate_partitions(all_counts, pipeline_by_subset, best)
+            if _survives_machine_loss(partition, pipeline_by_subset)
+        ]
         if redundant:
-            divisions.append(max(redundant, key=_partition_preference))
-    plans = []
-    for _, parts in divisions:
-        # Each part was solved on the first nodes of its groups. Give each its own nodes.
-        unclaimed = list(nodes)
-        pipelines = sorted(
-            (placements[part] for part in parts),
-            key=lambda pipeline: (-pipeline.score, pipeline.order),
+            partitions.append(max(redundant, key=_partition_preference))
+    return [
+        _assign_distinct_nodes(
+            problem, [pipeline_by_subset[part] for part in partition.parts], nodes
         )
-        plans.append(
-            [claim_equivalent_nodes(problem, pipeline, unclaimed, {}) for pipeline in pipelines]
-        )
-    return plans
+        for partition in partitions
+    ]
 
 
-def _partition_preference(division: Partition) -> tuple[float, int]:
-    return division.score, -len(division.parts)
+def _survives_machine_loss(
+    partition: Partition, pipeline_by_subset: dict[Counts, ScoredPipeline]
+) -> bool:
+    return is_redundant([pipeline_by_subset[part] for part in partition.parts])
+
+
+def _assign_distinct_nodes(
+    problem: Problem, pipelines: list[ScoredPipeline], nodes: Sequence[int]
+) -> list[ScoredPipeline]:
+    """Give each pipeline its own nodes, as all were solved on the first nodes of each group."""
+    unclaimed = list(nodes)
+    best_first = sorted(pipelines, key=lambda pipeline: (-pipeline.score, pipeline.order))
+    return [
+        claim_equivalent_nodes(problem, pipeline, unclaimed, loaded_ranges={})
+        for pipeline in best_first
+    ]
+
+
+def _partition_preference(partition: Partition) -> tuple[float, int]:
+    """Prefer the highest score, and then the fewest pipelines."""
+    return partition.score, -len(partition.parts)
 
 
 def _subsets(all_counts: Counts) -> Iterator[Counts]:
@@ -118,37 +136,39 @@ def _subsets(all_counts: Counts) -> Iterator[Counts]:
 
 
 def _candidate_partitions(
-    counts: Counts, placements: dict[Counts, ScoredPipeline], best: dict[Counts, Partition]
+    counts: Counts, pipeline_by_subset: dict[Counts, ScoredPipeline], best: dict[Counts, Partition]
 ) -> Iterator[Partition]:
-    """The best plan without one of the nodes, and each placement beside the best plan for the
-    rest."""
+    """Yield the partitions of `counts` that follow from the `best` ones of its subsets."""
     for index, count in enumerate(counts):
         if count:
             yield best[(*counts[:index], count - 1, *counts[index + 1 :])]
     for part in _subsets(counts):
-        if part in placements:
-            value, others = best[tuple(a - b for a, b in zip(counts, part, strict=True))]
-            yield Partition(value + placements[part].score, (*others, part))
+        if part in pipeline_by_subset:
+            remaining = tuple(count - used for count, used in zip(counts, part, strict=True))
+            rest = best[remaining]
+            yield Partition(rest.score + pipeline_by_subset[part].score, (*rest.parts, part))
 
 
 def _solve_all_subsets(
-    problem: Problem, groups: list[list[int]], all_counts: Counts, *, thrifty: bool
+    problem: Problem, groups: list[list[int]], all_counts: Counts, *, quick: bool
 ) -> dict[Counts, ScoredPipeline]:
-    """The best placement of exactly these nodes, wherever there is one."""
+    """Return the best single pipeline for each subset of the nodes that can hold the model."""
     best: dict[Counts, ScoredPipeline] = {}
     sets = {
-        counts: [n for group, count in zip(groups, counts, strict=True) for n in group[:count]]
+        counts: [
+            node for group, count in zip(groups, counts, strict=True) for node in group[:count]
+        ]
         for counts in _subsets(all_counts)
     }
-    for stages in range(1, min(MAX_STAGES, problem.last_cut_index) + 1):
+    for num_stages in range(1, min(MAX_STAGES, problem.last_cut_index) + 1):
         orders_of = (
             promising_orders
-            if thrifty and stages > MAX_QUICK_EXHAUSTIVE_STAGES
+            if quick and num_stages > MAX_QUICK_EXHAUSTIVE_STAGES
             else candidate_orders
         )
-        same_size = [counts for counts, nodes in sets.items() if len(nodes) == stages]
+        same_size = [counts for counts, nodes in sets.items() if len(nodes) == num_stages]
         choices = [orders_of(problem, sets[counts]) for counts in same_size]
-        pipelines = find_best_pipelines(problem, choices, thorough=not thrifty)
+        pipelines = find_best_pipelines(problem, choices, thorough=not quick)
         best |= {
             counts: pipeline
             for counts, pipeline in zip(same_size, pipelines, strict=True)

@@ -1,14 +1,9 @@
-"""Improves a division of many nodes into pipelines step by step, by local search.
+"""Improves a partition of many nodes into pipelines by hill climbing on their total throughput.
 
-A step gives a spare node to a pipeline, takes away one that does not help, exchanges a node for a
-spare or for one of another pipeline, or divides the nodes of two pipelines anew. Steps are taken in
-a fixed order while they raise the sum of values and effort is left, so the result and the time it
-takes depend on the problem alone. The last two pipelines become one only where that gains so much
-that the plan is preferred.
-
-Nodes are indices into `Problem.node_ids`, and a spare is one that no pipeline uses. A pipeline's
-value is its throughput score. Effort stands in for time: it counts the table entries that are
-evaluated.
+There are three moves: add an unused ("spare") node to a pipeline, replace or drop one of its nodes,
+and repartition the nodes of two pipelines. The search stops when no move helps or its budget is
+spent. That budget, the "effort", counts evaluated table entries rather than seconds, so the result
+is deterministic. Nodes are indices into `Problem.node_ids`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -54,23 +49,24 @@ class LocalSearch:
             for pair in zip(pipelines, solved, strict=True)
         ]
         self._effort_left = effort
-        # The cheapest step is tried first, and again after every success.
-        steps = (
+        while better := self._try_moves(pipelines):
+            pipelines = better
+        return list(pipelines)
+
+    def _try_moves(self, pipelines: Sequence[ScoredPipeline]) -> list[ScoredPipeline] | None:
+        """Return the result of the cheapest move that helps, or None if there is none."""
+        moves = (
             partial(self._improve_each_pipeline, _add_one_node),
             partial(self._improve_each_pipeline, _replace_or_drop_one_node),
             self._redivide_pair,
         )
-        tried = 0
-        while tried < len(steps) and self._effort_left > 0:
-            better = steps[tried](
-                sorted(pipelines, key=lambda pipeline: (pipeline.score, pipeline.order))
-            )
-            if better is None:
-                tried += 1
-            else:
-                pipelines = better
-                tried = 0
-        return list(pipelines)
+        for move in moves:
+            if self._effort_left <= 0:
+                break
+            worst_first = sorted(pipelines, key=lambda pipeline: (pipeline.score, pipeline.order))
+            if better := move(worst_first):
+                return better
+        return None
 
     def _solve(self, nodes: Iterable[int]) -> ScoredPipeline | None:
         """The best pipeline found for exactly these nodes."""
@@ -96,9 +92,9 @@ class LocalSearch:
         """Apply the best of its `changes` to each pipeline in place; return None if none helps."""
         changed = False
         for index, pipeline in enumerate(pipelines):
-            near = self._find_nearby_spares(pipeline.order, pipelines)
+            nearby = self._find_nearby_spares(pipeline.order, pipelines)
             better = self._find_improvement(
-                [pipeline], ([nodes] for nodes in changes(pipeline.order, near))
+                [pipeline], ([nodes] for nodes in changes(pipeline.order, nearby))
             )
             if better is not None:
                 pipelines[index] = better[0]
@@ -119,18 +115,16 @@ class LocalSearch:
     ) -> list[ScoredPipeline] | None:
         """The best pipelines on the nodes of one of the choices, if better than `current`."""
         best = None
-        best_value = sum(pipeline.score for pipeline in current) * MIN_GAIN
+        best_score = sum(pipeline.score for pipeline in current) * MIN_GAIN
         for choice in choices:
             if self._effort_left <= 0:
                 break
             solved = [self._solve(nodes) for nodes in choice]
             pipelines = [pipeline for pipeline in solved if pipeline is not None]
-            if (
-                len(pipelines) == len(solved)
-                and sum(pipeline.score for pipeline in pipelines) > best_value
-            ):
+            score = sum(pipeline.score for pipeline in pipelines)
+            if len(pipelines) == len(solved) and score > best_score:
                 best = pipelines
-                best_value = sum(pipeline.score for pipeline in pipelines)
+                best_score = score
         return best
 
     def _redivide_pair(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline] | None:
@@ -141,8 +135,8 @@ class LocalSearch:
             *zip(pipelines[: len(pipelines) // 2], reversed(pipelines), strict=False),
         ]
         for first, second in pairs:
-            near = self._find_nearby_spares(first.order, pipelines)[:PAIR_SPARES]
-            nodes = tuple(sorted((*first.order, *second.order, *near)))
+            nearby = self._find_nearby_spares(first.order, pipelines)[:PAIR_SPARES]
+            nodes = tuple(sorted((*first.order, *second.order, *nearby)))
             if nodes in self._tried_pairs:
                 continue
             self._tried_pairs.add(nodes)
@@ -163,28 +157,28 @@ class LocalSearch:
         `is_only_pair` says that the plan has no others, so that merging them would cost its
         redundancy.
         """
-        effort = estimate_search_cost(self._problem, nodes, thrifty=True)
+        effort = estimate_search_cost(self._problem, nodes, quick=True)
         if effort > PAIR_EFFORT:
             return self._find_improvement(
                 [first, second], _move_or_swap_one_node(first.order, second.order)
             )
         self._effort_left -= int(effort) + SOLVE_EFFORT
-        divisions = find_best_partitions(self._problem, nodes, thrifty=True)
+        divisions = find_best_partitions(self._problem, nodes, quick=True)
         pipelines = choose_best_plan(divisions) if is_only_pair else divisions[0]
         return (
             pipelines if total_score(pipelines) > (first.score + second.score) * MIN_GAIN else None
         )
 
 
-def _add_one_node(order: Nodes, near: list[int]) -> Iterator[Nodes]:
-    return ((*order, spare) for spare in near)
+def _add_one_node(order: Nodes, nearby: list[int]) -> Iterator[Nodes]:
+    return ((*order, spare) for spare in nearby)
 
 
-def _replace_or_drop_one_node(order: Nodes, near: list[int]) -> Iterator[Nodes]:
+def _replace_or_drop_one_node(order: Nodes, nearby: list[int]) -> Iterator[Nodes]:
     """Yield `order` with each node in turn replaced by a spare, or removed."""
     for node in order:
         rest = tuple(other for other in order if other != node)
-        yield from ((*rest, spare) for spare in near)
+        yield from ((*rest, spare) for spare in nearby)
         if rest:
             yield rest
 
@@ -209,7 +203,11 @@ MIN_GAP = 1.5
 
 
 def group_nodes_by_latency(problem: Problem, nodes: Sequence[int]) -> list[list[list[int]]]:
-    """For each scale, finest first, the nodes in groups joined by links no longer than that."""
+    """Cluster the nodes at the widest gaps in round-trip time, and return the finest clustering
+    first.
+
+    With round trips of about 1, 10 and 100 ms, that gives groups within 1 ms, and within 10 ms.
+    """
     if problem.links.is_uniform:
         return []
     rtts = sorted({_rtt(problem, a, b) for a, b in combinations(nodes, 2)})
@@ -223,18 +221,18 @@ def _rtt(problem: Problem, a: int, b: int) -> float:
 
 
 def _connected_components(
-    problem: Problem, nodes: Sequence[int], longest: float
+    problem: Problem, nodes: Sequence[int], max_rtt_s: float
 ) -> list[list[int]]:
     groups: list[list[int]] = []
-    left = list(nodes)
-    while left:
+    unvisited = list(nodes)
+    while unvisited:
         group = []
-        reached = [left.pop(0)]
-        while reached:
-            node = reached.pop()
+        frontier = [unvisited.pop(0)]
+        while frontier:
+            node = frontier.pop()
             group.append(node)
-            near = [other for other in left if _rtt(problem, node, other) <= longest]
-            reached.extend(near)
-            left = [other for other in left if other not in set(near)]
+            nearby = [other for other in unvisited if _rtt(problem, node, other) <= max_rtt_s]
+            frontier.extend(nearby)
+            unvisited = [other for other in unvisited if other not in set(nearby)]
         groups.append(sorted(group))
     return groups

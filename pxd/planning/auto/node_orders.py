@@ -1,10 +1,10 @@
 """Lists the orders in which a set of nodes is worth trying as a pipeline.
 
-Only the ends of a pipeline carry more than layers, and only links tell its neighbors apart. So
-what is tried is which kinds of node stand at the ends, and where links differ, short round trips.
+Order matters in two ways: the first and last stages also hold the embedding and `lm_head`, and
+neighbors should have fast links. If all links are equal, only the two ends are varied. Otherwise
+this is a small traveling salesman problem.
 
-Nodes are indices into `Problem.node_ids`, which has the most memory first. Nodes of one kind have
-equal memory and speed. Links are `uniform` if all pairs of nodes are equally far apart.
+Nodes are indices into `Problem.node_ids`, which is sorted by memory, the largest first.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,35 +23,43 @@ MAX_NODES_FOR_ALL_ORDERS = 4
 
 def candidate_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     """Distinct orders of `nodes`, at least one, the same for any order of the input."""
-    members = tuple(sorted(nodes))
-    if len(members) <= 1:
-        return [members]
+    largest_first = tuple(sorted(nodes))
+    if len(largest_first) <= 1:
+        return [largest_first]
     if not problem.links.is_uniform:
-        short = len(members) <= MAX_NODES_FOR_ALL_ORDERS
-        return list(permutations(members)) if short else _short_ring_orders(problem, members)
+        short = len(largest_first) <= MAX_NODES_FOR_ALL_ORDERS
+        return (
+            list(permutations(largest_first))
+            if short
+            else _short_ring_orders(problem, largest_first)
+        )
     # One node of each kind.
-    first_nodes = list({problem.class_index[node]: node for node in reversed(members)}.values())
-    last_nodes = members[::-1]
-    if len(members) > MAX_NODES_FOR_ALL_ENDS:
-        first_nodes = sorted({first_nodes[0], first_nodes[-1], members[0]})
-        last_nodes = (members[-1], members[1])
-    by_kinds: dict[Order, Order] = {}
+    first_nodes = list(
+        {problem.class_index[node]: node for node in reversed(largest_first)}.values()
+    )
+    last_nodes = largest_first[::-1]
+    if len(largest_first) > MAX_NODES_FOR_ALL_ENDS:
+        first_nodes = sorted({first_nodes[0], first_nodes[-1], largest_first[0]})
+        last_nodes = (largest_first[-1], largest_first[1])
+    order_by_classes: dict[Order, Order] = {}
     for first in first_nodes:
         for last in last_nodes:
             if last != first:
-                order = _with_ends(members, first, last)
-                by_kinds.setdefault(tuple(problem.class_index[node] for node in order), order)
-    return list(by_kinds.values())
+                order = _with_ends(largest_first, first, last)
+                order_by_classes.setdefault(
+                    tuple(problem.class_index[node] for node in order), order
+                )
+    return list(order_by_classes.values())
 
 
 def promising_orders(problem: Problem, nodes: Iterable[int]) -> list[Order]:
     """The two or so of `candidate_orders` that are most likely to be best, at little cost."""
-    members = tuple(sorted(nodes))
-    if len(members) <= 2:
-        return candidate_orders(problem, members)
+    largest_first = tuple(sorted(nodes))
+    if len(largest_first) <= 2:
+        return candidate_orders(problem, largest_first)
     if not problem.links.is_uniform:
-        return _short_ring_orders(problem, members)
-    return [_with_ends(members, members[0], members[1]), members]
+        return _short_ring_orders(problem, largest_first)
+    return [_with_ends(largest_first, largest_first[0], largest_first[1]), largest_first]
 
 
 def max_num_orders(problem: Problem, stages: int, *, few: bool) -> int:
@@ -68,37 +76,46 @@ def max_num_orders(problem: Problem, stages: int, *, few: bool) -> int:
     return max(1, stages * (stages - 1)) if stages <= MAX_NODES_FOR_ALL_ENDS else 6
 
 
-def _with_ends(members: Order, first: int, last: int) -> Order:
-    inner = tuple(node for node in members if node not in (first, last))
+def _with_ends(largest_first: Order, first: int, last: int) -> Order:
+    inner = tuple(node for node in largest_first if node not in (first, last))
     return (first, *inner, last)
 
 
-def _short_ring_orders(problem: Problem, members: Order) -> list[Order]:
-    """A short round trip, cut open beside its largest node, which bears an end of the model best.
+def _short_ring_orders(problem: Problem, largest_first: Order) -> list[Order]:
+    """Find a short ring, and return the four ways to walk it with the largest node at an end."""
+    ring = _improve_by_two_opt(problem, _build_nearest_neighbor_ring(problem, largest_first))
+    largest_at_start = tuple(ring)
+    largest_at_end = (*ring[1:], ring[0])
+    return [largest_at_start, largest_at_start[::-1], largest_at_end, largest_at_end[::-1]]
 
-    Nearest neighbors from the first node, then 2-opt until nothing improves.
-    """
 
-    def length(way: Sequence[int]) -> float:
-        # `hops` of a pair gives the seconds there and back; only the way there counts.
-        return sum(problem.hop_seconds(step)[0] for step in pairwise(way))
-
-    left = list(members[1:])
-    ring = [members[0]]
-    while left:
-        nearest = min(left, key=lambda node: (length((ring[-1], node)), node))
-        left.remove(nearest)
+def _build_nearest_neighbor_ring(problem: Problem, nodes: Order) -> list[int]:
+    ring = [nodes[0]]
+    unvisited = list(nodes[1:])
+    while unvisited:
+        nearest = min(unvisited, key=lambda node: (_path_seconds(problem, (ring[-1], node)), node))
+        unvisited.remove(nearest)
         ring.append(nearest)
+    return ring
+
+
+def _improve_by_two_opt(problem: Problem, ring: list[int]) -> list[int]:
+    """Reverse segments of the ring as long as that shortens it. The first node stays first."""
+    ring_s = _path_seconds(problem, [*ring, ring[0]])
     improved = True
     while improved:
         improved = False
         for first in range(1, len(ring) - 1):
             for last in range(first + 1, len(ring)):
-                other = [*ring[:first], *reversed(ring[first : last + 1]), *ring[last + 1 :]]
-                if length([*other, other[0]]) < length([*ring, ring[0]]) - 1e-12:
-                    ring = other
+                candidate = [*ring[:first], *reversed(ring[first : last + 1]), *ring[last + 1 :]]
+                candidate_s = _path_seconds(problem, [*candidate, candidate[0]])
+                if candidate_s < ring_s - 1e-12:
+                    ring = candidate
+                    ring_s = candidate_s
                     improved = True
-    # The ring begins with the largest node.
-    first_way = tuple(ring)
-    last_way = (*ring[1:], ring[0])
-    return [first_way, first_way[::-1], last_way, last_way[::-1]]
+    return ring
+
+
+def _path_seconds(problem: Problem, path: Sequence[int]) -> float:
+    # For a pair, `hop_seconds` returns the times there and back.
+    return sum(problem.hop_seconds(pair)[0] for pair in pairwise(path))

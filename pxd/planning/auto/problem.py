@@ -1,17 +1,16 @@
 """Precomputes the sizes and times that all searches of the planner look up.
 
-Terms:
-- A node is a device or a tensor-parallel (TP) group. A `node` is its index in `Problem.node_ids`,
-  and a `node_id` its string id.
-- Nodes with equal memory and speed are of one kind, and share a row in all tables.
-- A cut is a layer boundary at which the model may be split. `Problem.cuts` maps a cut's index to
-  its layer, and `cut_index` maps back. A (from cut, to cut) array has an entry for each possible
-  stage.
-- A pipeline is given as its nodes in `order`, and the cut indices `ends` at which their stages end.
-- The host is the CPU whose RAM holds the routed experts that do not fit on a GPU.
+The searches work on indices, so that they can use NumPy:
 
-Times come from `pxd.planning.speed`. Where a node has measured itself, they are scaled to what it
-measured.
+- A node is a device or a tensor-parallel (TP) group, given as an index into `Problem.node_ids`.
+- Nodes with equal memory and speed share a `NodeClass`, which is one `row` in all tables.
+- A cut is a layer boundary at which the model may be split, given as an index into `Problem.cuts`.
+  An array of shape (from cut, to cut) has an entry for each possible stage.
+
+For example, with `cuts = (0, 8, 16, 24)`, the pipeline `order = (2, 0)`, `ends = (1, 3)` runs
+layers [0, 8) on node 2 and [8, 24) on node 0.
+
+Times come from `pxd.planning.speed`, scaled to what the nodes have measured.
 """
 
 from collections.abc import Sequence
@@ -50,18 +49,18 @@ FALLBACK_BANDWIDTH = 50.0
 
 
 class StepTimes(NamedTuple):
-    """The seconds of a step on each kind of node."""
+    """The seconds of a step on each class of node."""
 
     cumulative_s: Floats
-    """(kind, cut): the layers up to each cut, with `lm_head` in the last."""
+    """(row, cut): the layers up to each cut, with `lm_head` in the last."""
     overhead_s: Floats
-    """(kind,): what a stage takes beside its layers."""
+    """(rows,): what a stage takes beside its layers."""
     offloaded_byte_s: Floats
-    """(kind,): what each byte of experts in the host's RAM adds."""
+    """(rows,): what each byte of experts in the host's RAM adds."""
 
     @property
     def whole_model_s(self) -> Floats:
-        """(kind,): all layers and `lm_head`."""
+        """(rows,): all layers and `lm_head`."""
         return self.cumulative_s[:, -1]
 
     def plus(self, count: int, other: "StepTimes") -> "StepTimes":
@@ -69,6 +68,12 @@ class StepTimes(NamedTuple):
         return StepTimes(
             *(first + count * second for first, second in zip(self, other, strict=True))
         )
+
+
+class RatedSpeed(NamedTuple):
+    tflops: float
+    bandwidth: float
+    """GB/s of weights as they are stored, so less on a device that dequantizes them."""
 
 
 class NodeClass(msgspec.Struct, frozen=True, order=True):
@@ -82,12 +87,11 @@ class NodeClass(msgspec.Struct, frozen=True, order=True):
 
 
 class Problem:
-    """Inputs in canonical order (most memory first, then by id) with everything looked up.
+    """The planner's inputs as lookup tables.
 
-    `node_ids` are the offers and groups that can hold anything of the model at all; a node is its
-    index in it, and `kinds[node]` its row in the tables. A point where the model may be cut is its
-    index in `cuts`. Raises ValueError for two offers of one node, or a model whose layers do not
-    fit together.
+    `node_ids` lists the devices and TP groups that can hold any part of the model, the largest
+    first. Raises ValueError for two offers of one device, or for a model with inconsistent
+    per-layer sizes.
     """
 
     def __init__(self, inputs: PlanInputs) -> None:
@@ -104,7 +108,7 @@ class Problem:
             raise ValueError("two offers of the same node")
         budgets = compute_budgets(inputs)
         self.groups = {group.id: group for group in inputs.groups}
-        self.offers = by_id | {id: by_id[group.ranks[0][0]] for id, group in self.groups.items()}
+        self.offers = by_id | {group.id: by_id[group.device_ids[0]] for group in inputs.groups}
         """The offers by id. A group's id maps to the offer of its rank 0."""
         usable = [node_id for node_id in budgets if self.sizes.can_hold_any_stage(budgets[node_id])]
         usable.sort(
@@ -128,14 +132,14 @@ class Problem:
         self.cut_index = {layer: index for index, layer in enumerate(self.cuts)}
 
         devices = [node_id for node_id in usable if node_id in by_id]
-        devices += [offer for group in inputs.groups for offer, _ in group.ranks]
+        devices += [device_id for group in inputs.groups for device_id in group.device_ids]
         self._speeds = dict(
-            zip(devices, fill_in_speeds([by_id[id] for id in devices]), strict=True)
+            zip(devices, fill_in_speeds([by_id[device_id] for device_id in devices]), strict=True)
         )
-        kinds = [self._classify_node(node_id) for node_id in usable]
-        self.node_classes = sorted(set(kinds), reverse=True)
-        row_of = {kind: index for index, kind in enumerate(self.node_classes)}
-        self.class_index = tuple(row_of[kind] for kind in kinds)
+        classes = [self._classify_node(node_id) for node_id in usable]
+        self.node_classes = sorted(set(classes), reverse=True)
+        row_of = {node_class: index for index, node_class in enumerate(self.node_classes)}
+        self.class_index = tuple(row_of[node_class] for node_class in classes)
 
         self.links = Links(inputs.links, inputs.offers)
         self.equivalence_label = (
@@ -147,7 +151,9 @@ class Problem:
         self._machines = {index: machine for index, machine in machines if machine in multi_device}
 
         self.prompt_tokens, self.output_tokens = _clip_workload(inputs)
-        self._speed_model = SpeedModel(model, [kind.speed for kind in self.node_classes])
+        self._speed_model = SpeedModel(
+            model, [node_class.speed for node_class in self.node_classes]
+        )
         self._decode_cache: dict[tuple[int, float], StepTimes] = {}
         self._balancing_cache: dict[int, StepTimes] = {}
         self._fit_cache: dict[int, Bools] = {}
@@ -158,26 +164,26 @@ class Problem:
         offer = self.offers[node_id]
         unmeasured = MeasuredSpeed(0, 0)
         host = self.offers.get(offer.host or "")
-        host_bandwidth = fill_in_speeds([host])[0][1] if host else FALLBACK_BANDWIDTH
+        host_bandwidth = fill_in_speeds([host])[0].bandwidth if host else FALLBACK_BANDWIDTH
         speed = DeviceSpeed(*self._speeds[offer.id], host_bandwidth, offer.kind == "metal")
         if (group := self.groups.get(node_id)) is None:
             return NodeClass(budget, speed, offer.measured or unmeasured)
         units = sum(budget.shares)
         ranks = [
-            (self._speeds[id], rank_time_fraction(self.model, share / units))
-            for id, share in group.ranks
+            (self._speeds[device_id], rank_time_fraction(self.model, share / units))
+            for device_id, share in group.ranks
         ]
         # The slowest rank sets the pace.
-        tflops = min(rank_tflops / work for (rank_tflops, _), work in ranks)
-        bandwidth = min(rank_bandwidth / work for (_, rank_bandwidth), work in ranks)
+        tflops = min(rated.tflops / work for rated, work in ranks)
+        bandwidth = min(rated.bandwidth / work for rated, work in ranks)
         speed = speed._replace(tflops=tflops, bandwidth=bandwidth)
         return NodeClass(budget, speed, unmeasured, node_id)
 
     def _with_all_reduces(self, sums: Floats, positions: int) -> Floats:
-        """Add the time of the groups' all-reduces to `sums`, (kind, cut)."""
+        """Add the time of the groups' all-reduces to `sums`, (row, cut)."""
         if not self.groups:
             return sums
-        groups = (self.groups.get(kind.group) for kind in self.node_classes)
+        groups = (self.groups.get(node_class.group) for node_class in self.node_classes)
         layer_s = floats(
             [
                 group.all_reduce_s_per_layer(self.model, positions) if group else 0
@@ -231,11 +237,11 @@ class Problem:
         free[0] -= self.sizes.vision_bytes(0)
         return free
 
-    def max_requests(self, kind: int) -> npt.NDArray[np.int16]:
+    def max_requests(self, row: int) -> npt.NDArray[np.int16]:
         """How many of the workload's requests a stage's KV cache holds at once, but at least one:
         (from cut, to cut)."""
-        if kind not in self._max_requests_cache:
-            budget = self.node_classes[kind].budget
+        if row not in self._max_requests_cache:
+            budget = self.node_classes[row].budget
             free = self._free_bytes(budget)
             if budget.host_expert_bytes:
                 free += self._offloaded_bytes(budget) * budget.expansion
@@ -243,13 +249,13 @@ class Problem:
             requests = np.clip(
                 np.minimum(budget.kv_bytes, free) / needed, 1, self.workload.max_requests
             )
-            self._max_requests_cache[kind] = requests.astype(np.int16)
-        return self._max_requests_cache[kind]
+            self._max_requests_cache[row] = requests.astype(np.int16)
+        return self._max_requests_cache[row]
 
-    def fit_table(self, kind: int) -> Bools:
+    def fit_table(self, row: int) -> Bools:
         """(from cut, to cut): whether that stage is within the node's memory and limits."""
-        if kind not in self._fit_cache:
-            budget = self.node_classes[kind].budget
+        if row not in self._fit_cache:
+            budget = self.node_classes[row].budget
             fits = np.zeros((len(self.cuts), len(self.cuts)), dtype=np.bool_)
             end = 0
             for start in range(self.last_cut_index):
@@ -260,8 +266,8 @@ class Problem:
                 ):
                     end += 1
                 fits[start, start + 1 : end + 1] = True
-            self._fit_cache[kind] = fits
-        return self._fit_cache[kind]
+            self._fit_cache[row] = fits
+        return self._fit_cache[row]
 
     @cached_property
     def _stage_kv(self) -> Floats:
@@ -277,34 +283,34 @@ class Problem:
         layers = np.minimum(np.searchsorted(experts, before + missing), self.model.layers)
         return floats(experts[layers] - before)
 
-    def stage_table(self, tables: StepTimes, kind: int) -> Floats:
-        """The seconds of every stage on a kind of node, (from cut, to cut); infinite for those that
-        do not fit."""
-        seconds = _range_sums(tables.cumulative_s[kind]) + tables.overhead_s[kind]
-        budget = self.node_classes[kind].budget
+    def stage_table(self, times: StepTimes, row: int) -> Floats:
+        """The seconds of every stage on a class of node, (from cut, to cut); infinite for those
+        that do not fit."""
+        seconds = _range_sums(times.cumulative_s[row]) + times.overhead_s[row]
+        budget = self.node_classes[row].budget
         if budget.host_expert_bytes:
-            seconds += self._offloaded_bytes(budget) * tables.offloaded_byte_s[kind]
-        return np.where(self.fit_table(kind), seconds, np.inf)
+            seconds += self._offloaded_bytes(budget) * times.offloaded_byte_s[row]
+        return np.where(self.fit_table(row), seconds, np.inf)
 
-    def stage_seconds(self, tables: StepTimes, order: Sequence[int], ends: Sequence[int]) -> Floats:
+    def stage_seconds(self, times: StepTimes, order: Sequence[int], ends: Sequence[int]) -> Floats:
         """The seconds of a step on each stage of a pipeline, (stages,)."""
         seconds = []
         for node, start, end in zip(order, (0, *ends), ends, strict=False):
-            kind = self.class_index[node]
-            layers = tables.cumulative_s[kind, end] - tables.cumulative_s[kind, start]
+            row = self.class_index[node]
+            layers = times.cumulative_s[row, end] - times.cumulative_s[row, start]
             offloaded = self._stage_offloaded_bytes(
-                self.node_classes[kind], self.cuts[start], self.cuts[end]
+                self.node_classes[row], self.cuts[start], self.cuts[end]
             )
-            seconds.append(
-                layers + tables.overhead_s[kind] + offloaded * tables.offloaded_byte_s[kind]
-            )
+            seconds.append(layers + times.overhead_s[row] + offloaded * times.offloaded_byte_s[row])
         return floats(seconds)
 
-    def _stage_offloaded_bytes(self, kind: NodeClass, start: int, end: int) -> int:
+    def _stage_offloaded_bytes(self, node_class: NodeClass, start: int, end: int) -> int:
         """The bytes of experts that a stage of layers [start, end) keeps in RAM."""
-        if not kind.budget.host_expert_bytes:
+        if not node_class.budget.host_expert_bytes:
             return 0
-        return self.sizes.expert_bytes(start, self.sizes.min_host_layers(kind.budget, start, end))
+        return self.sizes.expert_bytes(
+            start, self.sizes.min_host_layers(node_class.budget, start, end)
+        )
 
     def decode_times(self, batch: int, depth: float | None = None) -> StepTimes:
         """A decode step of `batch` requests of `depth` tokens. By default they are the workload's,
@@ -325,9 +331,10 @@ class Problem:
         )
 
     def balancing_times(self, batch: int) -> StepTimes:
-        """Like `decode_times`, but `lm_head` counts for less, as it has no work during prefill. Its
-        weight is decoding's share of the layers' work, so that stages which these tables balance
-        are balanced in the long run."""
+        """Return the decode times by which to balance stages for mixed prefill and decode.
+
+        `lm_head` is idle during prefill, so its time is weighted by decode's share of all work.
+        """
         if batch not in self._balancing_cache:
             step = self._speed_model.decode(batch, self.prompt_tokens + self.output_tokens / 2)
             chunk = self._speed_model.prefill(PREFILL_CHUNK, self.prompt_tokens / 2)
@@ -351,51 +358,56 @@ class Problem:
 
     @cached_property
     def _decode_scales(self) -> Floats:
-        """The ratio of measured to estimated decode time, (kinds,)."""
+        """The ratio of measured to estimated decode time, (rows,)."""
         scales = {}
-        for row, kind in enumerate(self.node_classes):
-            measured = kind.measured
+        for row, node_class in enumerate(self.node_classes):
+            measured = node_class.measured
             if measured.decode_s and measured.start < measured.end <= self.model.layers:
-                times = SpeedModel(self.model, [kind.speed]).decode(1, measured.decode_depth)
-                scales[row] = measured.decode_s / self._expected_seconds(kind, times)
+                times = SpeedModel(self.model, [node_class.speed]).decode(1, measured.decode_depth)
+                scales[row] = measured.decode_s / self._expected_seconds(node_class, times)
         return self._fill_in_scales(scales)
 
     @cached_property
     def _prefill_scales(self) -> Floats:
-        """The ratio of measured to estimated prefill time, (kinds,)."""
+        """The ratio of measured to estimated prefill time, (rows,)."""
         scales = {}
-        for row, kind in enumerate(self.node_classes):
-            measured = kind.measured
+        for row, node_class in enumerate(self.node_classes):
+            measured = node_class.measured
             if measured.prefill_s and measured.start < measured.end <= self.model.layers:
                 tokens = measured.chunk or PREFILL_CHUNK
-                times = SpeedModel(self.model, [kind.speed]).prefill(tokens, measured.prefill_depth)
-                scales[row] = measured.prefill_s * tokens / self._expected_seconds(kind, times)
+                times = SpeedModel(self.model, [node_class.speed]).prefill(
+                    tokens, measured.prefill_depth
+                )
+                scales[row] = (
+                    measured.prefill_s * tokens / self._expected_seconds(node_class, times)
+                )
         return self._fill_in_scales(scales)
 
-    def _expected_seconds(self, kind: NodeClass, times: LayerTimes) -> float:
+    def _expected_seconds(self, node_class: NodeClass, times: LayerTimes) -> float:
         """What the speed model says of the stage that a node has measured."""
-        start = kind.measured.start
-        end = kind.measured.end
+        start = node_class.measured.start
+        end = node_class.measured.end
         seconds = STAGE_OVERHEAD_S + times.layers[0, start:end].sum()
-        seconds += self._stage_offloaded_bytes(kind, start, end) * times.offloaded_byte[0]
+        seconds += self._stage_offloaded_bytes(node_class, start, end) * times.offloaded_byte[0]
         if end == self.model.layers:
             seconds += times.lm_head[0]
         return float(seconds)
 
     def _fill_in_scales(self, scales: dict[int, float]) -> Floats:
-        """Complete the ratios of measured to expected time, (kinds,). A node that has not measured
+        """Complete the ratios of measured to expected time, (rows,). A node that has not measured
         itself yet is assumed to miss the estimate by as much as the others."""
         geometric_mean = float(np.exp(np.log([*scales.values()]).mean())) if scales else 1.0
         return floats([scales.get(row, geometric_mean) for row in range(len(self.node_classes))])
 
     def _build_step_times(self, times: LayerTimes, scales: Floats, positions: int) -> StepTimes:
-        """Sum the layers' `times` for a step of `positions` tokens, and apply each kind's scale."""
+        """Sum the layers' `times` for a step of `positions` tokens, and apply each class's
+        scale."""
         lm_head = times.lm_head.copy()
-        for row, kind in enumerate(self.node_classes):
-            first_rank = self.offers.get(kind.group)
+        for row, node_class in enumerate(self.node_classes):
+            first_rank = self.offers.get(node_class.group)
             if first_rank:
                 # Rank 0 runs `lm_head` alone.
-                lm_head[row] *= kind.speed.bandwidth / self._speeds[first_rank.id][1]
+                lm_head[row] *= node_class.speed.bandwidth / self._speeds[first_rank.id].bandwidth
         sums = self._prefix_sums(times.layers)
         sums[:, -1] += lm_head
         sums = self._with_all_reduces(sums * scales[:, None], positions)
@@ -412,25 +424,29 @@ def _range_sums(sums: Floats) -> Floats:
 
 
 def with_rated_speeds(inputs: PlanInputs) -> PlanInputs:
-    """The inputs without what stages have measured, which changes with the clients' contexts.
-    Speeds that are not known are filled in, so that a subset of the offers has the same."""
+    """Return the inputs with hardware speeds only, since measured step times vary with the load.
+
+    Unknown speeds are filled in now, so that they stay the same for any subset of the offers.
+    """
     offers = tuple(
-        replace(offer, tflops=tflops, bandwidth=width * offer.expansion, measured=None)
-        for offer, (tflops, width) in zip(inputs.offers, fill_in_speeds(inputs.offers), strict=True)
+        replace(offer, tflops=tflops, bandwidth=bandwidth * offer.expansion, measured=None)
+        for offer, (tflops, bandwidth) in zip(
+            inputs.offers, fill_in_speeds(inputs.offers), strict=True
+        )
     )
     return replace(inputs, offers=offers)
 
 
-def fill_in_speeds(offers: Sequence[DeviceOffer]) -> list[tuple[float, float]]:
-    """Return (TFLOP/s, GB/s of stored weights) for each offer.
+def fill_in_speeds(offers: Sequence[DeviceOffer]) -> list[RatedSpeed]:
+    """Return the speed of each offer.
 
     An unknown speed is replaced by the mean of the known ones.
     """
     tflops = _fill_unknown([offer.tflops for offer in offers], FALLBACK_TFLOPS)
-    widths = _fill_unknown(
+    bandwidths = _fill_unknown(
         [offer.bandwidth / offer.expansion for offer in offers], FALLBACK_BANDWIDTH
     )
-    return list(zip(tflops, widths, strict=True))
+    return [RatedSpeed(*speeds) for speeds in zip(tflops, bandwidths, strict=True)]
 
 
 def _fill_unknown(values: Sequence[float], fallback: float) -> list[float]:

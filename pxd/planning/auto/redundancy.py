@@ -16,22 +16,24 @@ def total_score(pipelines: Sequence[ScoredPipeline]) -> float:
 
 def is_redundant(pipelines: Sequence[ScoredPipeline]) -> bool:
     """Whether a pipeline remains, whichever machine is lost."""
-    # `machines` lists only those with several devices, as no others can be in two pipelines.
-    return len(pipelines) > 1 and not frozenset.intersection(
-        *(pipeline.multi_device_machines for pipeline in pipelines)
-    )
+    if len(pipelines) <= 1:
+        return False
+    # Only a machine with several devices can be in more than one pipeline.
+    machine_sets = [pipeline.multi_device_machines for pipeline in pipelines]
+    in_every_pipeline = frozenset.intersection(*machine_sets)
+    return not in_every_pipeline
 
 
 def is_nearly_as_good(pipelines: Sequence[ScoredPipeline], best: Sequence[ScoredPipeline]) -> bool:
-    """Whether the value of `pipelines` is within `MAX_REDUNDANCY_COST` of that of `best`."""
+    """Whether the score of `pipelines` is within `MAX_REDUNDANCY_COST` of that of `best`."""
     return total_score(pipelines) >= total_score(best) * (1 - MAX_REDUNDANCY_COST)
 
 
 def choose_best_plan(plans: Sequence[list[ScoredPipeline]]) -> list[ScoredPipeline]:
-    """The plan with the greatest value, or the redundant one with the greatest, where that is near.
+    """Return the best redundant plan if it is nearly as good as the best plan, or else that one.
 
     Among equals the first wins. There must be at least one plan.
     """
     best = max(plans, key=total_score)
-    several = max(filter(is_redundant, plans), key=total_score, default=best)
-    return several if is_nearly_as_good(several, best) else best
+    best_redundant = max(filter(is_redundant, plans), key=total_score, default=best)
+    return best_redundant if is_nearly_as_good(best_redundant, best) else best

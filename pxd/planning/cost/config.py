@@ -25,11 +25,7 @@ _NEMOTRON_LAYER_TYPES = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
 
 
 class _Mixer(NamedTuple):
-    """A layer's attention or recurrent block.
-
-    `kv_values_per_token` counts the cached values per token, `state_bytes` is in bytes, and `flops`
-    are per token and attended position.
-    """
+    """A layer's attention or recurrent block. `flops` are per token and attended position."""
 
     parameters: int = 0
     kv_values_per_token: int = 0
@@ -50,20 +46,20 @@ def cost_from_config(config: Mapping[str, Any]) -> ModelCost:
     hidden = fields.positive_int("hidden_size")
     embedding_parameters = fields.positive_int("vocab_size") * hidden
     context = fields.optional_int("max_position_embeddings") or 0
-    kinds = _layer_types(fields, num_layers)
+    layer_types = _layer_types(fields, num_layers)
     # Whether each layer is either a mixer or an MLP, as in Nemotron-H and Mamba, rather than both.
     has_one_block = (
-        not {"mlp", "moe"}.isdisjoint(kinds) or fields.get("num_attention_heads") is None
+        not {"mlp", "moe"}.isdisjoint(layer_types) or fields.get("num_attention_heads") is None
     )
     mixers = []
     weights = []
     experts = []
-    for index, kind in enumerate(kinds):
+    for index, layer_type in enumerate(layer_types):
         layer = fields.for_layer(index)
-        mixer = _estimate_mixer(layer, kind)
+        mixer = _estimate_mixer(layer, layer_type)
         mixers.append(mixer)
-        has_mlp = kind in ("mlp", "moe") or not has_one_block
-        dense, routed = _count_mlp_parameters(layer, kind) if has_mlp else (0, 0)
+        has_mlp = layer_type in ("mlp", "moe") or not has_one_block
+        dense, routed = _count_mlp_parameters(layer, layer_type, index) if has_mlp else (0, 0)
         weights.append(_size_layer_weights(formats, mixer.parameters + dense, routed))
         experts.append(_read_expert_counts(layer) if routed else None)
     cost = ModelCost(
@@ -120,23 +116,27 @@ def _layer_types(fields: ConfigFields, layers: int) -> list[str]:
     if names:
         return list(islice(cycle(names), layers))
     # Qwen's configurations name a window even where it is off, which is also the default.
-    slides = fields.get_bool("use_sliding_window", fields.get("max_window_layers") is None)
+    uses_sliding_window = fields.get_bool(
+        "use_sliding_window", fields.get("max_window_layers") is None
+    )
     if period := fields.optional_int("full_attention_interval"):
-        other = "linear_attention"
-    elif slides and fields.optional_int("sliding_window"):
-        other = "sliding_attention"
+        default_type = "linear_attention"
+    elif uses_sliding_window and fields.optional_int("sliding_window"):
+        default_type = "sliding_attention"
         period = fields.optional_int("sliding_window_pattern")
     else:
-        other = "mamba" if fields.get("num_attention_heads") is None else "attention"
+        default_type = "mamba" if fields.get("num_attention_heads") is None else "attention"
     # Every `period`-th layer has full attention.
-    return ["attention" if period and (n + 1) % period == 0 else other for n in range(layers)]
+    return [
+        "attention" if period and (n + 1) % period == 0 else default_type for n in range(layers)
+    ]
 
 
-def _estimate_mixer(fields: ConfigFields, kind: str) -> _Mixer:
+def _estimate_mixer(fields: ConfigFields, layer_type: str) -> _Mixer:
     hidden = fields.positive_int("hidden_size")
-    if kind in ("mlp", "moe"):
+    if layer_type in ("mlp", "moe"):
         return _Mixer()
-    if kind in ("linear_attention", "mamba", "conv", "recurrent"):
+    if layer_type in ("linear_attention", "mamba", "conv", "recurrent"):
         return _Mixer(RECURRENT_MATRICES * hidden**2, state_bytes=RECURRENT_STATE_BYTES * hidden)
     heads = fields.positive_int("num_attention_heads")
     if latent := fields.optional_int("kv_lora_rank"):
@@ -146,7 +146,7 @@ def _estimate_mixer(fields: ConfigFields, kind: str) -> _Mixer:
     else:
         head_dim = fields.positive_int("head_dim", max(1, hidden // heads))
         kv = 2 * fields.positive_int("num_key_value_heads", heads) * head_dim
-    has_window = kind in ("sliding_attention", "chunked_attention")
+    has_window = layer_type in ("sliding_attention", "chunked_attention")
     return _Mixer(
         # The query and output projections, plus those of keys and values.
         parameters=hidden * (2 * heads * head_dim + kv),
@@ -157,28 +157,29 @@ def _estimate_mixer(fields: ConfigFields, kind: str) -> _Mixer:
     )
 
 
-def _count_mlp_parameters(fields: ConfigFields, kind: str) -> tuple[int, int]:
+def _count_mlp_parameters(
+    fields: ConfigFields, layer_type: str, layer_index: int
+) -> tuple[int, int]:
     """Return the parameters that every token uses, and those of all routed experts."""
     hidden = fields.positive_int("hidden_size")
     num_experts = fields.optional_int("num_experts") or 0
     is_gated = not str(fields.get("hidden_act")).startswith(("relu", "gelu_new"))
     # The up and down projections, and the gate if there is one.
-    per_width = (3 if is_gated else 2) * hidden
+    parameters_per_neuron = (3 if is_gated else 2) * hidden
     width = fields.optional_int("intermediate_size") or 4 * hidden
-    # One expert is no choice: some configurations write dense models like that.
-    is_dense = num_experts <= 1 or fields.layer < (
-        fields.optional_int("first_k_dense_replace") or 0
-    )
-    if (
-        kind == "mlp"
-        or is_dense
-        or (fields.layer + 1) % fields.positive_int("decoder_sparse_step", 1)
-    ):
-        return per_width * width, 0
-    width = fields.optional_int("moe_intermediate_size") or width
-    shared = fields.optional_int("shared_expert_intermediate_size")
-    shared = shared or width * (fields.optional_int("n_shared_experts") or 0)
-    return per_width * shared, per_width * width * num_experts
+    # Some configs describe a dense model as having one expert.
+    is_dense = num_experts <= 1 or layer_index < (fields.optional_int("first_k_dense_replace") or 0)
+    if layer_type == "mlp" or is_dense:
+        return parameters_per_neuron * width, 0
+    moe_interval = fields.positive_int("decoder_sparse_step", 1)
+    if (layer_index + 1) % moe_interval != 0:
+        return parameters_per_neuron * width, 0
+
+    expert_width = fields.optional_int("moe_intermediate_size") or width
+    shared_width = fields.optional_int("shared_expert_intermediate_size")
+    if not shared_width:
+        shared_width = expert_width * (fields.optional_int("n_shared_experts") or 0)
+    return parameters_per_neuron * shared_width, parameters_per_neuron * expert_width * num_experts
 
 
 def _read_expert_counts(fields: ConfigFields) -> Experts:

@@ -33,25 +33,25 @@ def encoder_task(config: Mapping[str, Any]) -> EncoderTask:
     """Return the task of an encoder, even one that pxd cannot run; empty for any other model."""
     if (task := config.get("encoder_task")) in get_args(EncoderTask):
         return cast(EncoderTask, task)  # pxd writes that for a GGUF file.
-    classes = str(config.get("architectures"))
+    architectures = str(config.get("architectures"))
     if (
         config.get("model_type") not in (*ENCODER_FAMILIES, *_UNSUPPORTED_FAMILIES)
-        and "ForMaskedLM" not in classes
+        and "ForMaskedLM" not in architectures
     ):
         return ""
     if config.get("is_decoder") is True:
         return ""
-    return "rerank" if "ForSequenceClassification" in classes else "embedding"
+    return "rerank" if "ForSequenceClassification" in architectures else "embedding"
 
 
 def max_positions(config: Mapping[str, Any]) -> int:
     """Return how many tokens the encoder can read. Raises ValueError."""
-    kind = config["model_type"]
-    usual = 2048 if kind == "nomic_bert" else 512
+    model_type = config["model_type"]
+    default_positions = 2048 if model_type == "nomic_bert" else 512
     positions = _read_count(
-        config, "max_position_embeddings", "max_trained_positions", default=usual
+        config, "max_position_embeddings", "max_trained_positions", default=default_positions
     )
-    if kind in ("roberta", "xlm-roberta", "camembert", "mpnet"):
+    if model_type in ("roberta", "xlm-roberta", "camembert", "mpnet"):
         # Their positions begin after the id of the padding token.
         padding = config.get("pad_token_id")
         return positions - 1 - (padding if isinstance(padding, int) else 1)
@@ -60,16 +60,18 @@ def max_positions(config: Mapping[str, Any]) -> int:
 
 def activation_bytes(config: Mapping[str, Any], context: int) -> int:
     """Return the memory of a forward pass for each token, padding included. Raises ValueError."""
-    kind = config["model_type"]
+    model_type = config["model_type"]
     hidden = _hidden_size(config)
-    inner = _read_count(config, "intermediate_size", "hidden_dim", "n_inner", default=4 * hidden)
-    gated = kind in ("modernbert", "nomic_bert")
+    intermediate = _read_count(
+        config, "intermediate_size", "hidden_dim", "n_inner", default=4 * hidden
+    )
+    gated = model_type in ("modernbert", "nomic_bert")
     # The factors estimate how many arrays of each width exist at once.
-    size = _FLOAT32 * (12 * hidden + (4 if gated else 3) * inner)
-    if kind in ("mpnet", "deberta-v2"):
+    size = _FLOAT32 * (12 * hidden + (4 if gated else 3) * intermediate)
+    if model_type in ("mpnet", "deberta-v2"):
         # Their attention holds all scores, and biases by relative position.
         return size + 8 * _FLOAT32 * _read_count(config, "num_attention_heads") * context
-    return size + (_MASK_BYTES * context if kind == "modernbert" else 0)
+    return size + (_MASK_BYTES * context if model_type == "modernbert" else 0)
 
 
 def encoder_cost(config: Mapping[str, Any], parameters: int, context: int) -> ModelCost:

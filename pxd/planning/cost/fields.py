@@ -64,23 +64,15 @@ class ConfigFields:
 
     A field is looked up in the nested text config, then in the outer config, then in the defaults
     of the model's family. A count may be a list with one value per layer: `for_layer` selects the
-    layer, and `layer` is -1 until then. Invalid values raise a one-line ValueError that names the
+    layer. Invalid values raise a one-line ValueError that names the
     field.
     """
 
-    def __init__(self, config: Mapping[str, Any], layer: int = -1) -> None:
+    def __init__(self, config: Mapping[str, Any], layer: int | None = None) -> None:
         self._config = config
-        self.layer = layer
-        nested = (config.get(key) for key in _TEXT_CONFIGS)
-        text: Mapping[str, Any] = next(
-            (section for section in nested if isinstance(section, Mapping)), {}
-        )
-        names = [_str_or_empty(source.get("model_type")) for source in (text, config)]
-        families = [name.removesuffix("_text") for name in names]
-        implied = next(
-            (_FAMILY_DEFAULTS[family] for family in families if family in _FAMILY_DEFAULTS), {}
-        )
-        self._sources: tuple[Mapping[str, Any], ...] = (text, config, implied)
+        self._layer = layer
+        text_config = _find_text_config(config)
+        self._sources = (text_config, config, _find_family_defaults(text_config, config))
 
     def for_layer(self, layer: int) -> "ConfigFields":
         """Return a reader that takes this layer's entry from per-layer lists."""
@@ -93,10 +85,10 @@ class ConfigFields:
     def optional_int(self, name: str) -> int | None:
         """Return a count of zero or more; None where the configuration does not say."""
         key, value = self._find(name)
-        if isinstance(value, list | tuple) and self.layer >= 0:
-            if self.layer >= len(value):
+        if isinstance(value, list | tuple) and self._layer is not None:
+            if self._layer >= len(value):
                 raise ValueError(f"config.json lists {key} for {len(value)} layers only")
-            value = value[self.layer]
+            value = value[self._layer]
         return None if value is None else _check_count(key, value, _LIMITS.get(name, MAX_SIZE))
 
     def positive_int(self, name: str, default: int | None = None) -> int:
@@ -126,12 +118,13 @@ class ConfigFields:
     def get_mapping(self, name: str) -> Mapping[str, Any]:
         return self._get_typed(name, Mapping, "which is not an object") or {}
 
-    def _get_typed(self, name: str, kind: Any, otherwise: str) -> Any:
-        """Return a field of type `kind`, or None if absent. `otherwise` ends the error message."""
+    def _get_typed(self, name: str, expected_type: Any, error_suffix: str) -> Any:
+        """Return a field of type `expected_type`, or None if absent. `error_suffix` ends the error
+        message."""
         key, value = self._find(name)
         is_too_long = isinstance(value, list | tuple) and len(value) > 2 * MAX_LAYERS
-        if is_too_long or not isinstance(value, kind | None):
-            raise _field_error(key, value, otherwise)
+        if is_too_long or not isinstance(value, expected_type | None):
+            raise _field_error(key, value, error_suffix)
         return value
 
     def _find(self, name: str) -> tuple[str, Any]:
@@ -149,14 +142,34 @@ class ConfigFields:
         return 4 if dtype_of(self._config, *self._sources) == "float32" else 2
 
 
+def _find_text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the language model's section of a multimodal config; empty if there is none."""
+    for key in _TEXT_CONFIGS:
+        section = config.get(key)
+        if isinstance(section, Mapping):
+            return section
+    return {}
+
+
+def _find_family_defaults(*configs: Mapping[str, Any]) -> Mapping[str, Any]:
+    for config in configs:
+        family = _str_or_empty(config.get("model_type")).removesuffix("_text")
+        if family in _FAMILY_DEFAULTS:
+            return _FAMILY_DEFAULTS[family]
+    return {}
+
+
 def dtype_of(*configs: Mapping[str, Any]) -> str:
     """Return bfloat16, float16 or float32, from the first of `configs` that names a dtype.
 
     In transformers, the whole model's dtype overrides that of its language model.
     """
-    names = (config.get("dtype") or config.get("torch_dtype") for config in configs)
-    name = _str_or_empty(next(filter(None, names), "")).removeprefix("torch.")
-    return name if name in ("float16", "float32") else "bfloat16"
+    for config in configs:
+        dtype = config.get("dtype") or config.get("torch_dtype")
+        if dtype:
+            name = _str_or_empty(dtype).removeprefix("torch.")
+            return name if name in ("float16", "float32") else "bfloat16"
+    return "bfloat16"
 
 
 def _check_count(name: str, value: Any, limit: int) -> int:
@@ -181,7 +194,9 @@ def _abbreviate(value: Any) -> str:
     """Format a value for an error in at most 40 characters. A huge int cannot even be printed."""
     if isinstance(value, int) and value.bit_length() > 100:
         return "a number of more than 30 digits"
-    if isinstance(value, Mapping | list | tuple):
-        return f"a {'object' if isinstance(value, Mapping) else 'list'} of {len(value)}"
+    if isinstance(value, Mapping):
+        return f"an object of {len(value)}"
+    if isinstance(value, list | tuple):
+        return f"a list of {len(value)}"
     text = repr(value[:40] if isinstance(value, str) else value)
     return text[:40]

@@ -36,15 +36,15 @@ class QuantizationScheme:
         self.default = self.embeddings = self.unquantized
         self.only_experts = False
         self._overrides: Mapping[str, Any] = {}
-        mlx = fields.get_mapping("quantization")
-        other = fields.get_mapping("quantization_config") or fields.get_mapping(
+        mlx_config = fields.get_mapping("quantization")
+        hf_config = fields.get_mapping("quantization_config") or fields.get_mapping(
             "compression_config"
         )
         # MLX's settings may also be in `quantization_config`, where they name no method.
-        if mlx or (other and "quant_method" not in other and "bits" in other):
-            self._read_mlx(mlx or other)
-        elif other:
-            self._read_transformers(other)
+        if mlx_config or (hf_config and "quant_method" not in hf_config and "bits" in hf_config):
+            self._read_mlx(mlx_config or hf_config)
+        elif hf_config:
+            self._read_transformers(hf_config)
 
     def bits_of(self, module: str) -> float:
         """Return the bits of a quantized module's weights. MLX may give each module its own."""

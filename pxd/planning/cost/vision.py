@@ -6,7 +6,7 @@ with layers of the real width 144 MiB for Gemma 4, 188 MiB for Gemma 3, and for 
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from pxd.planning.cost.fields import ConfigFields
 from pxd.planning.model import MAX_SIZE, VisionCost
@@ -29,6 +29,12 @@ _MAX_DIMENSION = 1 << 16
 _FLOAT32 = 4
 
 
+class _ImageSize(NamedTuple):
+    num_tiles: int
+    patches_per_tile: int
+    num_tokens: int
+
+
 def vision_cost(
     config: Mapping[str, Any], processor: Mapping[str, Any], stored: int = 0, deepstack: int = 0
 ) -> VisionCost:
@@ -42,15 +48,15 @@ def vision_cost(
     encoder = config["vision_config"]
     element_bytes = fields.element_bytes
     text_hidden = fields.positive_int("hidden_size")
-    hidden, inner = _widths(encoder)
-    patch = _get_dimension(encoder, "patch_size", 16)
+    hidden, intermediate = _widths(encoder)
+    patch_size = _get_dimension(encoder, "patch_size", 16)
     # The input values of one patch, in three color channels.
-    pixels = 3 * patch**2 * _get_dimension(encoder, "temporal_patch_size", 1)
-    tiles, patches, tokens = _largest_image(config, processor, patch)
+    pixels = 3 * patch_size**2 * _get_dimension(encoder, "temporal_patch_size", 1)
+    tiles, patches, tokens = _largest_image(config, processor, patch_size)
     if tiles > 1:
-        pixels += 2 * patch**2  # a mask of int64
+        pixels += 2 * patch_size**2  # a mask of int64
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
-    activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * inner) * element_bytes
+    activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * intermediate) * element_bytes
     if config.get("model_type") in ("mistral3", "gemma4"):
         activations += patches**2 * _FLOAT32  # Their attention has a mask.
     embeddings = (1 + deepstack) * tokens * text_hidden * _FLOAT32
@@ -69,7 +75,7 @@ def count_vision_parameters(config: Mapping[str, Any], text_hidden: int, deepsta
     """Return the number of weights in the matrices of the encoder and its projector."""
     encoder = config["vision_config"]
     family = str(config.get("model_type"))
-    hidden, inner = _widths(encoder)
+    hidden, intermediate = _widths(encoder)
     # A gated MLP has three matrices. Attention, below, always has four.
     matrices = 3 if family in ("qwen2_5_vl", "mistral3", "gemma4") else 2
     layers = _get_dimension(encoder, "depth", _get_dimension(encoder, "num_hidden_layers", 27))
@@ -81,7 +87,7 @@ def count_vision_parameters(config: Mapping[str, Any], text_hidden: int, deepsta
         projector += text_hidden**2
     elif family == "gemma4":  # and a large table of positions
         projector += 2 * hidden * _get_dimension(encoder, "position_embedding_size", 10240)
-    return layers * hidden * (4 * hidden + matrices * inner) + (1 + deepstack) * projector
+    return layers * hidden * (4 * hidden + matrices * intermediate) + (1 + deepstack) * projector
 
 
 def _widths(encoder: Mapping[str, Any]) -> tuple[int, int]:
@@ -91,38 +97,41 @@ def _widths(encoder: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def _largest_image(
-    config: Mapping[str, Any], processor: Mapping[str, Any], patch: int
-) -> tuple[int, int, int]:
-    """Return (tiles, patches per tile, tokens) of the largest image. Tiles are encoded singly."""
+    config: Mapping[str, Any], processor: Mapping[str, Any], patch_size: int
+) -> _ImageSize:
+    """Return the size of the largest image that the processor makes. Tiles are encoded singly."""
     encoder = config["vision_config"]
     size = processor.get("size")
     size = size if isinstance(size, dict) else {}
-    side = _get_dimension(encoder, "image_size", 896)
+    image_size = _get_dimension(encoder, "image_size", 896)
     match config.get("model_type"):
         case "idefics3" | "smolvlm":
-            patches = max(1, side // patch) ** 2
-            across = cdiv(_get_dimension(size, "longest_edge", 4 * side), side)
+            patches = max(1, image_size // patch_size) ** 2
+            tiles_per_side = cdiv(_get_dimension(size, "longest_edge", 4 * image_size), image_size)
             # A grid of tiles, plus the whole image scaled down.
-            tiles = across**2 + 1 if processor.get("do_image_splitting", True) else 1
-            return (
-                tiles,
-                patches,
-                cdiv(tiles * patches, _get_dimension(config, "scale_factor", 2) ** 2),
-            )
+            tiles = tiles_per_side**2 + 1 if processor.get("do_image_splitting", True) else 1
+            tokens = cdiv(tiles * patches, _get_dimension(config, "scale_factor", 2) ** 2)
+            return _ImageSize(tiles, patches, tokens)
         case "gemma3":
-            return 1, max(1, side // patch) ** 2, _get_dimension(config, "mm_tokens_per_image", 256)
+            patches = max(1, image_size // patch_size) ** 2
+            tokens = _get_dimension(config, "mm_tokens_per_image", 256)
+            return _ImageSize(1, patches, tokens)
         case "gemma4":
             tokens = _get_dimension(processor, "max_soft_tokens", 280)
-            return 1, tokens * _get_dimension(encoder, "pooling_kernel_size", 3) ** 2, tokens
+            patches = tokens * _get_dimension(encoder, "pooling_kernel_size", 3) ** 2
+            return _ImageSize(1, patches, tokens)
         case "mistral3":
-            patches = max(1, _get_dimension(size, "longest_edge", side) // patch) ** 2
-            return 1, patches, cdiv(patches, _get_dimension(config, "spatial_merge_size", 2) ** 2)
+            patches = max(1, _get_dimension(size, "longest_edge", image_size) // patch_size) ** 2
+            tokens = cdiv(patches, _get_dimension(config, "spatial_merge_size", 2) ** 2)
+            return _ImageSize(1, patches, tokens)
     # All other families are treated like Qwen, which merges a square of patches into one token.
     merged = _get_dimension(encoder, "spatial_merge_size", 2) ** 2
     limit = processor.get("max_pixels") or size.get("longest_edge")
-    processor_limit = limit // (merged * patch**2) if isinstance(limit, int) else MAX_IMAGE_TOKENS
+    processor_limit = (
+        limit // (merged * patch_size**2) if isinstance(limit, int) else MAX_IMAGE_TOKENS
+    )
     tokens = max(1, min(processor_limit, MAX_IMAGE_TOKENS))
-    return 1, tokens * merged, tokens
+    return _ImageSize(1, tokens * merged, tokens)
 
 
 def _get_dimension(settings: Mapping[str, Any], name: str, default: int) -> int:

@@ -39,8 +39,8 @@ def allocate_dp(
     candidates: list[tuple[Placement, ...]] = []
     # First assume pieces of the mean size. If a group then turns out too small (None), search again
     # with every piece counted as the largest.
-    for cautious in (False, True):
-        sorted_nodes = SortedNodes(model, offers, settings, cautious=cautious)
+    for assume_largest in (False, True):
+        sorted_nodes = SortedNodes(model, offers, settings, assume_largest=assume_largest)
         search = (
             search_exhaustively
             if len(sorted_nodes.nodes) <= MAX_EXHAUSTIVE_NODES

@@ -11,6 +11,7 @@ between two neighboring cuts.
 import math
 from collections.abc import Sequence
 from itertools import cycle, pairwise
+from typing import NamedTuple
 
 from pxd.planning.capacity import Budget, StageSizes, layer_capacity
 
@@ -18,6 +19,13 @@ _BISECTIONS = 60
 _ROUNDING = 1e-6
 
 Ranges = list[tuple[int, int]]
+
+
+class _PartialSplit(NamedTuple):
+    """The first stages of a split, and how far their sizes are from the targets."""
+
+    squared_error: int
+    cut_indices: tuple[int, ...]
 
 
 def water_fill(
@@ -51,7 +59,13 @@ def water_fill(
             high = middle
         else:
             low = middle
-    exact = shares(high)
+    return _round_by_largest_remainder(shares(high), capacities, layers)
+
+
+def _round_by_largest_remainder(
+    exact: Sequence[float], capacities: Sequence[int], layers: int
+) -> list[int]:
+    """Round shares to counts that sum to `layers`: [2.7, 2.2, 3.1] gives [3, 2, 3]."""
     counts = [math.floor(share + _ROUNDING) for share in exact]
     by_remainder = sorted(range(len(counts)), key=lambda i: (counts[i] - exact[i], i))
     for index in cycle(by_remainder):
@@ -71,33 +85,39 @@ def split_exactly(
     the squared distance from water-filling with layers of mean size. Returns None only if no split
     fits this order. Takes at most len(budgets) * len(cuts)^2 steps.
     """
-    model = sizes.model
     cuts = sizes.cuts
+    targets = _estimate_layer_counts(sizes, budgets, compute)
+    best_by_end = {0: _PartialSplit(squared_error=0, cut_indices=(0,))}
+    for budget, target in zip(budgets, targets, strict=True):
+        best_by_start = best_by_end
+        best_by_end = {}
+        for start, split in best_by_start.items():
+            for end in range(start + 1, sizes.farthest_cut(budget, start) + 1):
+                error = split.squared_error + (cuts[end] - cuts[start] - target) ** 2
+                if end not in best_by_end or error < best_by_end[end].squared_error:
+                    best_by_end[end] = _PartialSplit(error, (*split.cut_indices, end))
+    complete = best_by_end.get(len(cuts) - 1)
+    if complete is None:
+        return None
+    return [(cuts[start], cuts[end]) for start, end in pairwise(complete.cut_indices)]
+
+
+def _estimate_layer_counts(
+    sizes: StageSizes, budgets: Sequence[Budget], compute: Sequence[float]
+) -> list[int]:
+    """Return how many layers each node would get if all layers were of the mean size."""
+    model = sizes.model
     last = len(budgets) - 1
     kv_bytes = sizes.min_kv_bytes(0, model.layers)
     capacities = []
     for index, budget in enumerate(budgets):
-        memory = layer_capacity(
+        by_weights = layer_capacity(
             budget.weight_bytes, model, embedding=index == 0, lm_head=index == last
         )
-        kv = budget.kv_bytes * model.layers // kv_bytes if kv_bytes else model.layers
-        capacities.append(max(1, min(memory, kv, budget.max_layers)))
+        by_kv = budget.kv_bytes * model.layers // kv_bytes if kv_bytes else model.layers
+        capacities.append(max(1, min(by_weights, by_kv, budget.max_layers)))
     # Unequal layers can make the estimate fall short although an exact split exists.
-    targets = water_fill(capacities, compute, model.layers, minimum=1) or capacities
-    # For each cut that the stages so far can reach: the distance, and where they end.
-    best: dict[int, tuple[int, tuple[int, ...]]] = {0: (0, (0,))}
-    for budget, target in zip(budgets, targets, strict=True):
-        before = best
-        best = {}
-        for start, (distance, ends_before) in before.items():
-            for end in range(start + 1, sizes.farthest_cut(budget, start) + 1):
-                new_distance = distance + (cuts[end] - cuts[start] - target) ** 2
-                if end not in best or new_distance < best[end][0]:
-                    best[end] = new_distance, (*ends_before, end)
-    if len(cuts) - 1 not in best:
-        return None
-    _, indices = best[len(cuts) - 1]
-    return [(cuts[start], cuts[end]) for start, end in pairwise(indices)]
+    return water_fill(capacities, compute, model.layers, minimum=1) or capacities
 
 
 def split_near_targets(
@@ -109,13 +129,13 @@ def split_near_targets(
     though a valid split exists.
     """
     cuts = sizes.cuts
-    goal = len(sizes.cuts) - 1
+    last_cut = len(sizes.cuts) - 1
     # The earliest start of each stage from which it and those after it reach the end.
-    earliest_starts = [goal]
+    earliest_starts = [last_cut]
     for stage in reversed(range(len(budgets))):
         budget = budgets[stage]
         end = earliest_starts[0]
-        fitting = (at for at in range(stage, end) if sizes.fits(budget, cuts[at], cuts[end]))
+        fitting = (cut for cut in range(stage, end) if sizes.fits(budget, cuts[cut], cuts[end]))
         earliest = next(fitting, None)
         if earliest is None:
             return None
@@ -125,7 +145,7 @@ def split_near_targets(
     for stage, budget in enumerate(budgets):
         min_end = max(start + 1, earliest_starts[stage + 1])
         # Leave one piece for each later stage.
-        max_end = min(sizes.farthest_cut(budget, start), goal - (len(budgets) - 1 - stage))
+        max_end = min(sizes.farthest_cut(budget, start), last_cut - (len(budgets) - 1 - stage))
         if min_end > max_end:
             return None
         end = min(max(targets[stage], min_end), max_end)

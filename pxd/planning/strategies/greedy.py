@@ -5,8 +5,7 @@ that has no memory for `lm_head` still counts in full as a stage before the last
 by exact sizes, and gets one more node if the estimate was too optimistic.
 
 Nodes are indices into `SortedNodes`. Capacities count pieces, the runs of layers that cannot be
-split: `plain` as a middle stage, and `embedding`, `lm_head` or `both` beside those ends of the
-model.
+split. In most models, a piece is one layer.
 """
 
 from collections.abc import Sequence
@@ -38,9 +37,12 @@ def _build_next_pipeline(
     """Build one pipeline from `unused` nodes. Return their indices and its placement, or None."""
     if sum(sorted_nodes.capacities[node].as_middle for node in unused) < sorted_nodes.num_pieces:
         return None
-    alone = _find_standalone_node(sorted_nodes, unused)
-    if alone is not None and (placement := sorted_nodes.place_layers([alone])) is not None:
-        return {alone}, placement
+    standalone = _find_standalone_node(sorted_nodes, unused)
+    if (
+        standalone is not None
+        and (placement := sorted_nodes.place_layers([standalone])) is not None
+    ):
+        return {standalone}, placement
     members: list[int] = []
     missing_pieces = sorted_nodes.num_pieces
     for node in unused:
@@ -68,8 +70,9 @@ def _find_standalone_node(sorted_nodes: SortedNodes, unused: Sequence[int]) -> i
     if total - pieces < pieces + 1:
         return None
     fitting = [
-        n
-        for n in unused
-        if capacities[n].as_only_stage >= pieces and total - capacities[n].as_only_stage >= pieces
+        node
+        for node in unused
+        if capacities[node].as_only_stage >= pieces
+        and total - capacities[node].as_only_stage >= pieces
     ]
     return fitting[-1] if fitting else None

@@ -17,10 +17,10 @@ from pxd.planning.strategies.given_order import split_exactly, split_near_target
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """How many pieces a node holds as a middle stage, with the embedding, `lm_head`, or both.
+    """How many pieces a node holds in each position of a pipeline.
 
-    The counts may exceed the model's pieces, so that the larger of two sufficient nodes sorts
-    first.
+    The first stage also needs memory for the embedding, and the last for `lm_head`. The counts may
+    exceed the model's pieces, so that the larger of two sufficient nodes sorts first.
     """
 
     as_middle: int
@@ -32,8 +32,8 @@ class Capacity(msgspec.Struct, frozen=True):
 class SortedNodes:
     """Nodes that can hold anything, by capacity descending, then by id.
 
-    `nodes` and `capacities` go together. With `cautious` the largest piece counts, not the mean.
-    Raises ValueError for two offers of one node.
+    `nodes` and `capacities` go together. With `assume_largest` the largest piece counts, not the
+    mean. Raises ValueError for two offers of one node.
     """
 
     def __init__(
@@ -42,16 +42,16 @@ class SortedNodes:
         offers: Sequence[DeviceOffer],
         settings: PlanSettings,
         *,
-        cautious: bool = False,
+        assume_largest: bool = False,
     ) -> None:
         if len({offer.id for offer in offers}) != len(offers):
             raise ValueError("two offers of the same node")
         self._sizes = StageSizes(model, settings.min_kv_tokens)
         self.num_pieces = len(self._sizes.cuts) - 1
-        whole = _total_requirements(self._sizes, cautious=cautious)
+        required = _total_requirements(self._sizes, assume_largest=assume_largest)
         budgets = {offer.id: compute_budget(offer, model, settings) for offer in offers}
         capacities = {
-            node: _compute_capacity(budget, model, self.num_pieces, whole)
+            node: _compute_capacity(budget, model, self.num_pieces, required)
             for node, budget in budgets.items()
         }
         usable = [offer for offer in offers if capacities[offer.id].as_middle > 0]
@@ -94,9 +94,10 @@ class SortedNodes:
         return list(accumulate(counts or capacities))
 
 
-def _total_requirements(sizes: StageSizes, *, cautious: bool) -> Budget:
-    """Return what all pieces need, without the ends. `cautious` counts each as the largest."""
-    pieces = list(pairwise(sizes.cuts)) if cautious else [(0, sizes.model.layers)]
+def _total_requirements(sizes: StageSizes, *, assume_largest: bool) -> Budget:
+    """Return what all pieces need, without the ends. `assume_largest` counts each as the
+    largest."""
+    pieces = list(pairwise(sizes.cuts)) if assume_largest else [(0, sizes.model.layers)]
     return Budget(
         weight_bytes=len(pieces)
         * max(1, *(sum(sizes.model.layer_bytes[start:end]) for start, end in pieces)),
@@ -105,24 +106,24 @@ def _total_requirements(sizes: StageSizes, *, cautious: bool) -> Budget:
     )
 
 
-def _compute_capacity(budget: Budget, model: ModelCost, pieces: int, whole: Budget) -> Capacity:
-    """Count the pieces that fit into `budget`, given that all `pieces` together need `whole`."""
-    limits = [budget.kv_bytes * pieces // whole.kv_bytes] if whole.kv_bytes else []
+def _compute_capacity(budget: Budget, model: ModelCost, pieces: int, required: Budget) -> Capacity:
+    """Count the pieces that fit into `budget`, given that all `pieces` together need `required`."""
+    limits = [budget.kv_bytes * pieces // required.kv_bytes] if required.kv_bytes else []
     if budget.max_layers < model.layers:
-        limits.append(budget.max_layers * pieces // whole.max_layers)
+        limits.append(budget.max_layers * pieces // required.max_layers)
 
-    def beside(*, embedding: bool, lm_head: bool) -> int:
-        ends = model.non_layer_bytes(embedding=embedding, lm_head=lm_head)
+    def count_pieces(*, embedding: bool, lm_head: bool) -> int:
+        non_layer_bytes = model.non_layer_bytes(embedding=embedding, lm_head=lm_head)
         if embedding:
-            ends += int(model.vision_bytes / budget.expansion)
-        by_weights = (budget.weight_bytes - ends) * pieces // whole.weight_bytes
-        by_total = (budget.total_bytes - ends * budget.expansion) * pieces
-        by_total //= whole.weight_bytes * budget.expansion + whole.kv_bytes
+            non_layer_bytes += int(model.vision_bytes / budget.expansion)
+        by_weights = (budget.weight_bytes - non_layer_bytes) * pieces // required.weight_bytes
+        by_total = (budget.total_bytes - non_layer_bytes * budget.expansion) * pieces
+        by_total //= required.weight_bytes * budget.expansion + required.kv_bytes
         return max(0, min([by_weights, int(by_total), *limits]))
 
     return Capacity(
-        as_middle=beside(embedding=False, lm_head=False),
-        as_first=beside(embedding=True, lm_head=False),
-        as_last=beside(embedding=False, lm_head=True),
-        as_only_stage=beside(embedding=True, lm_head=True),
+        as_middle=count_pieces(embedding=False, lm_head=False),
+        as_first=count_pieces(embedding=True, lm_head=False),
+        as_last=count_pieces(embedding=False, lm_head=True),
+        as_only_stage=count_pieces(embedding=True, lm_head=True),
     )

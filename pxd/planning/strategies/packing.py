@@ -1,50 +1,52 @@
-"""Finds groups of nodes that each hold a whole model: k of them on as few nodes as possible.
+"""Packs nodes into k pipelines that each hold a whole model, using as few nodes as possible.
 
-The dynamic program of Parallax v0.1.2: nodes in canonical order, each skipped, given to an open
-pipeline or starting one. It is walked depth first for a given number of stages, states that have
-failed are remembered, and those that the largest nodes left cannot complete are cut off.
+This is the dynamic program of Parallax v0.1.2. Going from the largest node to the smallest, each is
+skipped, added to an incomplete pipeline, or starts a new one. The search is depth first. It
+memoizes failed states, and prunes those that the remaining nodes cannot complete.
 
-Canonical order is largest first. Capacities count pieces, the runs of layers that cannot be split:
-`plain` as a middle stage, and `embedding`, `lm_head` or `both` beside those ends of the model. A
-"loss" is the number of pieces that such an end displaces.
+Sizes count pieces, the runs of layers that cannot be split. In most models, a piece is one layer.
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from operator import itemgetter
+from operator import attrgetter
 from typing import NamedTuple
 
 from pxd.planning.strategies.input_order import Capacity
 
 Groups = list[list[int]]
-"""Indices of nodes in canonical order: the first has the embedding, the last `lm_head`."""
+"""Indices of nodes from large to small: the first has the embedding, the last `lm_head`."""
 
-_Open = tuple[int, list[int]]
-"""The pieces that a pipeline still needs, never 0, and its nodes."""
+
+class _IncompletePipeline(NamedTuple):
+    missing_pieces: int
+    nodes: list[int]
 
 
 class _State(NamedTuple):
-    """A state of the search, in which `next_node` is the next node to assign.
-
-    `incomplete` has the incomplete pipelines, sorted by the pieces that they still need, and
-    `complete` the complete ones. `num_unstarted` more must be built, and `num_stages_left` more
-    nodes may be used.
-    """
+    """A state of the search. `incomplete` is sorted by the number of missing pieces."""
 
     next_node: int
-    incomplete: list[_Open]
+    incomplete: list[_IncompletePipeline]
     num_unstarted: int
     num_stages_left: int
     complete: Groups
 
+    def skip_node(self) -> "_State":
+        return self._replace(next_node=self.next_node + 1)
+
     @property
     def key(self) -> tuple[int, tuple[int, ...], int]:
-        return self.next_node, tuple(needs for needs, _ in self.incomplete), self.num_unstarted
+        return (
+            self.next_node,
+            tuple(pipeline.missing_pieces for pipeline in self.incomplete),
+            self.num_unstarted,
+        )
 
 
 class PipelinePacker:
-    """Builds pipelines from nodes in canonical order. `steps` counts the states visited."""
+    """Builds pipelines from nodes from large to small. `steps` counts the states visited."""
 
     def __init__(self, capacities: Sequence[Capacity], pieces: int) -> None:
         self._capacities = capacities
@@ -103,74 +105,88 @@ class PipelinePacker:
         """Whether even the largest nodes left are too small, or too few."""
         if state.num_stages_left < len(state.incomplete) + state.num_unstarted:
             return True
-        needed = sum(needs + self._lm_head_cost for needs, _ in state.incomplete)
+        needed = sum(pipeline.missing_pieces + self._lm_head_cost for pipeline in state.incomplete)
         needed += state.num_unstarted * (self._num_pieces + self._both_ends_cost)
         last = min(len(self._capacities), state.next_node + state.num_stages_left)
         return self._cumulative_pieces[last] - self._cumulative_pieces[state.next_node] < needed
 
     def _successors(self, state: _State, *, balanced: bool) -> Iterator[_State]:
         """Yield a state for each way to use the next node: in some pipeline, or not at all."""
-        new: list[_Open] = [(self._num_pieces, [])] if state.num_unstarted else []
-        # Among pipelines with equal needs, only the first is tried.
-        distinct = {pipeline[0]: pipeline for pipeline in reversed(state.incomplete)}
-        # None stands for skipping the node.
-        options = [*new, *distinct.values(), None]
-        size = self._capacities[state.next_node]
-        for pipeline in options if balanced else reversed(options):
-            if pipeline is None:
-                yield state._replace(next_node=state.next_node + 1)
-                continue
-            needs, members = pipeline
-            pieces_if_last = size.as_last if members else size.as_only_stage
-            pieces_otherwise = size.as_middle if members else size.as_first
+        targets = [_IncompletePipeline(self._num_pieces, [])] if state.num_unstarted else []
+        # Among pipelines that miss equally much, only the first is tried.
+        distinct = {pipeline.missing_pieces: pipeline for pipeline in reversed(state.incomplete)}
+        targets.extend(distinct.values())
+        if not balanced:
+            yield state.skip_node()
+            targets.reverse()
+        for pipeline in targets:
+            successor = self._add_next_node(state, pipeline)
+            if successor is not None:
+                yield successor
+        if balanced:
+            yield state.skip_node()
+
+    def _add_next_node(self, state: _State, pipeline: _IncompletePipeline) -> _State | None:
+        """Return the state after the next node joins `pipeline`, or None if it would not help."""
+        capacity = self._capacities[state.next_node]
+        is_first = not pipeline.nodes
+        pieces_if_last = capacity.as_only_stage if is_first else capacity.as_last
+        pieces_otherwise = capacity.as_first if is_first else capacity.as_middle
+        if pieces_if_last >= pipeline.missing_pieces:
+            still_missing = 0
+        else:
             # One piece always stays for the node that will hold `lm_head`.
-            left = 0 if pieces_if_last >= needs else max(1, needs - pieces_otherwise)
-            if left >= needs:
-                continue
-            opened = [other for other in state.incomplete if other is not pipeline]
-            closed = state.complete
-            group = [*members, state.next_node]
-            if left:
-                insort(opened, (left, group), key=itemgetter(0))
-            else:
-                closed = [*closed, group]
-            unstarted = state.num_unstarted if members else state.num_unstarted - 1
-            yield _State(state.next_node + 1, opened, unstarted, state.num_stages_left - 1, closed)
+            still_missing = max(1, pipeline.missing_pieces - pieces_otherwise)
+        if still_missing >= pipeline.missing_pieces:
+            return None
+
+        incomplete = [other for other in state.incomplete if other is not pipeline]
+        complete = state.complete
+        nodes = [*pipeline.nodes, state.next_node]
+        if still_missing:
+            extended = _IncompletePipeline(still_missing, nodes)
+            insort(incomplete, extended, key=attrgetter("missing_pieces"))
+        else:
+            complete = [*complete, nodes]
+        num_unstarted = state.num_unstarted - 1 if is_first else state.num_unstarted
+        return _State(
+            state.next_node + 1, incomplete, num_unstarted, state.num_stages_left - 1, complete
+        )
 
 
-def _min_displaced_pieces(useful: Sequence[int], beside: Sequence[int]) -> int:
-    """Return the fewest useful pieces that an end costs, whichever node has it."""
+def _min_displaced_pieces(useful: Sequence[int], reduced: Sequence[int]) -> int:
+    """Return the fewest pieces that any node loses by also holding the embedding or `lm_head`."""
     return min(
-        (max(0, whole - rest) for whole, rest in zip(useful, beside, strict=True)), default=0
+        (max(0, whole - rest) for whole, rest in zip(useful, reduced, strict=True)), default=0
     )
 
 
 def pack_best_fit(capacities: Sequence[Capacity], pieces: int, *, pairs: bool) -> Groups:
-    """Greedily form groups of nodes (indices, in canonical order) that each hold all `pieces`.
+    """Greedily form groups of nodes (indices, from large to small) that each hold all `pieces`.
 
     Largest nodes first, until one more closes the pipeline: then the smallest that does (best-fit
     decreasing), or with `pairs` the two that together waste less.
     """
-    left = list(range(len(capacities)))
+    unused = list(range(len(capacities)))
     groups: Groups = []
-    while members := _pack_next_group(capacities, pieces, left, pairs=pairs):
+    while members := _pack_next_group(capacities, pieces, unused, pairs=pairs):
         groups.append(members)
-        left = [node for node in left if node not in members]
+        unused = [node for node in unused if node not in members]
     return groups
 
 
 def _pack_next_group(
-    capacities: Sequence[Capacity], pieces: int, left: Sequence[int], *, pairs: bool
+    capacities: Sequence[Capacity], pieces: int, unused: Sequence[int], *, pairs: bool
 ) -> list[int]:
     """Return the nodes of one more pipeline; none if those left cannot hold it."""
-    first = next((node for node in left if capacities[node].as_first > 0), None)
+    first = next((node for node in unused if capacities[node].as_first > 0), None)
     if first is None:
         return []
     if capacities[first].as_only_stage >= pieces:
-        return [max(node for node in left if capacities[node].as_only_stage >= pieces)]
+        return [max(node for node in unused if capacities[node].as_only_stage >= pieces)]
     members = [first]
     missing = max(1, pieces - capacities[first].as_first)
-    others = [node for node in left if node > first]
+    others = [node for node in unused if node > first]
     for index, node in enumerate(others):
         closing = _find_closing_nodes(capacities, missing, others[index:], pairs=pairs)
         if closing:
@@ -186,21 +202,21 @@ def _find_closing_nodes(
     capacities: Sequence[Capacity], missing: int, nodes: Sequence[int], *, pairs: bool
 ) -> list[int]:
     """Return the one node, or the two, that hold what is missing and the least beyond it."""
-    alone = next((node for node in reversed(nodes) if capacities[node].as_last >= missing), None)
-    best = [] if alone is None else [alone]
-    waste = 0 if alone is None else capacities[alone].as_last - missing
+    single = next((node for node in reversed(nodes) if capacities[node].as_last >= missing), None)
+    best = [] if single is None else [single]
+    waste = 0 if single is None else capacities[single].as_last - missing
     if not pairs or (best and waste == 0):
         return best
     # Two pointers over the sorted nodes find the pair with the least excess.
     large, small = 0, len(nodes) - 1
     while large < small:
         size = capacities[nodes[large]].as_middle
-        over = size + capacities[nodes[small]].as_last - missing
-        if over < 0:
+        excess = size + capacities[nodes[small]].as_last - missing
+        if excess < 0:
             small -= 1
             continue
-        if size < missing and (not best or over < waste):
+        if size < missing and (not best or excess < waste):
             best = [nodes[large], nodes[small]]
-            waste = over
+            waste = excess
         large += 1
     return best

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from itertools import combinations
 
-from pxd.planning.capacity import StageSizes, compute_budget
+from pxd.planning.capacity import Budget, StageSizes, compute_budget
 from pxd.planning.links import DEFAULT_BANDWIDTH, TOKEN_BYTES, GroupPath, Links
 from pxd.planning.model import DeviceOffer
 from pxd.planning.result import PlanInputs
@@ -45,10 +45,10 @@ class TpGroupBuilder:
         self._sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
 
     def compatible_sets(self) -> list[list[DeviceOffer]]:
-        """Sets of offers that could be ranks of one group but for their links."""
+        """Return the sets of devices with the same kind, executor and software, ignoring links."""
         by_kind: dict[tuple[str, str, str], list[DeviceOffer]] = {}
-        for id in self._ids:
-            offer = self._offers[id]
+        for device_id in self._ids:
+            offer = self._offers[device_id]
             is_sharded = self._inputs.model.sharding_on(offer.executor).units > 1
             if is_sharded and not offer.fallback:
                 by_kind.setdefault((offer.kind, offer.executor, offer.software), []).append(offer)
@@ -63,18 +63,13 @@ class TpGroupBuilder:
         return self.build_from_ranks(ranks) if ranks else None
 
     def find_link_problem(self) -> NoGroupReason | None:
-        """Why the links allow no group of offers that are `compatible_sets`; None if they allow
-        one."""
-        pairs = [
-            (a, b, self.path(a, b))
-            for offers in self.compatible_sets()
-            for a, b in combinations(offers, 2)
-        ]
-        if not pairs or any(self.can_link(a, b) for a, b, _ in pairs):
+        """Return why no two compatible devices can be linked, or None if some can."""
+        pairs = [pair for offers in self.compatible_sets() for pair in combinations(offers, 2)]
+        if not pairs or any(self.can_link(a, b) for a, b in pairs):
             return None
         # Report the pair that comes closest: a direct one, if there is any.
-        a, b, path = min(pairs, key=lambda pair: (not pair[2].direct, pair[2].wireless))
-        return NoGroupReason("wireless" if path.direct else "indirect", (a.node, b.node))
+        a, b = min(pairs, key=lambda pair: (not self.path(*pair).direct, self.path(*pair).wireless))
+        return NoGroupReason("wireless" if self.path(a, b).direct else "indirect", (a.node, b.node))
 
     def can_link(self, a: DeviceOffer, b: DeviceOffer) -> bool:
         """Whether the link between two offers allows a group: it must be direct and wired."""
@@ -82,17 +77,27 @@ class TpGroupBuilder:
         return path.direct and not path.wireless
 
     def build_from_ranks(self, ranks: Sequence[Rank]) -> Group | None:
-        """These ranks as a group over their present links; None if they cannot be one. A link that
-        is not timed does not end a group: a node may only have started again."""
-        offers = [self._offers[id] for id, _ in ranks if id in self._offers]
+        """Build a group with the given shares, or return None if its devices or links rule it out.
+
+        Unmeasured links are accepted, since a node may just have restarted.
+        """
+        offers = [self._offers[device_id] for device_id, _ in ranks if device_id in self._offers]
         paths = [self.path(a, b) for a, b in combinations(offers, 2)]
         kinds = {(offer.kind, offer.executor, offer.software) for offer in offers}
         if len(offers) < len(ranks) or len(kinds) > 1:
             return None
         if any(path.wireless or not path.direct for path in paths):
             return None
-        if self._inputs.model.sharding_on(offers[0].executor).units != sum(s for _, s in ranks):
+        if self._inputs.model.sharding_on(offers[0].executor).units != sum(
+            share for _, share in ranks
+        ):
             return None
+        return self._build_timed_group(ranks, offers, paths)
+
+    def _build_timed_group(
+        self, ranks: Sequence[Rank], offers: Sequence[DeviceOffer], paths: Sequence[GroupPath]
+    ) -> Group:
+        """Choose the group's collective, and estimate its all-reduce latency and bandwidth."""
         collective = self._choose_collective(offers, paths)
         seconds = max(path.p90 for path in paths)
         bandwidth = min(path.bandwidth or DEFAULT_BANDWIDTH for path in paths)
@@ -105,7 +110,8 @@ class TpGroupBuilder:
         # Links are timed with `TOKEN_BYTES`. Add the transfer of what this model sends beyond that.
         extra_bytes = all_reduce_bytes(self._inputs.model, len(ranks), collective) - TOKEN_BYTES
         seconds += max(0, extra_bytes) / (bandwidth * 1e9)
-        seconds += 0 if collective == "nccl" else DEVICE_WAIT_S.get(offers[0].kind, 0)
+        if collective != "nccl":
+            seconds += DEVICE_WAIT_S.get(offers[0].kind, 0)
         return Group(tuple(ranks), min(seconds, 1e3), bandwidth, collective)
 
     def _choose_collective(
@@ -117,6 +123,19 @@ class TpGroupBuilder:
         if offers[0].executor == "mlx":
             return "jaccl" if all(path.rdma for path in paths) else "ring"
         return "nccl" if offers[0].kind == "cuda" else "tls"
+
+    def _find_max_share(self, budget: Budget, executor: str, *, is_rank0: bool) -> int:
+        """Return the most units with which a rank still holds all layers, by binary search."""
+        model = self._inputs.model
+        units = model.sharding_on(executor).units
+
+        def is_too_large(share: int) -> bool:
+            # Sizes depend only on the share and on being rank 0, so treat all others as one rank.
+            rest = units - share
+            shard = Shard(0, (share, rest)) if is_rank0 else Shard(1, (rest, share))
+            return not self._sizes.for_shard(shard, executor).fits(budget, 0, model.layers)
+
+        return bisect_left(range(1, units), True, key=is_too_large)
 
     def _assign_shares(self, offers: Sequence[DeviceOffer]) -> tuple[Rank, ...]:
         """Assign each offer its share of the model, or return no ranks if that is impossible.
@@ -135,25 +154,22 @@ class TpGroupBuilder:
             return tuple((offer.id, units // count) for offer in offers)
         budgets = {offer.id: compute_budget(offer, model, settings) for offer in offers}
 
-        def max_share(rank: int, id: str) -> int:
-            def exceeds(share: int) -> bool:
-                # Sizes depend only on the share and on being rank 0, so treat all others as one
-                # rank.
-                shares = (units - share, share) if rank else (share, units - share)
-                sizes = self._sizes.for_shard(Shard(min(rank, 1), shares), offers[0].executor)
-                return not sizes.fits(budgets[id], 0, model.layers)
-
-            return bisect_left(range(1, units), True, key=exceeds)
-
         ids = [offer.id for offer in offers]
-        limits = {id: max_share(rank, id) for rank, id in enumerate(ids)}
+        limits = {
+            device_id: self._find_max_share(
+                budgets[device_id], offers[0].executor, is_rank0=rank == 0
+            )
+            for rank, device_id in enumerate(ids)
+        }
         if all(limits.values()) and sum(limits.values()) >= units:
             return _distribute_units(
-                ids, units, lambda id, share: share if share <= limits[id] else float("inf")
+                ids,
+                units,
+                lambda device_id, share: share if share <= limits[device_id] else float("inf"),
             )
-        ids.sort(key=lambda id: -budgets[id].total_bytes)
+        ids.sort(key=lambda device_id: -budgets[device_id].total_bytes)
         return _distribute_units(
-            ids, units, lambda id, share: share / max(1, budgets[id].total_bytes)
+            ids, units, lambda device_id, share: share / max(1, budgets[device_id].total_bytes)
         )
 
 
@@ -163,5 +179,5 @@ def _distribute_units(
     """Distribute `units`, at least one per offer, so as to minimize the greatest `load`."""
     shares = dict.fromkeys(ids, 1)
     for _ in range(units - len(ids)):
-        shares[min(ids, key=lambda id: load(id, shares[id] + 1))] += 1
+        shares[min(ids, key=lambda device_id: load(device_id, shares[device_id] + 1))] += 1
     return tuple(shares.items())

@@ -18,23 +18,17 @@ Detail = Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)]
 Ids = Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MAX_RANKS)]
 
 NoGroupCode = Literal[
-    # These pass by themselves: stages are `loading`, or requests keep the model `busy`.
-    "loading",
-    "busy",
-    # The model rules out groups, for its executor's reason in `detail`, if any.
-    "unsharded",
-    # The link between the two `nodes` rules out a group.
-    "indirect",
-    "wireless",
-    # It has `failed`, for the reason in `detail`.
-    "failed",
-    # `--tp` asks for `ranks`. The heads could be divided among `count`; `nodes` have only `count`
-    # devices; these are unlike; or the model does not fit into such groups, or their `--layers`.
-    "tp-heads",
-    "tp-devices",
-    "tp-unlike",
-    "tp-memory",
-    "tp-layers",
+    "loading",  # Temporary: stages are loading.
+    "busy",  # Temporary: requests are running.
+    "unsharded",  # The executor cannot shard the model; `detail` may say why.
+    "indirect",  # The two `nodes` have no direct link.
+    "wireless",  # The link between the two `nodes` is Wi-Fi.
+    "failed",  # The group has failed, for the reason in `detail`.
+    "tp-heads",  # The heads cannot be divided among `ranks` devices, but could among `count`.
+    "tp-devices",  # `--tp` asks for `ranks` devices, and `nodes` have only `count`.
+    "tp-unlike",  # The devices are not compatible with each other.
+    "tp-memory",  # The model does not fit into the groups.
+    "tp-layers",  # The model does not fit the groups' `--layers`.
 ]
 
 
@@ -88,7 +82,7 @@ class TpConstraints(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def has_failed(self, group: Group) -> bool:
-        devices = tuple(sorted(offer for offer, _ in group.ranks))
+        devices = tuple(sorted(group.device_ids))
         return any(failure.devices == devices for failure in self.blocking_failures)
 
 

@@ -18,11 +18,11 @@ ALL_REDUCES_PER_LAYER = 2
 """For each layer: after attention, and after the MLP."""
 REPLICATED_WORK_DENSE = 0.05
 REPLICATED_WORK_MOE = 0.2
-"""`s`: norms, routers and starting kernels. With the output projection, which on MLX only rank 0
-runs, that is the 0.1 and 0.25 that published speeds fit (exo#2070)."""
+"""The share of a layer's time that every rank repeats: norms, routers and kernel launches. Adding
+`lm_head`, which on MLX only rank 0 runs, gives the 0.1 and 0.25 measured in exo#2070."""
 
 Rank = tuple[NodeId, Annotated[int, msgspec.Meta(ge=1, le=1024)]]
-"""An offer, and its share."""
+"""A device id, and how many units (usually KV heads) of each layer that device holds."""
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -39,10 +39,15 @@ class Group(msgspec.Struct, frozen=True):
         return group_id(self.ranks)
 
     @property
+    def device_ids(self) -> list[str]:
+        """The devices in rank order."""
+        return [device_id for device_id, _ in self.ranks]
+
+    @property
     def shards(self) -> list[tuple[str, Shard]]:
         """Each rank's offer, and what it loads."""
         shares = tuple(share for _, share in self.ranks)
-        return [(offer, Shard(rank, shares)) for rank, (offer, _) in enumerate(self.ranks)]
+        return [(device_id, Shard(rank, shares)) for rank, (device_id, _) in enumerate(self.ranks)]
 
     def all_reduce_s_per_layer(self, model: ModelCost, positions: float = 1) -> float:
         """Seconds that the all-reduces of one layer take."""
@@ -60,20 +65,24 @@ def all_reduce_bytes(model: ModelCost, ranks: int, collective: CollectiveKind) -
 
 def group_id(ranks: Iterable[Rank]) -> str:
     """What a `Placement` calls a group, such as `a*2+b*1`."""
-    return "+".join(f"{offer}*{share}" for offer, share in ranks)
+    return "+".join(f"{device_id}*{share}" for device_id, share in ranks)
 
 
 def parse_group_id(name: str) -> tuple[Rank, ...]:
-    """The inverse of `group_id`. The id of an offer has one rank."""
+    """Invert `group_id`: "a*2+b*1" gives (("a", 2), ("b", 1)), and a plain "a" gives (("a",
+    1),)."""
     # "a*2+b*1" splits into ["a", "2", "b", "1", ""].
-    parts = re.split(r"\*([1-9][0-9]{0,3})(?:\+|\Z)", name)
-    ranks = tuple(zip(parts[::2], map(int, parts[1::2]), strict=False))
-    return ranks if len(ranks) > 1 and not parts[-1] else ((name, 1),)
+    *parts, remainder = re.split(r"\*([1-9][0-9]{0,3})(?:\+|\Z)", name)
+    device_ids = parts[0::2]
+    shares = [int(share) for share in parts[1::2]]
+    if remainder or len(device_ids) < 2:
+        return ((name, 1),)
+    return tuple(zip(device_ids, shares, strict=True))
 
 
 def devices_of(placement: Placement) -> frozenset[str]:
     """The offers that a pipeline uses, with all ranks of its groups."""
-    return frozenset(offer for name, _, _ in placement for offer, _ in parse_group_id(name))
+    return frozenset(device_id for name, _, _ in placement for device_id, _ in parse_group_id(name))
 
 
 def has_group(placement: Placement) -> bool:

@@ -4,7 +4,6 @@ The rest of the planner then treats each as one device. A device that finds no p
 alone, and so do all if the model does not fit into groups. Partners have the same `--layers`.
 
 An offer is one device, and its `ranks` is the group size that its node's `--tp` asks for.
-`goal.waits` holds back new groups while stages are "loading" or the model is "busy".
 """
 
 from collections import Counter
@@ -27,44 +26,27 @@ def is_tp_requested(inputs: PlanInputs) -> bool:
     return not inputs.model.encoder and any(offer.ranks > 1 for offer in inputs.offers)
 
 
-def choose_groups(basis: ReplanInputs, goal: TpConstraints) -> GroupingChoice:
+def choose_groups(basis: ReplanInputs, constraints: TpConstraints) -> GroupingChoice:
     """Decide on the groups and the context. Groups of the previous pipelines stay as they are."""
     inputs = basis.inputs
     if not is_tp_requested(inputs):
         return GroupingChoice(choose_replan_context(basis))
-    asking = {offer.id: offer for offer in inputs.offers if offer.ranks > 1}
-    candidates = TpGroupBuilder(inputs, asking, goal.tls_only_devices)
-    # Keep the previous groups whose devices still ask for that size and for the same layers.
-    before = (parse_group_id(name) for placement in basis.previous for name, _, _ in placement)
-    kept = (
-        candidates.build_from_ranks(ranks)
-        for ranks in before
-        if all(id in asking and asking[id].ranks == len(ranks) for id, _ in ranks)
-        and len({asking[id].fixed_layers for id, _ in ranks}) == 1
-    )
+    requesting = {offer.id: offer for offer in inputs.offers if offer.ranks > 1}
+    builder = TpGroupBuilder(inputs, requesting, constraints.tls_only_devices)
     groups: list[Group] = []
-    free = dict(asking)
-    for group in filter(None, kept):
-        _claim_group(group, groups, free, goal)
-    serving = {offer for placement in basis.previous for offer, _, _ in placement}
-    for alike in candidates.compatible_sets():
-        for members in _find_partner_sets(
-            [offer for offer in alike if offer.id in free], candidates
-        ):
-            # Otherwise a returning node would make its partners drop the stages that they are
-            # loading, and prolong the outage.
-            if goal.wait_reason == "loading" and len({offer.node for offer in members}) > 1:
+    free = dict(requesting)
+    for group in _rebuild_previous_groups(basis, requesting, builder):
+        _claim_group(group, groups, free, constraints)
+
+    for compatible in builder.compatible_sets():
+        available = [offer for offer in compatible if offer.id in free]
+        for members in _find_partner_sets(available, builder):
+            if _must_wait(members, basis, constraints):
                 continue
-            # A busy model gets a group only as an extra pipeline: on unused devices, and if its
-            # number of pipelines is not limited.
-            if goal.wait_reason == "busy" and (
-                basis.max_pipelines or any(offer.id in serving for offer in members)
-            ):
-                continue
-            if new := candidates.build_group(members):
-                _claim_group(new, groups, free, goal)
+            if new_group := builder.build_group(members):
+                _claim_group(new_group, groups, free, constraints)
     grouped = replace(inputs, groups=tuple(groups))
-    why = _explain_ungrouped(inputs, goal, [*free.values()]) if free else None
+    why = _explain_ungrouped(inputs, constraints, [*free.values()]) if free else None
     if groups and can_hold_model(grouped):
         basis = replace(basis, inputs=grouped)
     elif groups:
@@ -72,60 +54,106 @@ def choose_groups(basis: ReplanInputs, goal: TpConstraints) -> GroupingChoice:
     return GroupingChoice(choose_replan_context(basis), why_no_group=why)
 
 
+def _rebuild_previous_groups(
+    basis: ReplanInputs, requesting: dict[str, DeviceOffer], builder: TpGroupBuilder
+) -> Iterator[Group]:
+    """Yield the previous groups whose devices still ask for that size and for the same layers."""
+    for placement in basis.previous:
+        for node_id, _, _ in placement:
+            ranks = parse_group_id(node_id)
+            if any(device_id not in requesting for device_id, _ in ranks):
+                continue
+            offers = [requesting[device_id] for device_id, _ in ranks]
+            if any(offer.ranks != len(ranks) for offer in offers):
+                continue
+            if any(offer.fixed_layers != offers[0].fixed_layers for offer in offers):
+                continue
+            if group := builder.build_from_ranks(ranks):
+                yield group
+
+
+def _must_wait(
+    members: Sequence[DeviceOffer], basis: ReplanInputs, constraints: TpConstraints
+) -> bool:
+    """Whether grouping these devices now would disturb stages that are loading or serving."""
+    if constraints.wait_reason == "loading":
+        # A returning node would make its partners drop what they are loading.
+        return len({offer.node for offer in members}) > 1
+    if constraints.wait_reason == "busy":
+        # A busy model gets a group only as an extra pipeline, on unused devices.
+        if basis.max_pipelines:
+            return True
+        serving_ids = {node_id for placement in basis.previous for node_id, _, _ in placement}
+        return any(offer.id in serving_ids for offer in members)
+    return False
+
+
 def _claim_group(
-    group: Group, groups: list[Group], free: dict[str, DeviceOffer], goal: TpConstraints
+    group: Group, groups: list[Group], free: dict[str, DeviceOffer], constraints: TpConstraints
 ) -> None:
     """Add `group` to `groups` and claim its offers, unless one is taken or the group has failed."""
-    if all(id in free for id, _ in group.ranks) and not goal.has_failed(group):
+    if all(device_id in free for device_id in group.device_ids) and not constraints.has_failed(
+        group
+    ):
         groups.append(group)
-        for id, _ in group.ranks:
-            del free[id]
+        for device_id in group.device_ids:
+            del free[device_id]
 
 
 def _find_partner_sets(
-    offers: Sequence[DeviceOffer], candidates: TpGroupBuilder
+    offers: Sequence[DeviceOffer], builder: TpGroupBuilder
 ) -> Iterator[list[DeviceOffer]]:
     """Divide offers into sets of the size that they ask for: within nodes, and then across."""
-    left = sorted(offers, key=lambda offer: (offer.node, offer.device))
+    ungrouped = sorted(offers, key=lambda offer: (offer.node, offer.device))
     for across_nodes in (False, True):
-        for first in list(left):
-            if first not in left:
+        for first in list(ungrouped):
+            if first not in ungrouped:
                 continue
             members: list[DeviceOffer] = []
-            for other in left[left.index(first) :]:
-                suits = (other.ranks, other.fixed_layers) == (first.ranks, first.fixed_layers)
+            for other in ungrouped[ungrouped.index(first) :]:
+                has_same_options = (other.ranks, other.fixed_layers) == (
+                    first.ranks,
+                    first.fixed_layers,
+                )
                 is_near = across_nodes or other.node == first.node
-                if suits and is_near and all(candidates.can_link(other, peer) for peer in members):
+                if (
+                    has_same_options
+                    and is_near
+                    and all(builder.can_link(other, peer) for peer in members)
+                ):
                     members.append(other)
             members = members[: first.ranks]
             if len(members) == first.ranks:
-                left = [offer for offer in left if offer not in members]
+                ungrouped = [offer for offer in ungrouped if offer not in members]
                 yield members
 
 
 def _explain_ungrouped(
-    inputs: PlanInputs, goal: TpConstraints, left: Sequence[DeviceOffer]
+    inputs: PlanInputs, constraints: TpConstraints, ungrouped: Sequence[DeviceOffer]
 ) -> NoGroupReason:
     """Why these offers are in no group."""
-    [(ranks, count)] = Counter(offer.ranks for offer in left).most_common(1)
-    sharding = inputs.model.sharding_on(left[0].executor)
+    [(ranks, count)] = Counter(offer.ranks for offer in ungrouped).most_common(1)
+    sharding = inputs.model.sharding_on(ungrouped[0].executor)
     units = sharding.units
     if units < 2:
         return NoGroupReason("unsharded", detail=sharding.refusal)
     # The group sizes among which the model's heads can be divided.
-    possible = [n for n in range(2, units + 1) if not (sharding.equal_only and units % n)]
-    if ranks not in possible:
+    valid_sizes = [
+        size for size in range(2, units + 1) if not (sharding.equal_only and units % size)
+    ]
+    if ranks not in valid_sizes:
         return NoGroupReason(
-            "tp-heads", ranks=ranks, count=min(possible, key=lambda n: abs(n - ranks))
+            "tp-heads", ranks=ranks, count=min(valid_sizes, key=lambda size: abs(size - ranks))
         )
     if count < ranks:
-        nodes = tuple(dict.fromkeys(offer.node for offer in left if offer.ranks == ranks))
+        nodes = tuple(dict.fromkeys(offer.node for offer in ungrouped if offer.ranks == ranks))
         return NoGroupReason("tp-devices", nodes[:MAX_RANKS], ranks=ranks, count=count)
-    candidates = TpGroupBuilder(inputs, [offer.id for offer in left])
-    if why := goal.why_failed or candidates.find_link_problem():
+    builder = TpGroupBuilder(inputs, [offer.id for offer in ungrouped])
+    if why := constraints.why_failed or builder.find_link_problem():
         return why
-    if goal.wait_reason and any(
-        next(_find_partner_sets(alike, candidates), None) for alike in candidates.compatible_sets()
+    if constraints.wait_reason and any(
+        next(_find_partner_sets(compatible, builder), None)
+        for compatible in builder.compatible_sets()
     ):
-        return NoGroupReason(goal.wait_reason)
+        return NoGroupReason(constraints.wait_reason)
     return NoGroupReason("tp-unlike", ranks=ranks)
