@@ -12,7 +12,7 @@ from pxd.cli.main import app
 from pxd.cli.options import help_row
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import NodeRecord
-from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
 from pxd.views.formats import rough

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import pipeline_kv_capacity
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
-from pxd.control.capacity import MAX_LOADED_MODELS
+from pxd.control.fit_planner import MAX_LOADED_MODELS
 from pxd.control.snapshot import Snapshot
 from pxd.planning.replan import select_disjoint
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.held_models import lacks_vision_encoder
+from pxd.cluster.partial_copies import lacks_vision_encoder
 from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan
 from pxd.control.describe import Description

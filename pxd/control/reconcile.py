@@ -15,9 +15,9 @@ from pxd.cluster.plan_acceptance import find_model_plan_error
 from pxd.cluster.plan_memory import BytesByDevice, usable_bytes
 from pxd.cluster.plans import MAX_PENDING, Epoch, ModelPlan, Plan
 from pxd.control.allocated_context import round_up_context, with_allocated_context
-from pxd.control.capacity import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
+from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.inputs import placements_to_keep
 from pxd.control.merge import merge_plans
 from pxd.control.plan_requests import build_plan_requests

@@ -19,7 +19,7 @@ import msgspec
 
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.model_status import ModelStatus, model_status
-from pxd.control.capacity import SHORTEST_CONTEXT, ContextByModel, FitPlanner
+from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records
 from pxd.planning.fastest import MACHINE_GAIN
 from pxd.planning.links import Link

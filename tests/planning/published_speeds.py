@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import Repository, find_catalog_entry
 from pxd.models.read_cost import scale_cost

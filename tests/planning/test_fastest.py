@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, without_machine
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning.auto.problem import Problem

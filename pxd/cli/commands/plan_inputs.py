@@ -17,7 +17,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import resolve_model_name
 from pxd.cluster.records import NodeRecord
-from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, offer_labels
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.errors import ModelError

@@ -16,8 +16,8 @@ from math import ceil
 
 from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
 from pxd.planning.strategies.greedy import allocate_greedy
-from pxd.planning.strategies.input_order import Capacity, SortedNodes
 from pxd.planning.strategies.packing import Groups, PipelinePacker, pack_best_fit
+from pxd.planning.strategies.sorted_nodes import Capacity, SortedNodes
 
 MAX_EXHAUSTIVE_NODES = 14
 """Up to this many nodes, the search is exhaustive."""

@@ -11,7 +11,7 @@ split. In most models, a piece is one layer.
 from collections.abc import Sequence
 
 from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
-from pxd.planning.strategies.input_order import SortedNodes
+from pxd.planning.strategies.sorted_nodes import SortedNodes
 
 
 def allocate_greedy(

@@ -13,7 +13,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
-from pxd.planning.strategies.input_order import Capacity
+from pxd.planning.strategies.sorted_nodes import Capacity
 
 Groups = list[list[int]]
 """Indices of nodes from large to small: the first has the embedding, the last `lm_head`."""

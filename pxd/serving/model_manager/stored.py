@@ -11,10 +11,10 @@ from itertools import permutations
 
 from msgspec.structs import replace
 
-from pxd.cluster.held_models import has_all_layers, is_complete_without_vision
 from pxd.cluster.model_names import is_same_source
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import Revision
+from pxd.cluster.partial_copies import has_all_layers, is_complete_without_vision
 from pxd.cluster.records import ModelOnDisk, NodeRecord
 from pxd.views.status_types import StoredCopy, StoredModel
 

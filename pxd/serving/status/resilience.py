@@ -6,7 +6,7 @@ if the others lack either the memory or the files to serve the model without it.
 
 from collections.abc import Sequence
 
-from pxd.cluster.held_models import has_all_layers
+from pxd.cluster.partial_copies import has_all_layers
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import ModelOnDisk

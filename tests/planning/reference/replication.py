@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from pxd.planning.capacity import StageSizes, compute_budget
 from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
-from pxd.planning.strategies.input_order import SortedNodes
+from pxd.planning.strategies.sorted_nodes import SortedNodes
 from tests.planning.reference.chains import count_chains
 from tests.planning.reference.cost import Hosted
 

@@ -14,8 +14,8 @@ from pxd.planning.strategies.dynamic import (
     search_exhaustively,
 )
 from pxd.planning.strategies.greedy import allocate_greedy
-from pxd.planning.strategies.input_order import Capacity, SortedNodes
 from pxd.planning.strategies.packing import pack_best_fit
+from pxd.planning.strategies.sorted_nodes import Capacity, SortedNodes
 from tests.planning.allocations import (
     SETTINGS,
     assert_order_does_not_matter,

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import find_machine
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.merge_runner import MergeRunner

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from pxd.cluster.records import Device, NodeRecord
-from pxd.control.imagined_nodes import make_hypothetical_node
+from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.memory_budget import GPU_MARGIN
 from pxd.models.catalog import catalog
 from pxd.planning.machines import find_machine
