@@ -43,9 +43,8 @@ def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decisio
     models, pending, queries = _plan_models(merged, state, timers)
     # Nodes would refuse a flawed plan (rule 1). That is a bug, and may stem from what was kept of
     # earlier plans, so plan those models again from scratch.
-    if merged.plan and (
-        invalid_names := {model.name for model in models if find_model_plan_error(model)}
-    ):
+    invalid_names = {model.name for model in models if find_model_plan_error(model)}
+    if merged.plan and invalid_names:
         others = tuple(model for model in merged.models if model.name not in invalid_names)
         state.placements.clear()
         without_invalid = replace(merged, plan=replace(merged.plan, models=others))

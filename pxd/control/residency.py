@@ -246,7 +246,7 @@ class _Residency:
         return _waiting_cause([other for other in (*unloading, *promised) if other != name])
 
     def _choose_victims(self, residents: list[str], needs: ContextByModel) -> list[str]:
-        """Return the `residents` to evict so that `contexts` fit. The most wanted ones stay."""
+        """Return the `residents` to evict so that `needs` fit. The most wanted ones stay."""
         contexts = {name: self._granted[name] for name in self._most_wanted_first(residents)}
         if self._planner.fits(contexts | dict(needs)):
             return []
