@@ -92,15 +92,15 @@ from pxd.serving.status.view import (
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEMO_MODEL, Settings, StartupError
 from pxd.startup import StoredIdentity
 from pxd.units import parse_layers
-from pxd.views.events import WARNING_EVENTS, event_sentence, latest
-from pxd.views.formats import unique_names
+from pxd.views.events import WARNING_EVENTS, format_event, select_recent_events
+from pxd.views.formats import disambiguate_names
 from pxd.views.status_types import (
     ClusterStatus,
     Event,
     LocalModelView,
     Recommendation,
     SearchResult,
-    Started,
+    StartupInfo,
 )
 from pxd.wire import Buffer, Filler, Frame, Weights
 
@@ -279,7 +279,7 @@ class Node:
             started=time.time(),
         )
 
-    async def run(self, started: Callable[[Started], None]) -> None:
+    async def run(self, started: Callable[[StartupInfo], None]) -> None:
         """Serve until `stop` is called, then leave. `started` is called once the API is up.
 
         If `has_cloned_identity` is set afterwards, this machine should continue as another node.
@@ -383,14 +383,14 @@ class Node:
         return (
             {ban.peer: ban.name for ban in self.access.banned()}
             | {peer: machine.name for peer, machine in self.events.history.machines.items()}
-            | unique_names(self.cluster.node_names())
+            | disambiguate_names(self.cluster.node_names())
         )
 
     def _log_event(self, event: Event) -> None:
         # Other events are already logged where they happen.
         if event.model or event.kind == "lost":
             level = logging.WARNING if event.kind in WARNING_EVENTS else logging.INFO
-            log.log(level, "%s", event_sentence(event, self._node_names()))
+            log.log(level, "%s", format_event(event, self._node_names()))
 
     @property
     def downloads(self) -> Downloads:
@@ -411,7 +411,7 @@ class Node:
         addresses = (*select_ticket_addresses(network.addresses()), *network.circuit_addresses())
         return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation))
 
-    async def started(self) -> Started:
+    async def started(self) -> StartupInfo:
         """Return what to tell the user once the node has started."""
         # `--model` comes first, then the pinned models, then the default of a node on its own.
         model_names = self.cluster.choice.names
@@ -422,7 +422,7 @@ class Node:
         recommended_model = await self._recommend_model() if model_names == (DEMO_MODEL,) else ""
         sharing = self.sharing.status()
         shared_url = sharing.urls[0] if sharing.shared and sharing.urls else ""
-        return Started(
+        return StartupInfo(
             self._http_url,
             model_names,
             recommended_model,
@@ -507,7 +507,7 @@ class Node:
             pending=with_offline_reasons(unplanned_views(self.cluster), self.cluster),
             offline_models=offline_models(self.cluster),
             default_model=default_model(self.cluster),
-            events=list(latest(self.events.history.events, notable=40, routine=10)),
+            events=list(select_recent_events(self.events.history.events, notable=40, routine=10)),
             describing=self._model_manager.models.status_text,
             waits_for=self._shutdown.waits_for,
         )

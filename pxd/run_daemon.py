@@ -30,7 +30,7 @@ from pxd.settings import Settings, StartupError
 if TYPE_CHECKING:
     from pxd.node import Node
     from pxd.startup import StoredIdentity
-    from pxd.views.status_types import Started
+    from pxd.views.status_types import StartupInfo
 
 log = logging.getLogger("pxd.node")
 
@@ -44,7 +44,7 @@ class _NodeResources(NamedTuple):
     unused_gpu_reasons: list[str]
 
 
-async def run(settings: Settings, *, started: Callable[["Started"], None]) -> bool:
+async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -> bool:
     """Run a daemon until SIGINT, SIGTERM or `Node.stop`. After a second signal it no longer waits
     for anything, and a third SIGINT ends it without a goodbye.
 
@@ -61,7 +61,7 @@ async def run(settings: Settings, *, started: Callable[["Started"], None]) -> bo
         raise error from None
 
 
-async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool:
+async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> bool:
     with identity.lock_data_dir(settings.files.lock):
         log_output.add_log_file(settings.files.log)
         log.info("starting %s with pxd %s, process %d", settings.name, pxd.__version__, os.getpid())
@@ -75,7 +75,7 @@ async def _run(settings: Settings, started: Callable[["Started"], None]) -> bool
 class _Daemon:
     """Takes the process through startup and then runs a node. A signal can stop either phase."""
 
-    def __init__(self, settings: Settings, on_started: Callable[["Started"], None]) -> None:
+    def __init__(self, settings: Settings, on_started: Callable[["StartupInfo"], None]) -> None:
         self._settings = settings
         self._on_started = on_started
         self._startup_scope = trio.CancelScope()

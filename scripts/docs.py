@@ -15,7 +15,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
-from pxd.views.formats import rough
+from pxd.views.formats import format_estimate
 
 COMMON_OPTIONS = {"node", "data_dir", "as_json", "help", "help_all"}
 """The reference explains these once."""
@@ -66,7 +66,7 @@ def hardware_row(setup: Setup) -> str:
         f"`{first.name}`",
         f"{first.size / 1e9:.0f} GB, {first.quantization}",
         f"{first.context >> 10}k" + (", 8-bit KV" if first.kv_bits == 8 else ""),
-        f"{rough(first.prompt_tokens_per_s)} / {rough(first.tokens_per_s)}",
+        f"{format_estimate(first.prompt_tokens_per_s)} / {format_estimate(first.tokens_per_s)}",
         ", ".join(f"`{each.name}` ({each.context >> 10}k)" for each in others[:2]),
     )
     return f"| {' | '.join(cells)} |"

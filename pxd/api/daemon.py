@@ -21,7 +21,7 @@ from pxd.views.status_types import (
     LocalModelView,
     Recommendation,
     SearchResult,
-    Started,
+    StartupInfo,
 )
 
 
@@ -79,7 +79,7 @@ class Daemon(Protocol):
     def ticket(self) -> str:
         """Return the ticket that lets a machine join. It holds the cluster key: never log it."""
 
-    async def started(self) -> Started:
+    async def started(self) -> StartupInfo:
         """Return what to tell the user once this node is up."""
 
     def invite(self) -> InvitationStatus:

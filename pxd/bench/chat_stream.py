@@ -14,7 +14,7 @@ import h11
 import msgspec
 import trio
 
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 from pxd.wire import DECODE_ERRORS
 
 MAX_BYTES = 1 << 20
@@ -141,7 +141,7 @@ def sanitize_server_text(server: ChatServer, text: str) -> str:
         key = value.removeprefix("Bearer ")
         if len(key) >= MIN_KEY_CHARS:
             text = text.replace(key, "[key]")
-    return clean(" ".join(text.split())[:MAX_ERROR_CHARS])
+    return sanitize(" ".join(text.split())[:MAX_ERROR_CHARS])
 
 
 def _extract_error_message(body: bytes) -> str:

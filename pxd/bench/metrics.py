@@ -9,7 +9,7 @@ import msgspec
 
 from pxd.bench.load import LoadRun
 from pxd.bench.timed_request import RequestTiming
-from pxd.views.formats import plural, short_time
+from pxd.views.formats import format_latency, pluralize
 
 MAX_ERRORS = 5
 MULTI_TOKEN_CHUNK_THRESHOLD = 1.1
@@ -147,7 +147,8 @@ def _describe_load_caveats(run: LoadRun, sent: Sequence[RequestTiming]) -> Itera
     num_running = sum(timing.state == "running" for timing in sent)
     if num_running and any(timing.chunk_times for timing in sent):
         yield (
-            f"Interrupted. {plural(num_running, 'unfinished request')} counted one token for each "
+            f"Interrupted. {pluralize(num_running, 'unfinished request')} "
+            f"counted one token for each "
             "chunk and no prompt, so throughput is a lower bound."
         )
     elif run.interrupted:
@@ -163,7 +164,8 @@ def _describe_load_caveats(run: LoadRun, sent: Sequence[RequestTiming]) -> Itera
         last = statistics.median(ttfts[-third:])
         if last > 2 * first + 1 / run.pattern.rate:
             yield (
-                f"TTFT grew from {short_time(first)} to {short_time(last)}: the server cannot "
+                f"TTFT grew from {format_latency(first)} to {format_latency(last)}: "
+                f"the server cannot "
                 "keep up with this rate, and a longer run would be worse."
             )
 
@@ -195,7 +197,8 @@ def _describe_token_caveats(
     )
     if num_early:
         yield (
-            f"{num_early} of {plural(len(completed), 'response')} ended early: the server does not "
+            f"{num_early} of {pluralize(len(completed), 'response')} "
+            f"ended early: the server does not "
             "support ignore_eos, or the context was full."
         )
     chunks = sum(len(timing.chunk_times) for timing in completed)
@@ -208,4 +211,4 @@ def _describe_token_caveats(
             "TPOT is the time per token."
         )
     if num_silent := sum(timing.ttft_s is None for timing in completed):
-        yield f"{plural(num_silent, 'response')} had no text, and so no TTFT."
+        yield f"{pluralize(num_silent, 'response')} had no text, and so no TTFT."

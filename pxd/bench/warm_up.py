@@ -25,7 +25,7 @@ from pxd.bench.timed_request import (
     time_request,
     user_message,
 )
-from pxd.views.formats import listed
+from pxd.views.formats import format_list
 
 SHORT_PROMPT_WORDS = 4
 OUTPUT_TOKENS = 8
@@ -91,7 +91,7 @@ async def _negotiate_settings(
         if not models:
             raise
         if len(models) > 1:
-            names = listed(sanitize_server_text(server, name) for name in models)
+            names = format_list(sanitize_server_text(server, name) for name in models)
             details = filter(None, (refusal.detail, f"choose a model with --model: {names}"))
             raise RequestFailed(refusal.kind, "; ".join(details)) from refusal
     return await _probe_extensions(replace(server, model=models[0]), timeout_s)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from pxd.bench.metrics import LatencyStats, LoadResult
-from pxd.views.formats import plural, rate, seconds, short_time
+from pxd.views.formats import format_duration, format_latency, format_rate, pluralize
 
 HEADERS = ("", "mean", "median", "p90", "p99", "max", "samples")
 MISSING = "-"
@@ -14,7 +14,7 @@ LEGEND = (
 
 
 def format_pattern(streams: int | None, per_s: float | None) -> str:
-    return f"{per_s:g} requests/s" if per_s else plural(streams or 1, "stream")
+    return f"{per_s:g} requests/s" if per_s else pluralize(streams or 1, "stream")
 
 
 def format_title(result: LoadResult) -> str:
@@ -31,13 +31,19 @@ def format_summary(result: LoadResult) -> Iterator[str]:
     """Yield lines on the throughput of all requests together, and on the speed of each."""
     if not (result.completed or result.output_tokens):
         return
-    parts = [f"{rate(result.output_tokens_per_s)} output tokens/s"]
+    parts = [f"{format_rate(result.output_tokens_per_s)} output tokens/s"]
     if result.prompt_tokens_per_s is not None:
-        parts.append(f"{rate(result.prompt_tokens_per_s)} prompt tokens/s")
-    yield f"total: {', '.join(parts)}, {rate(result.requests_per_s)} requests/s"
+        parts.append(f"{format_rate(result.prompt_tokens_per_s)} prompt tokens/s")
+    yield f"total: {', '.join(parts)}, {format_rate(result.requests_per_s)} requests/s"
     if result.tpot_ms and result.tpot_ms.median:
-        yield f"per request: {rate(1e3 / result.tpot_ms.median)} tokens/s after its first token"
-    yield f"{plural(result.completed, 'request')} completed in {seconds(result.duration_s)}"
+        yield (
+            f"per request: {format_rate(1e3 / result.tpot_ms.median)} "
+            f"tokens/s after its first token"
+        )
+    yield (
+        f"{pluralize(result.completed, 'request')} completed in "
+        f"{format_duration(result.duration_s)}"
+    )
 
 
 def format_latency_rows(result: LoadResult) -> list[tuple[str, ...]]:
@@ -53,10 +59,10 @@ def format_latency_rows(result: LoadResult) -> list[tuple[str, ...]]:
 
 def _format_cells(stats: LatencyStats) -> Iterator[str]:
     for ms in (stats.mean, stats.median, stats.p90, stats.p99, stats.max):
-        yield MISSING if ms is None else short_time(ms / 1e3)
+        yield MISSING if ms is None else format_latency(ms / 1e3)
     yield f"{stats.samples:,}"
 
 
 def format_failures(result: LoadResult) -> str:
     sent = result.completed + result.failed + result.unfinished
-    return f"{result.failed} of {plural(sent, 'request')} failed"
+    return f"{result.failed} of {pluralize(sent, 'request')} failed"

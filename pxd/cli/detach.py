@@ -14,7 +14,7 @@ from pxd.cli.find_daemon import NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail
 from pxd.settings import DataFiles, Settings
-from pxd.views.status_types import Started
+from pxd.views.status_types import StartupInfo
 
 POLL_S = 0.2
 LOCK_TIMEOUT_S = 120.0
@@ -26,7 +26,7 @@ def run_detached(settings: Settings, command: list[str]) -> None:
     client = Client(None, settings.data_dir)
     if settings.join:
         progress.wait_for_peers(client)
-    started = client.control("started", Started)
+    started = client.control("started", StartupInfo)
     welcome.print_welcome(settings, started, "`pxd logs` shows its log, and `pxd stop` stops it.")
 
 

@@ -17,10 +17,10 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, fail
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
-from pxd.views.formats import clean, listed
+from pxd.views.formats import format_list, sanitize
 from pxd.views.progress import Progress
 from pxd.views.status_types import ClusterStatus, NodeView
-from pxd.views.tables import BLUE, GREY, bar
+from pxd.views.tables import BLUE, GREY, draw_bar
 
 POLL_INTERVAL_S = 0.5
 SPINNER_DELAY_S = 1.0
@@ -56,11 +56,11 @@ class CannotProceed(Exception):
 def spinner_text(state: str | Progress, width: int) -> Text:
     """Return the text or one-line bar that follows a spinner on a screen of `width` columns."""
     if isinstance(state, str) or state.percent is None:
-        return Text(clean(str(state)), GREY)
-    text = Text(clean(state.label), GREY)
+        return Text(sanitize(str(state)), GREY)
+    text = Text(sanitize(state.label), GREY)
     text.truncate(max(12, width - BAR_COLUMNS - NOTE_COLUMNS - 4), overflow="ellipsis")
-    drawn = bar(0, state.percent, 100, BAR_COLUMNS, color=BLUE)
-    text = Text(" ").join((text, drawn, Text(clean(state.note), GREY)))
+    drawn = draw_bar(0, state.percent, 100, BAR_COLUMNS, color=BLUE)
+    text = Text(" ").join((text, drawn, Text(sanitize(state.note), GREY)))
     text.truncate(width - 2, overflow="ellipsis")
     return text
 
@@ -89,7 +89,7 @@ class _ProgressLog:
         self._printed_at = -math.inf
 
     def update(self, state: str | Progress) -> None:
-        text = clean(str(state))
+        text = sanitize(str(state))
         # "loading, 10%" and "loading, 20%" are the same activity.
         activity = _NUMBERS.sub("", state) if isinstance(state, str) else state.label
         elapsed_s = time.monotonic() - self._printed_at
@@ -140,7 +140,7 @@ def poll_until_done(client: Client, pending: PendingCheck, *, quiet: bool) -> Cl
 def list_peer_names(status: ClusterStatus) -> list[str]:
     """Return the names of the other nodes that are alive."""
     alive = (node for node in status.nodes if node.state == "alive")
-    return [clean(node.name) for node in alive if node.id != status.self_id]
+    return [sanitize(node.name) for node in alive if node.id != status.self_id]
 
 
 def wait_for_peers(client: Client) -> None:
@@ -151,7 +151,7 @@ def wait_for_peers(client: Client) -> None:
         if list_peer_names(status):
             return None
         if time.monotonic() > deadline:
-            why = "; ".join(map(clean, status.hints)) or "run `pxd doctor` to find out why"
+            why = "; ".join(map(sanitize, status.hints)) or "run `pxd doctor` to find out why"
             raise CannotProceed(
                 "this machine has the cluster key but cannot connect to any other node yet. It "
                 f"will keep trying: {why}"
@@ -159,7 +159,7 @@ def wait_for_peers(client: Client) -> None:
         return "connecting to the other nodes"
 
     status = poll_until_done(client, pending, quiet=False)
-    print(f"Joined the cluster with {listed(list_peer_names(status))}.")
+    print(f"Joined the cluster with {format_list(list_peer_names(status))}.")
 
 
 @contextlib.contextmanager
@@ -197,7 +197,7 @@ def append_loading_stages(text: str, status: ClusterStatus) -> str:
     for node in status.nodes:
         for stage in node.stages:
             if stage.state == "loading":
-                by_model.setdefault(clean(stage.model), []).append(
+                by_model.setdefault(sanitize(stage.model), []).append(
                     _format_loading_stage(node, stage)
                 )
     descriptions = [f"{model}: {', '.join(parts)}" for model, parts in by_model.items()]
@@ -206,6 +206,6 @@ def append_loading_stages(text: str, status: ClusterStatus) -> str:
 
 def _format_loading_stage(node: NodeView, stage: StageReport) -> str:
     name = f"{node.name} {node.label(stage.device)}".strip()
-    who = f"{clean(name)} {format_layer_range(stage.start, stage.end)}"
-    why = f" ({clean(stage.reason)})" if stage.reason else ""
+    who = f"{sanitize(name)} {format_layer_range(stage.start, stage.end)}"
+    why = f" ({sanitize(stage.reason)})" if stage.reason else ""
     return f"{who} loading, {stage.progress:.0%}{why}"

@@ -13,7 +13,7 @@ from pxd.doctor.findings import Finding
 from pxd.doctor.reachability import OUTCOME_WORDS, DialBackReport
 from pxd.p2p.address.announced import AnnouncedAddress, parse_announced, resolve_data_port
 from pxd.p2p.address.multiaddrs import Address
-from pxd.views.formats import listed
+from pxd.views.formats import format_list
 
 
 def check_announced(facts: Facts, reports: Sequence[DialBackReport] | None) -> list[Finding]:
@@ -43,14 +43,16 @@ def _check_address(
     forward = f"forward TCP {public_data_port} of {address.host} to port {data_port} here"
     connected_names = [name for name, result in results.items() if result.listen == "ok"]
     if not connected_names:
-        reason = listed(dict.fromkeys(OUTCOME_WORDS[result.listen] for result in results.values()))
+        reason = format_list(
+            dict.fromkeys(OUTCOME_WORDS[result.listen] for result in results.values())
+        )
         remedy = (
             f"{forward}, and {address.port} to {listen_port}, or correct `--announce`. Many "
             "routers do not let machines behind them use their public address"
         )
-        text = f"{listed(results)} cannot connect to {address}: {reason}"
+        text = f"{format_list(results)} cannot connect to {address}: {reason}"
         return findings.warning("announce", text, remedy)
-    text = f"{listed(connected_names)} can connect to {address}"
+    text = f"{format_list(connected_names)} can connect to {address}"
     if all(results[name].data != "ok" for name in connected_names):
         return findings.warning("announce", f"{text}, but not to its data port", forward)
     return findings.ok("announce", text)

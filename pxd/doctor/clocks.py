@@ -52,7 +52,8 @@ def check_clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
     if not wrong:
         max_offset = max(abs(offset.seconds) + offset.uncertainty for offset in offsets.values())
         text = (
-            f"the clocks of {len(offsets) + 1} nodes agree to within {formats.seconds(max_offset)}"
+            f"the clocks of {len(offsets) + 1} nodes agree to within "
+            f"{formats.format_duration(max_offset)}"
         )
         return [findings.ok("clock", text)]
     # If most clocks are off in one direction, blame this one. It votes too, with an offset of 0.
@@ -61,7 +62,7 @@ def check_clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
         text = f"this machine's clock is {_format_offset(-median_offset)} most others"
     else:
         differences = (f"{name} is {_format_offset(offset)}" for name, offset in wrong.items())
-        text = f"clocks differ: {formats.listed(differences)} this machine"
+        text = f"clocks differ: {formats.format_list(differences)} this machine"
     on_mac = sys.platform == "darwin"
     command = "sudo sntp -sS time.apple.com" if on_mac else "sudo timedatectl set-ntp true"
     remedy = f"fix the wrong clock; on this machine:\n{command}"
@@ -69,4 +70,4 @@ def check_clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
 
 
 def _format_offset(offset: float) -> str:
-    return f"{formats.seconds(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"
+    return f"{formats.format_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"

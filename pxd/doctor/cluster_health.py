@@ -5,7 +5,7 @@ from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.units import format_layer_range
 from pxd.views import formats
-from pxd.views.status_text import model_sentence, model_sentence_with_reason, node_state
+from pxd.views.status_text import describe_model_state, explain_model_state, format_node_state
 from pxd.views.status_types import ModelView
 
 SETTLING_S = 30.0
@@ -15,7 +15,7 @@ SETTLING_S = 30.0
 def check_daemon(facts: Facts) -> list[Finding]:
     """Check this node, the faults that nodes have reported, the leader and the members."""
     status = facts.status
-    text = f"the node has been up for {formats.seconds(status.uptime)} at {status.http}"
+    text = f"the node has been up for {formats.format_duration(status.uptime)} at {status.http}"
     results = [findings.ok("node", f"{text}, pxd {status.version}")]
     if facts.own_record.problem:
         remedy = "`pxd logs` has details; `pxd status` shows the plan"
@@ -44,20 +44,24 @@ def _check_nodes(facts: Facts) -> list[Finding]:
         results.append(findings.warning("nodes", text, remedy))
     alive = [peer for peer in facts.peers if peer.state == "alive"]
     if disconnected := [peer.name for peer in alive if peer.host is None]:
-        text = f"no connection with {formats.listed(disconnected)}, although online"
+        text = f"no connection with {formats.format_list(disconnected)}, although online"
         remedy = "run `pxd doctor` there, too: at least one must be able to connect to the other"
         results.append(findings.warning("nodes", text, remedy))
     # The status remembers dead nodes for longer than the member list does.
     if dead := [node for node in facts.status.nodes if node.state == "dead"]:
-        text = formats.listed(f"{node.name} has been {node_state(node)}" for node in dead)
+        text = formats.format_list(
+            f"{node.name} has been {format_node_state(node)}" for node in dead
+        )
         results.append(findings.warning("nodes", text, "check that machine, or `pxd forget NAME`"))
     num_alive = len(alive) + 1  # Including this node.
-    return results or [findings.ok("nodes", f"{formats.plural(num_alive, 'node')} in the cluster")]
+    return results or [
+        findings.ok("nodes", f"{formats.pluralize(num_alive, 'node')} in the cluster")
+    ]
 
 
 def _format_silences(peers: list[Peer]) -> str:
-    return formats.listed(
-        f"{peer.name} for {formats.seconds(peer.seconds_in_state)}" for peer in peers
+    return formats.format_list(
+        f"{peer.name} for {formats.format_duration(peer.seconds_in_state)}" for peer in peers
     )
 
 
@@ -79,7 +83,7 @@ def check_models(facts: Facts) -> list[Finding]:
 
 
 def _check_model(view: ModelView) -> Finding:
-    text = model_sentence_with_reason(view)
+    text = explain_model_state(view)
     more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
     match view.state:
         case "serving" if view.warning:
@@ -89,7 +93,7 @@ def _check_model(view: ModelView) -> Finding:
             text = f"{view.name} is loaded as before, since the change does not fit: {view.reason}"
             return findings.warning("model", text, more_memory)
         case "serving":
-            return findings.ok("model", model_sentence(view))
+            return findings.ok("model", describe_model_state(view))
         case "loading" | "stopping" | "waiting" | "interrupted":
             return findings.note("model", text, "wait a moment")
         case "no_memory":

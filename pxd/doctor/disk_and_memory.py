@@ -77,12 +77,12 @@ def check_disk(machine: DiskAndMemory | None) -> list[Finding]:
     if machine is None:
         return [findings.note("disk", "disk and memory could not be checked in time")]
     if machine.data_free < MIN_DATA_FREE_BYTES:
-        where = formats.path(machine.data_dir)
-        text = f"only {formats.gib(machine.data_free)} free for keys and state in {where}"
+        where = formats.format_path(machine.data_dir)
+        text = f"only {formats.format_size(machine.data_free)} free for keys and state in {where}"
         remedy = "free some space there, or start with another --data-dir"
         return [findings.problem("disk", text, remedy)]
-    where = formats.path(machine.cache_dir)
-    text = f"{formats.gib(machine.cache_free)} free in the model cache {where}"
+    where = formats.format_path(machine.cache_dir)
+    text = f"{formats.format_size(machine.cache_free)} free in the model cache {where}"
     if machine.cache_free < MIN_CACHE_FREE_BYTES:
         remedy = "free some space before you pull a large model, or set HF_HOME to a larger disk"
         return [findings.note("disk", text, remedy)]
@@ -98,26 +98,34 @@ def check_memory(machine: DiskAndMemory | None, offered: int | None) -> list[Fin
         return []
     # What pxd already holds is part of its offer.
     usable = machine.available + machine.pxd_resident
-    total = formats.gib(machine.total)
+    total = formats.format_size(machine.total)
     if offered is None:
-        text = f"{formats.gib(machine.available)} of {total} memory available"
+        text = f"{formats.format_size(machine.available)} of {total} memory available"
         results = [findings.ok("memory", text)]
     elif offered > usable:
-        text = f"this node offers {formats.gib(offered)} to models, but other programs leave only "
+        text = (
+            f"this node offers {formats.format_size(offered)} to models, "
+            f"but other programs leave only "
+        )
         # Round down to half a GiB.
         suggested_gib = max(0.5, int(usable / formats.GIB * 2) / 2)
         remedy = (
             f"close some of them, or run `pxd config memory {suggested_gib:g}` and `pxd restart`"
         )
-        results = [findings.warning("memory", f"{text}{formats.gib(usable)} of {total}", remedy)]
+        results = [
+            findings.warning("memory", f"{text}{formats.format_size(usable)} of {total}", remedy)
+        ]
     else:
         text = (
-            f"offers {formats.gib(offered)} to models; {formats.gib(usable)} of {total} are "
+            f"offers {formats.format_size(offered)} to models; "
+            f"{formats.format_size(usable)} of {total} are "
             "available"
         )
         results = [findings.ok("memory", f"{text} for it")]
     if machine.swapped > MAX_SWAP_FRACTION * machine.total:
-        text = f"{formats.gib(machine.swapped)} are swapped out, which makes everything slow"
+        text = (
+            f"{formats.format_size(machine.swapped)} are swapped out, which makes everything slow"
+        )
         remedy = "close programs that use a lot of memory, or offer less with --memory"
         results.append(findings.note("memory", text, remedy))
     return results

@@ -321,7 +321,7 @@ def _check_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
         return []
     if not taken:
         return [findings.ok("ports", f"ports {port} and {port + 1} are free for a node")]
-    names = formats.listed(map(str, taken))
+    names = formats.format_list(map(str, taken))
     text = f"another program uses port {names}, so a node would use a random free port"
     remedy = "if you use a firewall, choose a fixed port: `pxd start --listen HOST:PORT`"
     return [findings.note("ports", text, remedy)]
@@ -329,5 +329,5 @@ def _check_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
 
 def _check_neighbors(probes: Sequence[multicast_probe.MulticastResult]) -> list[Finding]:
     hosts = sorted({host for probe in probes for host in probe.responders})
-    text = f"pxd runs on this network at {formats.listed(hosts)}"
+    text = f"pxd runs on this network at {formats.format_list(hosts)}"
     return [findings.ok("neighbours", text)] if hosts else []

@@ -17,8 +17,8 @@ from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT, explain_un
 from pxd.executors.protocol import ExecutorError
 from pxd.install_advice import how_to_add
 from pxd.units import format_layer_range
-from pxd.views.formats import gib
-from pxd.views.speeds import device_speed
+from pxd.views.formats import format_size
+from pxd.views.speeds import format_device_speed
 
 NO_ENGINE_NEEDED = findings.ok(
     "engine", "none is needed: with `--memory 0` this node runs no models"
@@ -48,7 +48,7 @@ def check_executors(device: Device | None, failure: str = "", gpu_maker: str = "
     others = (kind for kind in EXECUTOR_KINDS if kind not in (*device.executors, LLAMA_CPP))
     details = tuple(f"{kind}: {_explain_not_chosen(kind)}" for kind in others)
     where = f"{device.kind}: {device.name}" if device.name else device.kind
-    speed = device_speed(device.tflops, device.bandwidth)
+    speed = format_device_speed(device.tflops, device.bandwidth)
     if device.kind == "cpu" and device.executors == (LLAMA_CPP, "mlx"):
         speed = "slowly, so prefer GGUF models"
     text = f"{fallback} works on {where} ({speed})"
@@ -149,5 +149,5 @@ def check_several_devices(record: NodeRecord) -> list[Finding]:
         if device.lost:
             lost.append(findings.warning("device", f"{name}: is gone", "check its driver"))
             continue
-        texts.append(f"{name}: offers {gib(device.offer)}; {layers or idle}")
+        texts.append(f"{name}: offers {format_size(device.offer)}; {layers or idle}")
     return lost + [findings.ok("device", text) for text in texts]

@@ -18,7 +18,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import drop_relayed_addresses
 from pxd.planning.links import GroupPath
 from pxd.settings import Settings
-from pxd.views.formats import unique_names
+from pxd.views.formats import disambiguate_names
 from pxd.views.status_types import ClusterStatus
 
 
@@ -125,7 +125,7 @@ def gather_facts(
     own_hosts = hosts_of(own_record) - {
         address.host for address in parse_announced(settings.announce)
     }
-    names = unique_names({peer: member.record.name for peer, member in members.items()})
+    names = disambiguate_names({peer: member.record.name for peer, member in members.items()})
     relayed = network.relayed()
     bandwidths = {link.peer: link.bandwidth for link in own_record.links if link.bandwidth > 0}
     peers = []

@@ -180,7 +180,8 @@ def format_ports(ports: Sequence[Port]) -> str:
     for protocol, number in ports:
         by_protocol.setdefault(protocol, []).append(str(number))
     return ", ".join(
-        f"{protocol.upper()} {formats.listed(numbers)}" for protocol, numbers in by_protocol.items()
+        f"{protocol.upper()} {formats.format_list(numbers)}"
+        for protocol, numbers in by_protocol.items()
     )
 
 
@@ -247,7 +248,8 @@ def check_firewall(
     if active := [detected for detected in firewalls if not detected.has_hidden_rules]:
         return [_check_active(detected, is_reachable, ("tcp", listen_port)) for detected in active]
     text = (
-        f"only root can see the rules of {formats.listed(detected.name for detected in firewalls)}"
+        f"only root can see the rules of "
+        f"{formats.format_list(detected.name for detected in firewalls)}"
     )
     if is_reachable:
         return [findings.ok("firewall", f"{text}; others can connect")]

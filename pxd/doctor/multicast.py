@@ -34,7 +34,9 @@ def check_loopback(probes: Sequence[MulticastResult] | None, firewalls: Firewall
         if probe.failure
     ]
     if working := [probe.interface.interface for probe in probes if not probe.failure]:
-        results.insert(0, findings.ok("multicast", f"multicast works on {formats.listed(working)}"))
+        results.insert(
+            0, findings.ok("multicast", f"multicast works on {formats.format_list(working)}")
+        )
     text = (
         "no network interface of this machine can do multicast, so it cannot discover other nodes"
     )
@@ -74,7 +76,7 @@ def _check_neighbors(
     if may_have_firewall:
         silent = [peer for peer in silent if peer.id not in heard]
     if silent and facts.status.uptime >= SETTLED_S:
-        names = formats.listed(peer.name for peer in silent)
+        names = formats.format_list(peer.name for peer in silent)
         text = f"{names} on the same network cannot be found by multicast"
         remedy = (
             f"not urgent: machines can join by address: {JOIN_ADVICE}. The usual causes: "
@@ -83,7 +85,7 @@ def _check_neighbors(
         )
         return [findings.warning("neighbours", text, remedy)]
     if near:
-        names = formats.listed(peer.name for peer in near)
+        names = formats.format_list(peer.name for peer in near)
         text = f"{names} on this network can be found by multicast"
         return [findings.ok("neighbours", text)]
     if facts.live_peers or heard or answered or facts.discovered.foreign:
@@ -113,7 +115,7 @@ def _check_other_clusters(facts: Facts) -> list[Finding]:
     if not hosts:
         return []
     text = "another pxd cluster (with another key) is on this network, at "
-    text += formats.listed(sorted(hosts))
+    text += formats.format_list(sorted(hosts))
     remedy = "to join that cluster, run `pxd invite` there, then `pxd join CODE` here"
     if facts.live_peers:
         return [findings.note("other-clusters", text, f"nothing, if that is intended; {remedy}")]

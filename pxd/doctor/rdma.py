@@ -84,7 +84,7 @@ def _check_enabled(
     with_address = {address.interface for address in rdma_addresses}
     without_address = [name for name in active if name not in with_address]
     if without_address:
-        text = f"RDMA is on, but needs an IPv4 address on {formats.listed(without_address)}"
+        text = f"RDMA is on, but needs an IPv4 address on {formats.format_list(without_address)}"
         remedy = (
             "in System Settings > Network, make Thunderbolt Bridge inactive, add a service for "
             "the port, and give both ends of each cable a subnet of their own, such as 10.0.0.1 "
@@ -92,7 +92,7 @@ def _check_enabled(
         )
         return findings.note("rdma", text, remedy)
     links = parse_trusted_links(trusted or "")
-    names = formats.listed(active)
+    names = formats.format_list(active)
     if trusted is not None and not any(
         is_on_trusted_link(links, address) for address in rdma_addresses
     ):

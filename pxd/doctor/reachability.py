@@ -139,7 +139,7 @@ def check_reach(
 
 
 def _peer_names(reports: Sequence[DialBackReport]) -> str:
-    return formats.listed(report.peer.name for report in reports)
+    return formats.format_list(report.peer.name for report in reports)
 
 
 def _format_report(facts: Facts, report: DialBackReport) -> str:

@@ -42,18 +42,18 @@ def check_refusals(facts: Facts) -> list[Finding]:
     if all(finding.check != "cluster-key" for finding in results):
         text = "no node with a different key has tried to connect or has rejected this one"
         if facts.connected_peers:
-            names = formats.listed(peer.name for peer in facts.connected_peers)
+            names = formats.format_list(peer.name for peer in facts.connected_peers)
             text = f"same cluster key as {names}"
         results.insert(0, findings.ok("cluster-key", text))
     return results
 
 
 def _format_age(refusal: Refusal) -> str:
-    return f"{formats.seconds(max(0.0, time.time() - refusal.at))} ago"
+    return f"{formats.format_duration(max(0.0, time.time() - refusal.at))} ago"
 
 
 def _report_wrong_keys(facts: Facts, wrong_keys: list[Refusal]) -> Finding:
-    who = formats.listed(
+    who = formats.format_list(
         f"{refusal.address} ({facts.name(refusal.peer)})" if refusal.peer else refusal.address
         for refusal in wrong_keys
     )

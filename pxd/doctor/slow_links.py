@@ -20,7 +20,7 @@ LOW_BANDWIDTH_GBS = 0.05
 def _format_link(peer: Peer) -> str:
     rtt = "rtt not measured yet" if peer.rtt is None else f"{peer.rtt * 1000:.2f} ms"
     speed = (
-        f"{formats.three_digits(peer.bandwidth)} GB/s"
+        f"{formats.format_three_digits(peer.bandwidth)} GB/s"
         if peer.bandwidth
         else "bandwidth not measured yet"
     )
@@ -57,17 +57,17 @@ def check_links(facts: Facts) -> list[Finding]:
     remedy = "a cable helps most; every token crosses each link of a pipeline"
     complaints = []
     if relayed := [peer.name for peer in peers if peer.relayed]:
-        names = formats.listed(relayed)
+        names = formats.format_list(relayed)
         complaints.append(f"{names} can be reached only through a relay, which costs speed")
-        ports = formats.listed(map(str, facts.ports))
+        ports = formats.format_list(map(str, facts.ports))
         remedy = f"let TCP {ports} through to one side; {remedy}"
     if far := [peer.name for peer in peers if _round_trip_s(peer) > SLOW_RTT_S]:
         away = f"{SLOW_RTT_S * 1000:.0f} ms away, typical of Wi-Fi or long distances"
-        complaints.append(f"{formats.listed(far)} over {away}")
+        complaints.append(f"{formats.format_list(far)} over {away}")
     narrow = [peer.name for peer in peers if peer.bandwidth and peer.bandwidth < LOW_BANDWIDTH_GBS]
     if narrow:
-        complaints.append(f"less than {LOW_BANDWIDTH_GBS} GB/s to {formats.listed(narrow)}")
+        complaints.append(f"less than {LOW_BANDWIDTH_GBS} GB/s to {formats.format_list(narrow)}")
     if complaints:
         return [findings.note("links", "; ".join(complaints), remedy, details)]
-    text = f"the links to {formats.plural(len(peers), 'peer')} are fast"
+    text = f"the links to {formats.pluralize(len(peers), 'peer')} are fast"
     return [findings.ok("links", text, "", details)]

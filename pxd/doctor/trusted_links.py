@@ -20,7 +20,7 @@ def check_trusted_links(setting: str, addresses: Sequence[LocalAddress]) -> list
             )
             text = f"the trusted link {link} has no address here, so it is not used"
             remedy = "plug its cable in and give it an address, or change `pxd config trusted-link`"
-            details = (f"this machine has {formats.listed(names)}",) if names else ()
+            details = (f"this machine has {formats.format_list(names)}",) if names else ()
             results.append(findings.warning("trusted", text, remedy, details))
         elif any(address.medium is Medium.WIRELESS for address in on_link):
             text = f"the trusted link {link} includes Wi-Fi, over which no group is formed"

@@ -22,13 +22,14 @@ def check_versions(facts: Facts) -> list[Finding]:
         return [findings.ok("version", f"pxd {facts.own_record.pxd}{suffix}")]
     newest = max(names_by_version, key=_parse_version)
     text = ", ".join(
-        f"{formats.listed(names)} with pxd {version}" for version, names in names_by_version.items()
+        f"{formats.format_list(names)} with pxd {version}"
+        for version, names in names_by_version.items()
     )
     outdated = []
     for version, names in names_by_version.items():
         if version != newest:
             outdated += names
-    behind = formats.listed(outdated)
+    behind = formats.format_list(outdated)
     return [findings.warning("version", text, f"update {behind} to pxd {newest}")]
 
 
@@ -55,13 +56,13 @@ def check_models(facts: Facts) -> list[Finding]:
     for model_name, revisions in sorted(holders_by_model.items()):
         if len(revisions) == 1:
             [holders] = revisions.values()
-            text = f"same revision of {model_name} on {formats.listed(holders)}"
+            text = f"same revision of {model_name} on {formats.format_list(holders)}"
             results.append(findings.ok("model-files", text))
             continue
         text = f"the files of {model_name} differ between nodes, which cannot serve it together"
         remedy = f"copy the same files to all nodes, then `pxd pin {model_name}`"
         details = tuple(
-            f"{fingerprint[:12]}: {formats.listed(names)}"
+            f"{fingerprint[:12]}: {formats.format_list(names)}"
             for fingerprint, names in revisions.items()
         )
         results.append(findings.warning("model-files", text, remedy, details))
@@ -91,6 +92,6 @@ def check_files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
                 results.append(findings.problem("model-files", str(error), remedy))
                 continue
         if holders:
-            text = f"this node gets its files of {name} from {formats.listed(holders)}"
+            text = f"this node gets its files of {name} from {formats.format_list(holders)}"
         results.append(findings.note("model-files", text))
     return results

@@ -10,7 +10,7 @@ from pxd.views.agents import AGENTS, NO_KEY, AgentTarget
 from pxd.views.status_types import ModelView
 from pxd.wire import Name
 
-ANY_KEY = "YOUR_KEY"
+KEY_PLACEHOLDER = "YOUR_KEY"
 
 
 class AgentsQuery(msgspec.Struct):
@@ -29,9 +29,11 @@ class AgentCard(msgspec.Struct, frozen=True):
     install: str
 
 
-def agent_cards(model: ModelView, url: str, *, needs_key: bool, is_here: bool) -> list[AgentCard]:
+def build_agent_cards(
+    model: ModelView, url: str, *, needs_key: bool, is_here: bool
+) -> list[AgentCard]:
     """Return a card for each agent. `is_here` says that `pxd launch` finds the node by itself."""
-    key = ANY_KEY if needs_key else NO_KEY
+    key = KEY_PLACEHOLDER if needs_key else NO_KEY
     vision = "vision" in model.capabilities
     target = AgentTarget(url=url, key=key, model=model.name, context=model.context, vision=vision)
     options = ["--model", model.name]
@@ -42,7 +44,7 @@ def agent_cards(model: ModelView, url: str, *, needs_key: bool, is_here: bool) -
         AgentCard(
             title=agent.title,
             launch=key_prefix + shlex.join(["pxd", "launch", name, *options]),
-            settings=agent.recipe(target).for_shell(),
+            settings=agent.recipe(target).to_shell_command(),
             install=agent.install,
         )
         for name, agent in AGENTS.items()

@@ -5,7 +5,7 @@ fifty.
 
 A model runs as one or more pipelines, and a pipeline consists of stages: ranges of layers on one
 device. A model's card has a bar for each pipeline, and a machine's card one for its memory.
-`clean` makes text from other nodes fit for display.
+`sanitize` makes text from other nodes fit for display.
 """
 
 import math
@@ -14,29 +14,29 @@ from datetime import UTC, datetime
 import msgspec
 
 from pxd.cluster.records import StageReport
-from pxd.page.model_list import DiskItem, ModelListItem, disk_items, model_items
+from pxd.page.model_list import DiskItem, ModelListItem, build_disk_items, build_model_items
 from pxd.units import format_layer_range
-from pxd.views.chat_models import chat_models, vision_models
-from pxd.views.events import EventLine, event_lines
+from pxd.views.chat_models import chat_model_states, list_vision_models
+from pxd.views.events import EventLine, build_event_lines
 from pxd.views.formats import (
-    clean,
-    device,
-    listed,
-    plural,
-    rate,
-    short_time,
+    format_latency,
+    format_list,
+    format_rate,
+    pluralize,
+    sanitize,
+    shorten_device_name,
 )
 from pxd.views.groups import format_shard
-from pxd.views.status_rows import PipelineRow, StatusRows, brief_reason
+from pxd.views.status_rows import PipelineRow, StatusRows, reason_without_progress
 from pxd.views.status_text import (
     Health,
-    condition,
+    describe_model_state,
     format_context,
     format_memory_use,
-    model_sentence,
-    node_state,
-    short_name,
-    stage_state,
+    format_model_state,
+    format_node_state,
+    format_stage_state,
+    short_model_name,
 )
 from pxd.views.status_types import (
     ClusterStatus,
@@ -46,12 +46,12 @@ from pxd.views.status_types import (
 )
 from pxd.views.stored import disk_notes
 
-HUES = 8
+NUM_MACHINE_COLORS = 8
 """Up to this many machines get their own color from the style sheet. With more, only problems
 stand out."""
-MAX_DETAILS = 3
+MAX_DETAILED_PIPELINES = 3
 """Up to this many pipelines, each shows its own metrics."""
-FULL = 0.9
+KV_FULL_THRESHOLD = 0.9
 """The KV cache usage from which it counts as the bottleneck."""
 _ICONS = {"metal": "mac", "cuda": "gpu", "rocm": "gpu"}
 """The icon for each kind of device. All others get the CPU icon."""
@@ -155,15 +155,15 @@ class Dashboard(msgspec.Struct, frozen=True):
 
 
 def build_dashboard(status: ClusterStatus) -> Dashboard:
-    return _Builder(status).dashboard()
+    return _DashboardBuilder(status).dashboard()
 
 
-class _Builder:
+class _DashboardBuilder:
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
         self._rows = StatusRows(status)
-        self._name = self._rows.name
-        colorful = len(status.nodes) <= HUES
+        self._name = self._rows.node_name
+        colorful = len(status.nodes) <= NUM_MACHINE_COLORS
         self._hues = {
             node.id: number if colorful else 0 for number, node in enumerate(status.nodes)
         }
@@ -172,69 +172,76 @@ class _Builder:
         status = self._status
         models = [self._model_card(model) for model in (*status.models, *status.pending)]
         # Among fifty cards, those with a problem must come first.
-        nodes = sorted(self._rows.nodes(), key=lambda node: node.state not in ("suspect", "dead"))
+        nodes = sorted(
+            self._rows.sorted_nodes(), key=lambda node: node.state not in ("suspect", "dead")
+        )
         headline = self._rows.headline()
         return Dashboard(
             health=headline.health,
             headline=headline.text,
             bottleneck=self._describe_bottleneck(),
-            machine_count=self._rows.count(),
+            machine_count=self._rows.format_machine_count(),
             machines=[self._machine_card(node) for node in nodes],
             models=models,
-            problems=self._rows.problems(),
-            events=event_lines(reversed(status.events), status.nodes),
-            model_list=model_items(status),
-            disks=disk_items(status),
+            problems=self._rows.list_problems(),
+            events=build_event_lines(reversed(status.events), status.nodes),
+            model_list=build_model_items(status),
+            disks=build_disk_items(status),
             disk_notes=disk_notes(status),
-            describing="" if status.downloads else clean(status.describing),
+            describing="" if status.downloads else sanitize(status.describing),
             node_name=self._name(status.self_id),
-            served=[(clean(name), state) for name, state in chat_models(status).items()],
-            vision=[clean(name) for name in vision_models(status)],
+            served=[(sanitize(name), state) for name, state in chat_model_states(status).items()],
+            vision=[sanitize(name) for name in list_vision_models(status)],
         )
 
     def _describe_bottleneck(self) -> str:
         """Say what limits the cluster's speed most, or return "" if nothing stands out."""
         waiting = sum(node.waiting for node in self._status.nodes if node.state == "alive")
         if waiting:
-            return f"{plural(waiting, 'request')} in the queue"
+            return f"{pluralize(waiting, 'request')} in the queue"
         for model in self._status.models:
             for kv in model.kv:
-                if kv.total and 1 - kv.free / kv.total >= FULL:
-                    return f"The KV cache of {short_name(model.name)} is nearly full"
+                if kv.total and 1 - kv.free / kv.total >= KV_FULL_THRESHOLD:
+                    return f"The KV cache of {short_model_name(model.name)} is nearly full"
         for progress in self._status.progress.values():
             if progress.label:
                 return str(progress)
         for model in self._status.models:
-            slowest = {row.slowest: None for row in self._rows.pipelines(model) if row.slowest}
+            slowest = {
+                row.slowest: None for row in self._rows.build_pipeline_rows(model) if row.slowest
+            }
             if slowest:
                 verb = "limits" if len(slowest) == 1 else "limit"
-                return f"{listed(slowest)} {verb} the speed of {short_name(model.name)}"
+                return f"{format_list(slowest)} {verb} the speed of {short_model_name(model.name)}"
         if len(self._status.nodes) == 1 and self._status.models:
             return "This is the only machine: add another to share the load"
         return ""
 
     def _model_card(self, model: ModelView) -> ModelCard:
-        rows = [self._pipeline_bar(model, row) for row in self._rows.pipelines(model)]
+        rows = [self._pipeline_bar(model, row) for row in self._rows.build_pipeline_rows(model)]
         nodes = dict.fromkeys(
             node_id
             for placement in model.pipelines
             for stage in placement
             for node_id in stage.nodes
         )
-        name = clean(model.name)
-        location = f" on {listed(map(self._name, nodes))}" if nodes else ""
+        name = sanitize(model.name)
+        location = f" on {format_list(map(self._name, nodes))}" if nodes else ""
         speeds = [row.speed for row in rows if row.speed]
-        notes = [note.text for note in self._rows.notes(model, brief_reason(self._status, model))]
-        if len(model.pipelines) > MAX_DETAILS:
+        notes = [
+            note.text
+            for note in self._rows.list_notes(model, reason_without_progress(self._status, model))
+        ]
+        if len(model.pipelines) > MAX_DETAILED_PIPELINES:
             notes.append(f"{len(model.pipelines)} replicas serve in parallel")
         return ModelCard(
             name=name,
-            state=condition(model),
+            state=format_model_state(model),
             speed=max(speeds, key=float, default=""),
             rows=rows,
             context=format_context(model) if model.context else "",
             notes=notes,
-            summary=model_sentence(model) + location,
+            summary=describe_model_state(model) + location,
         )
 
     def _pipeline_bar(self, model: ModelView, row: PipelineRow) -> PipelineBar:
@@ -252,16 +259,16 @@ class _Builder:
         ]
         measured = row.speed or SpeedMetrics()
         token_ms = measured.token_ms or 0.0
-        shows_details = len(model.pipelines) <= MAX_DETAILS
+        shows_details = len(model.pipelines) <= MAX_DETAILED_PIPELINES
         head_id = row.stages[0].view.node
         return PipelineBar(
             parts=parts,
-            speed=rate(1000 / token_ms) if token_ms else "",
+            speed=format_rate(1000 / token_ms) if token_ms else "",
             details=" · ".join(row.facts) if shows_details else "",
             token_ms=token_ms,
-            token_time=short_time(token_ms / 1000),
+            token_time=format_latency(token_ms / 1000),
             breakdown=self._breakdown(row, token_ms, measured.network_ms) if shows_details else [],
-            kind="retiring" if row.retires else "",
+            kind="retiring" if row.is_retiring else "",
             is_running=any(
                 node.id == head_id and node.state == "alive" and node.running > 0
                 for node in self._status.nodes
@@ -282,7 +289,7 @@ class _Builder:
         def add_segment(name: str, duration_ms: float, state: str, hue: int = 0) -> None:
             # Leave out slivers below 1%.
             if duration_ms >= token_ms / 100:
-                label = short_time(duration_ms / 1000)
+                label = format_latency(duration_ms / 1000)
                 size = round(duration_ms * 1000)
                 segments.append(Segment(size=size, name=name, label=label, hue=hue, state=state))
 
@@ -293,14 +300,14 @@ class _Builder:
         return segments
 
     def _roles(self, node: NodeView) -> list[str]:
-        roles = list(self._rows.roles(node))
+        roles = list(self._rows.list_roles(node))
         if node.relay and node.state == "alive":
             roles.append("relay")
         if node.running:
             roles.append(f"{node.running} running")
         if node.waiting:
             roles.append(f"{node.waiting} waiting")
-        roles += self._rows.limits(node)
+        roles += self._rows.list_limits(node)
         if len(self._status.nodes) == 1:
             return [role for role in roles if role not in ("this node", "leader")]
         return roles
@@ -311,7 +318,7 @@ class _Builder:
             id=node.id,
             name=self._name(node.id),
             state=node.state,
-            offline_state="" if node.state == "alive" else node_state(node),
+            offline_state="" if node.state == "alive" else format_node_state(node),
             hue=self._hues[node.id],
             icon=_ICONS.get(node.device.partition(":")[0], "cpu"),
             devices=_device_labels(node),
@@ -332,19 +339,19 @@ def _build_memory_bars(node: NodeView) -> list[MemoryBar]:
         percent = min(100, math.ceil(100 * view.memory_used_gib / view.memory_gib))
         text = format_memory_use(node, view)
         if view.label:
-            text = f"{clean(view.label)} · {text}"
+            text = f"{sanitize(view.label)} · {text}"
         bars.append(MemoryBar(percent, text))
     return bars
 
 
 def _describe_stage(node: NodeView, stage: StageReport) -> str:
     """Describe a stage, such as "demo: layers 1–4 on cuda:0, loading 40%"."""
-    text = f"{short_name(stage.model)}: layers {format_layer_range(stage.start, stage.end)}"
+    text = f"{short_model_name(stage.model)}: layers {format_layer_range(stage.start, stage.end)}"
     if device_label := node.label(stage.device):
-        text += f" on {clean(device_label)}"
+        text += f" on {sanitize(device_label)}"
     if stage.shard:
         text += f", {format_shard(stage)}"
-    state = stage_state(stage.state, stage)
+    state = format_stage_state(stage.state, stage)
     if state != "ready":
         text += f", {state}"
     return text
@@ -356,8 +363,8 @@ def _device_labels(node: NodeView) -> list[str]:
         return []
     if len(node.devices) <= 1:
         # `node.device` is "KIND: NAME", or only the kind.
-        return [device(node.device.partition(": ")[2] or node.device)]
-    return [f"{clean(view.label)} · {device(view.name)}" for view in node.devices]
+        return [shorten_device_name(node.device.partition(": ")[2] or node.device)]
+    return [f"{sanitize(view.label)} · {shorten_device_name(view.name)}" for view in node.devices]
 
 
 def _segment_state(state: str) -> str:

@@ -26,13 +26,13 @@ from pxd.page.markdown_process import Rendered
 
 log = logging.getLogger("pxd.page")
 
-MAX_COLORED = 16 << 10
+MAX_HIGHLIGHTED_CHARS = 16 << 10
 """Code blocks with more characters are not highlighted, since that takes time."""
-MAX_FORMULA = 2000
+MAX_FORMULA_CHARS = 2000
 
 _NEW_TAB = 'target="_blank" rel="noopener noreferrer"'
 _LINE_END = re.compile(r"\r\n?|\n")
-_WEB = re.compile(r"(https?|mailto):", re.IGNORECASE)
+_ALLOWED_URL_SCHEME = re.compile(r"(https?|mailto):", re.IGNORECASE)
 # Matches $$...$$, \[...\], \(...\) and $...$. To leave prices alone, the last form must have no
 # space just inside its dollars, and no digit after them.
 _FORMULA = re.compile(
@@ -41,7 +41,7 @@ _FORMULA = re.compile(
     r"|\$(?P<inline>[^\s$](?:[^$\n]*[^\s$\\])?)\$(?!\d)",
     re.DOTALL,
 )
-_DEFINES = re.compile(r"\\(new|renew|provide|def|let|Declare)")
+_MACRO_DEFINITION = re.compile(r"\\(new|renew|provide|def|let|Declare)")
 """A formula that defines commands could grow without end."""
 _SAFE_ATTRIBUTES = {
     *("display", "mathvariant", "stretchy", "fence", "form", "separator", "accent", "columnalign"),
@@ -80,9 +80,9 @@ def _begins_block(token: Token) -> bool:
     return token.level == 0 and token.nesting >= 0 and token.map is not None
 
 
-def formula(latex: str, display: str) -> str:
+def render_formula(latex: str, display: str) -> str:
     """Convert LaTeX to MathML, or show its source if that fails."""
-    if len(latex) <= MAX_FORMULA and not _DEFINES.search(latex):
+    if len(latex) <= MAX_FORMULA_CHARS and not _MACRO_DEFINITION.search(latex):
         try:
             return tostring(_sanitize(convert_to_element(latex, display=display)), "unicode")
         except Exception as error:  # noqa: BLE001  (it raises whatever its parser stumbles over)
@@ -101,7 +101,7 @@ def _sanitize(element: Element) -> Element:
     return element
 
 
-def _find_formula(state: StateInline, silent: bool) -> bool:
+def _parse_formula(state: StateInline, silent: bool) -> bool:
     """Consume a formula at the parser's position, and return whether there was one.
 
     This is an inline rule of markdown-it, which passes `silent` to skip without making a token.
@@ -123,7 +123,7 @@ class _Renderer(RendererHTML):
     """markdown-it calls the method that is named after each token's type."""
 
     def formula(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return formula(tokens[index].content, tokens[index].meta["display"])
+        return render_formula(tokens[index].content, tokens[index].meta["display"])
 
     def image(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         source = html.escape(str(tokens[index].attrs["src"]))
@@ -160,7 +160,7 @@ class _GuideRenderer(_Renderer):
 
     def link_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         target = str(tokens[index].attrs["href"])
-        if _WEB.match(target):
+        if _ALLOWED_URL_SCHEME.match(target):
             return super().link_open(tokens, index)
         return f'<a href="{html.escape(target.replace(".md", ""))}">'
 
@@ -175,7 +175,7 @@ def _open_table_cell(token: Token) -> str:
 
 def _render_code(source: str, language: str, *, colors: bool = False) -> str:
     code_html = html.escape(source)
-    if colors and language and len(source) <= MAX_COLORED:
+    if colors and language and len(source) <= MAX_HIGHLIGHTED_CHARS:
         try:
             lexer = get_lexer_by_name(language, stripnl=False, ensurenl=False)
             code_html = highlight(source, lexer, HtmlFormatter(nowrap=True))
@@ -193,8 +193,8 @@ def _build_parser() -> MarkdownIt:
     options = {"html": False, "linkify": False, "maxNesting": 40}
     markdown = MarkdownIt("commonmark", options, renderer_cls=_Renderer)
     markdown.enable(["table", "strikethrough"])
-    markdown.inline.ruler.before("escape", "formula", _find_formula)
-    markdown.validateLink = lambda url: bool(_WEB.match(url))  # type: ignore[method-assign]
+    markdown.inline.ruler.before("escape", "formula", _parse_formula)
+    markdown.validateLink = lambda url: bool(_ALLOWED_URL_SCHEME.match(url))  # type: ignore[method-assign]
     return markdown
 
 

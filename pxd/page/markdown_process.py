@@ -19,8 +19,8 @@ from pxd.wire import Limits
 
 log = logging.getLogger("pxd.page")
 
-FRAMES = Limits(header=4 << 20, body=0)
-IDLE_S = 30.0
+FRAME_LIMITS = Limits(header=4 << 20, body=0)
+IDLE_TIMEOUT_S = 30.0
 
 Style = Literal["colors", "no colors", "guide"]
 
@@ -40,7 +40,7 @@ class Rendered(msgspec.Struct, frozen=True):
 
 
 class MarkdownRenderer:
-    """A thread-safe pool of Markdown workers, which start on demand and end after `IDLE_S`."""
+    """A thread-safe pool of Markdown workers, which start on demand and end when idle."""
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
@@ -87,14 +87,14 @@ class MarkdownRenderer:
                 threading.Thread(target=self._shut_down_when_idle, daemon=True).start()
             if self._server is None or self._server.has_exited:
                 self._server = ForkServer("pxd.page.markdown_worker")
-            return FrameSocket(self._server.fork(), msgspec.msgpack.Decoder(Rendered), FRAMES)
+            return FrameSocket(self._server.fork(), msgspec.msgpack.Decoder(Rendered), FRAME_LIMITS)
 
     def _shut_down_when_idle(self) -> None:
-        """Wait until the pool has been unused for `IDLE_S`, then drop the server and its
+        """Wait until the pool has been unused for `IDLE_TIMEOUT_S`, then drop the server and its
         workers."""
         while True:
             with self._pool_lock:
-                remaining_s = self._last_used_at + IDLE_S - time.monotonic()
+                remaining_s = self._last_used_at + IDLE_TIMEOUT_S - time.monotonic()
                 if remaining_s <= 0:
                     self._server = None
                     idle = self._idle_workers

@@ -11,15 +11,15 @@ from contextlib import suppress
 import msgspec
 
 from pxd.page.markdown import render, render_guide
-from pxd.page.markdown_process import FRAMES, Rendered, Style
+from pxd.page.markdown_process import FRAME_LIMITS, Rendered, Style
 from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.process.worker_socket import FrameSocket
 from pxd.wire import WireError
 
-RENDER_S = 1.0
+BASE_CPU_LIMIT_S = 1.0
 CHARACTERS_PER_S = 100_000
 """A long text gets another second of processor time for every this many characters."""
-MEMORY = 512 << 20
+MAX_MEMORY_BYTES = 512 << 20
 NICE = 10
 
 
@@ -27,13 +27,13 @@ def _serve_requests(connection: socket.socket) -> None:
     """Render texts in a forked worker, until the daemon disconnects or a limit is exceeded."""
     os.nice(NICE)
     if sys.platform == "linux":
-        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY, MEMORY))
-    frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, Style]), FRAMES)
+        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[str, Style]), FRAME_LIMITS)
     # The HTML may be too large to build or send. Exiting tells the daemon to fall back.
     with suppress(MemoryError, WireError):
         while True:
             (text, style), _ = frames.receive()
-            set_cpu_time_alarm(RENDER_S + len(text) / CHARACTERS_PER_S)
+            set_cpu_time_alarm(BASE_CPU_LIMIT_S + len(text) / CHARACTERS_PER_S)
             if style == "guide":
                 frames.send(Rendered(render_guide(text), "", len(text)))
             else:

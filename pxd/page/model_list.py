@@ -4,9 +4,9 @@ import msgspec
 
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 from pxd.views.progress import Progress
-from pxd.views.status_rows import brief_reason
+from pxd.views.status_rows import reason_without_progress
 from pxd.views.status_text import format_context
 from pxd.views.status_types import ClusterStatus
 
@@ -36,27 +36,27 @@ class DiskItem(msgspec.Struct, frozen=True):
     free: str
 
 
-def model_items(status: ClusterStatus) -> list[ModelListItem]:
-    return [_item(status, model) for model in stored.listed_models(status)]
+def build_model_items(status: ClusterStatus) -> list[ModelListItem]:
+    return [_build_model_item(status, model) for model in stored.collect_models(status)]
 
 
-def disk_items(status: ClusterStatus) -> list[DiskItem]:
+def build_disk_items(status: ClusterStatus) -> list[DiskItem]:
     names = stored.machine_names(status)
     return [
         DiskItem(
             machine=names[node.id],
-            models=stored.disk_size(stored.stored_on(status, node)),
-            free=stored.format_free(node),
+            models=stored.format_disk_size(stored.stored_bytes_on(status, node)),
+            free=stored.format_free_disk(node),
         )
-        for node in stored.online(status)
+        for node in stored.online_nodes(status)
     ]
 
 
-def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
+def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
     # The model's entry in the cluster's plan; None if it has none, such as when only on disk.
     planned = model.planned
     names = stored.machine_names(status)
-    note = "" if model.name in status.progress else clean(_note(status, model))
+    note = "" if model.name in status.progress else sanitize(_explain_state(status, model))
     can_stop = planned is not None and planned.state != "stopping"
     is_pinned = can_stop and planned is not None and not planned.on_demand
     css_classes = {
@@ -77,7 +77,7 @@ def _item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
         can_pin=not is_pinned and model.state not in ("downloading", "fetching"),
         can_unpin=is_pinned,
         can_stop=can_stop,
-        removal_question=stored.removal_question(status, model.stored) if can_remove else "",
+        removal_question=stored.format_removal_question(status, model.stored) if can_remove else "",
     )
 
 
@@ -85,16 +85,16 @@ def _list_facts(status: ClusterStatus, model: stored.ListedModel) -> list[str]:
     planned = model.planned
     facts = []
     if model.size:
-        facts.append(stored.disk_size(model.size))
+        facts.append(stored.format_disk_size(model.size))
     if planned and planned.context:
         facts.append(format_context(planned))
     capabilities = planned.capabilities if planned else model.stored.capabilities
-    facts += [clean(capability) for capability in capabilities if capability != "completion"]
-    aliases = [clean(alias) for alias, name in status.aliases.items() if name == model.name]
+    facts += [sanitize(capability) for capability in capabilities if capability != "completion"]
+    aliases = [sanitize(alias) for alias, name in status.aliases.items() if name == model.name]
     if aliases:
         facts.append(f"also called {', '.join(aliases)}")
     return facts
 
 
-def _note(status: ClusterStatus, model: stored.ListedModel) -> str:
-    return brief_reason(status, model.planned) if model.planned else model.note
+def _explain_state(status: ClusterStatus, model: stored.ListedModel) -> str:
+    return reason_without_progress(status, model.planned) if model.planned else model.note

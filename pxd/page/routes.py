@@ -38,28 +38,39 @@ from pxd.api.http.request_body import MAX_BODY, read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
-from pxd.page.agents import AgentsQuery, agent_cards
+from pxd.page.agents import AgentsQuery, build_agent_cards
 from pxd.page.dashboard_cache import DashboardCache
 from pxd.page.guides import Guides
 from pxd.page.markdown_process import MarkdownRenderer
 from pxd.settings import Settings
-from pxd.views.agents import context_warning, loaded_for_agents
-from pxd.views.formats import clean, clean_output, format_code, gib, rate, rough
-from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
+from pxd.views.agents import format_context_warning, list_agent_models
+from pxd.views.formats import (
+    format_estimate,
+    format_invite_code,
+    format_rate,
+    format_size,
+    sanitize,
+    sanitize_multiline,
+)
+from pxd.views.model_settings import (
+    PRECEDENCE_NOTE,
+    build_setting_rows,
+    explain_unreadable_defaults,
+)
 from pxd.views.operation_types import NewApiKey
-from pxd.views.sharing import sharing_sentences
+from pxd.views.sharing import describe_sharing
 from pxd.views.status_types import SearchResult
 from pxd.wire import MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"
-MAX_LINK = 512
+MAX_QR_LINK_CHARS = 512
 MAX_RECOMMENDATIONS = 5
 MAX_HUB_RESULTS = 10
 
-ADD_SLASH = "if (!location.pathname.endsWith('/')) location.pathname += '/'"
+ADD_SLASH_SCRIPT = "if (!location.pathname.endsWith('/')) location.pathname += '/'"
 """The only inline script. Some proxies serve the page at /pxd, too, where no relative URL works."""
-_ADD_SLASH_HASH = base64.b64encode(hashlib.sha256(ADD_SLASH.encode()).digest()).decode()
+_ADD_SLASH_HASH = base64.b64encode(hashlib.sha256(ADD_SLASH_SCRIPT.encode()).digest()).decode()
 
 HEADERS = {
     "content-security-policy": (
@@ -81,7 +92,7 @@ IMAGE_LIMITS = {
     "body": MAX_BODY,
 }
 """The limits on attached images, which `static/image_formats.js` reads."""
-_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_MEDIA_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
 class MarkdownText(msgspec.Struct):
@@ -103,16 +114,16 @@ def _load_templates(settings: Settings) -> Environment:
         lstrip_blocks=True,
     )
     templates.filters |= {
-        "clean": clean,
-        "clean_output": clean_output,
-        "gib": gib,
-        "rate": rate,
-        "rough": rough,
+        "sanitize": sanitize,
+        "sanitize_multiline": sanitize_multiline,
+        "gib": format_size,
+        "rate": format_rate,
+        "rough": format_estimate,
         "day": lambda timestamp: f"{datetime.fromtimestamp(timestamp):%Y-%m-%d}",
     }
     templates.globals |= {
         "settings": settings,
-        "add_slash": ADD_SLASH,
+        "add_slash": ADD_SLASH_SCRIPT,
         "image_limits": IMAGE_LIMITS,
     }
     return templates
@@ -138,7 +149,7 @@ class Page:
                 return await self.page(request)
             return await fallback(request)
 
-        files = [file for file in STATIC.iterdir() if file.suffix in _TYPES]
+        files = [file for file in STATIC.iterdir() if file.suffix in _MEDIA_TYPES]
         guides = Guides(
             self._templates.get_template("guide.html"), self._renderer.render_guide, HEADERS
         )
@@ -198,8 +209,8 @@ class Page:
         return self._html(
             "model_settings.html",
             view=view,
-            rows=setting_rows(view),
-            note=f"{PRECEDENCE} {unread_note(view)}",
+            rows=build_setting_rows(view),
+            note=f"{PRECEDENCE_NOTE} {explain_unreadable_defaults(view)}",
             fields=FIELDS,
         )
 
@@ -234,26 +245,30 @@ class Page:
         query = decode_body(await read_json_body(request), AgentsQuery)
         status = await self._daemon.status_with_speeds()
         needs_key = get_caller(request).needs_key
-        models = loaded_for_agents(status, usable_models(request, status))
+        models = list_agent_models(status, usable_models(request, status))
         default = models[0] if models else None
         model = next((view for view in models if view.name == query.model), default)
         # Whether the browser uses the node's local URL, and so presumably runs on its machine.
         is_here = query.url.replace("//localhost:", "//127.0.0.1:") == status.http
-        cards = agent_cards(model, query.url, needs_key=needs_key, is_here=is_here) if model else []
+        cards = (
+            build_agent_cards(model, query.url, needs_key=needs_key, is_here=is_here)
+            if model
+            else []
+        )
         return self._html(
             "agents.html",
             url=query.url,
             models=models,
             model=model,
             cards=cards,
-            warning=context_warning("a coding agent", model) if model else "",
+            warning=format_context_warning("a coding agent", model) if model else "",
             needs_key=needs_key,
         )
 
     async def new_key(self, request: Request) -> Response:
         """Lay out the key that the page has just made."""
         key = decode_body(await read_json_body(request), NewApiKey)
-        if len(key.link) > MAX_LINK:
+        if len(key.link) > MAX_QR_LINK_CHARS:
             raise ApiError(400, "The link is too long for a QR code", param="link")
         fields = msgspec.structs.asdict(key)
         return self._html("new_key.html", **fields, qr_code=_qr_code(key.link))
@@ -262,7 +277,7 @@ class Page:
         sharing = self._daemon.sharing.status()
         keys = await self._daemon.api_keys.views()
         return self._html(
-            "keys.html", api_keys=keys, sharing=sharing, sentences=sharing_sentences(sharing)
+            "keys.html", api_keys=keys, sharing=sharing, sentences=describe_sharing(sharing)
         )
 
     async def doctor(self, _: Request) -> Response:
@@ -273,7 +288,7 @@ class Page:
         invitation = self._daemon.invite()
         return self._html(
             "invite.html",
-            code=format_code(invitation.code),
+            code=format_invite_code(invitation.code),
             addresses=[shlex.quote(address) for address in invitation.at],
             line=line,
             qr_code=_qr_code(line),
@@ -311,7 +326,7 @@ def _qr_code(text: str) -> str:
 
 def _static_endpoint(path: Path) -> Endpoint:
     content = path.read_text()
-    media_type = _TYPES[path.suffix]
+    media_type = _MEDIA_TYPES[path.suffix]
 
     async def respond(request: Request) -> Response:
         return _respond_with_etag(request, content, media_type)

@@ -17,7 +17,7 @@ from pxd.control.allocated_context import context_limit
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.context_price import has_memory_for_context
-from pxd.views.shortage import in_gib
+from pxd.views.shortage import format_gib_rounded_up
 
 
 class ContextLimits(msgspec.Struct, frozen=True):
@@ -168,7 +168,7 @@ def _explain_memory_limit(
     summary = f"The plan has memory for {tokens:,} tokens of context{earlier_note}{causes}"
     vision = ""
     if model.cost and (saved := model.cost.vision_bytes):
-        vision = f" `--no-vision` frees {in_gib(saved)[0]} on the first stage."
+        vision = f" `--no-vision` frees {format_gib_rounded_up(saved)[0]} on the first stage."
     if model.options.context:
         return (
             f"{summary}, not for the {model.options.context:,} of `--context`.{agent_note}{vision}"

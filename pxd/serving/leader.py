@@ -21,7 +21,7 @@ from pxd.serving.describer import Describer
 from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.serving.plan_sync import PlanSync
 from pxd.units import format_layer_range
-from pxd.views.causes import explain
+from pxd.views.causes import explain_cause
 
 log = logging.getLogger("pxd.serving.planner")
 
@@ -152,11 +152,11 @@ class Leader:
             placement = _format_placement(model)
             if old is None or old.cause != model.cause or _format_placement(old) != placement:
                 level = logging.ERROR if model.state == "failed" else logging.INFO
-                if text := explain(model.cause, model.name, members) or placement:
+                if text := explain_cause(model.cause, model.name, members) or placement:
                     log.log(level, "planning %s: %s", model.name, text)
         for name, cause in plan.pending.items():
             if before is None or before.pending.get(name) != cause:
-                log.info("%s is not loaded: %s", name, explain(cause, name, members))
+                log.info("%s is not loaded: %s", name, explain_cause(cause, name, members))
 
 
 def _format_placement(model: ModelPlan) -> str:

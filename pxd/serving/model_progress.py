@@ -15,9 +15,9 @@ from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import FETCH_SHARE
 from pxd.models.store.weight_digests import file_digests
 from pxd.serving.cluster import Cluster
-from pxd.views.formats import clean, gib_of
+from pxd.views.formats import format_size_fraction, sanitize
 from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, Progress, ProgressEstimator
-from pxd.views.status_types import AddedView
+from pxd.views.status_types import PulledModelView
 
 UNWATCHED_S = 10.0
 """An estimator is dropped after this long without a query, as its readings may be outdated."""
@@ -39,7 +39,7 @@ class ModelProgress:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._fetching: dict[str, AddedView] = {}
+        self._fetching: dict[str, PulledModelView] = {}
         self._estimators: dict[str, tuple[ProgressEstimator, float]] = {}
         """By model: its estimator, and when its progress was last asked for."""
 
@@ -52,7 +52,7 @@ class ModelProgress:
             if polled_at > since and self._get_phase(name)
         }
 
-    def poll_all(self, added: Iterable[AddedView]) -> dict[str, Progress]:
+    def poll_all(self, added: Iterable[PulledModelView]) -> dict[str, Progress]:
         """Return all progress by name: of models, including `added` ones, and of files being
         hashed."""
         self._fetching = {model.name: model for model in added if model.state == "fetching"}
@@ -77,7 +77,7 @@ class ModelProgress:
             estimator = ProgressEstimator(now)
         self._estimators[name] = estimator, now
         name_without_owner = name.split("/")[-1]
-        label = f"{phase.verb} {clean(name_without_owner)}"
+        label = f"{phase.verb} {sanitize(name_without_owner)}"
         return estimator.update(now, label, phase.done, amount=phase.amount, step=phase.step)
 
     def _get_phase(self, name: str) -> _Phase | None:
@@ -138,7 +138,7 @@ class ModelProgress:
             return None
         slowest = min(downloads, key=lambda download: download.done / download.total)
         done = min(slowest.done, slowest.total)
-        amount = gib_of(done, slowest.total)
+        amount = format_size_fraction(done, slowest.total)
         if slowest.speed == 0:
             amount += ", waiting for Hugging Face"
         return _Phase("Downloading", done / slowest.total, amount)

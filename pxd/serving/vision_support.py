@@ -6,7 +6,7 @@ The plan may have left out its vision encoder, or a stage may have failed to loa
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import VISION_ENCODER, StageReport
-from pxd.views.causes import explain
+from pxd.views.causes import explain_cause
 
 
 def explain_no_images(model: ModelPlan, members: Members) -> str:
@@ -14,7 +14,7 @@ def explain_no_images(model: ModelPlan, members: Members) -> str:
 
     The result is a clause that calls the model "it".
     """
-    planned_reason = explain(model.why_no_images, model.name, members)
+    planned_reason = explain_cause(model.why_no_images, model.name, members)
     return planned_reason or explain_text_only_stages(model, members)
 
 

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.views.shortage import in_gib
+from pxd.views.shortage import format_gib_rounded_up
 from pxd.views.status_types import ClusterStatus, ModelView
 
 NO_KEY = "none"
@@ -50,7 +50,7 @@ class Recipe(msgspec.Struct, frozen=True):
     files: dict[str, str] = {}
     """The contents of settings files, by the environment variable that takes the file's path."""
 
-    def variables(self, shell: Mapping[str, str]) -> dict[str, str]:
+    def build_environment(self, shell: Mapping[str, str]) -> dict[str, str]:
         """Return the environment variables to set on top of those in `shell`."""
         user_no_proxy = dict.fromkeys(shell[name] for name in _NO_PROXY if shell.get(name))
         proxy_env = dict.fromkeys(_NO_PROXY, ",".join([*user_no_proxy, self.host]))
@@ -60,7 +60,7 @@ class Recipe(msgspec.Struct, frozen=True):
             proxy_env |= {name: "" for name in shell if name.lower() in proxies}
         return proxy_env | self.env
 
-    def for_shell(self) -> str:
+    def to_shell_command(self) -> str:
         """Format the recipe as one shell command, with a line for each variable and option."""
         # The shell expands this to the user's own entries, if any, with a trailing comma.
         user_no_proxy = "${NO_PROXY:+$NO_PROXY,}${no_proxy:+$no_proxy,}"
@@ -193,7 +193,7 @@ AGENTS = {
 """The supported agents, by the name of their command."""
 
 
-def loaded_for_agents(status: ClusterStatus, usable: Collection[str]) -> list[ModelView]:
+def list_agent_models(status: ClusterStatus, usable: Collection[str]) -> list[ModelView]:
     """Return the `usable` models that can chat and have a pipeline, the default one first."""
     candidates = [
         model
@@ -205,7 +205,7 @@ def loaded_for_agents(status: ClusterStatus, usable: Collection[str]) -> list[Mo
     )
 
 
-def context_warning(agent_title: str, model: ModelView) -> str:
+def format_context_warning(agent_title: str, model: ModelView) -> str:
     """Warn that the context is too short for the agent, with a remedy; empty if it suffices."""
     if model.context >= AGENT_CONTEXT:
         return ""
@@ -235,7 +235,7 @@ def _describe_context_cost(model: ModelView) -> str:
     if price is None:
         return "."
     if price.missing_bytes:
-        text = f", but {in_gib(price.missing_bytes)[0]} more memory is needed."
+        text = f", but {format_gib_rounded_up(price.missing_bytes)[0]} more memory is needed."
     elif price.costs_speed:
         text = (
             f"; responses then take {price.token_slowdown:.1f} times as long, and prompts "

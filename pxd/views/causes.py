@@ -8,7 +8,7 @@ from pxd.cluster.pipeline_status import Members
 from pxd.cluster.records import FormerMember
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.units import format_layer_range
-from pxd.views.formats import listed
+from pxd.views.formats import format_list
 from pxd.views.shortage import explain_shortage
 
 NO_ENCODER = "it has no vision encoder"
@@ -18,7 +18,7 @@ NO_EXECUTOR = (
 )
 
 
-def explain(cause: Cause | None, model: str, members: Members) -> str:
+def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
     """Explain the state of `model`, as in "it is queued behind demo"; empty without a cause."""
     if cause is None:
         return ""
@@ -74,13 +74,13 @@ def explain_stages(stages: Iterable[StageStatus]) -> str:
 
 def explain_offline(machines: Sequence[FormerMember]) -> str:
     """Name former members with their state, such as "desk, which is offline"."""
-    names = listed(sorted(machine.name for machine in machines))
+    names = format_list(sorted(machine.name for machine in machines))
     verb = "is" if len(machines) == 1 else "are"
     state = "stopped" if all(machine.state == "left" for machine in machines) else "offline"
     return f"{names}, which {verb} {state}"
 
 
-def unsupported(support: Iterable[Support], members: Members) -> list[str]:
+def explain_unsupported_nodes(support: Iterable[Support], members: Members) -> list[str]:
     """Say which present nodes cannot run a model, and why."""
     present = nodes_by_software(members)
     clauses = []
@@ -110,7 +110,7 @@ def _explain_unsupported_model(support: Sequence[Support], members: Members) -> 
     """Explain why no node runs a model. Name the nodes only if their reasons differ."""
     reasons = {_unsupported_reason(entry) for entry in support}
     if len(reasons) > 1:
-        per_node = unsupported(support, members)
+        per_node = explain_unsupported_nodes(support, members)
         if per_node:
             return "; ".join(per_node)
     return "; ".join(sorted(reasons))
@@ -146,7 +146,7 @@ def _explain_stage(stage: StageStatus) -> str:
             return f"{name}, {layers}: {stage.detail}"
 
 
-def missing_memory(cause: Cause | None, members: Members) -> str:
+def explain_missing_memory(cause: Cause | None, members: Members) -> str:
     """Say how much memory is missing; empty unless the cause is a shortage."""
     names = {node: member.record.name for node, member in members.items()}
     if cause is None or cause.shortage is None:
@@ -157,7 +157,7 @@ def missing_memory(cause: Cause | None, members: Members) -> str:
 
 
 def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
-    shortage = missing_memory(cause, members)
+    shortage = explain_missing_memory(cause, members)
     return "; ".join(
         filter(None, (cause.detail, shortage, *_explain_excluded_nodes(model, members)))
     )

@@ -1,16 +1,16 @@
 """Lists the models that `pxd run` and the page's chat offer."""
 
-from pxd.views.status_text import condition
+from pxd.views.status_text import format_model_state
 from pxd.views.status_types import ClusterStatus
 
 
-def chat_models(status: ClusterStatus) -> dict[str, str]:
+def chat_model_states(status: ClusterStatus) -> dict[str, str]:
     """Return each chat model's state by name.
 
     The default model comes first, then the pinned ones. Those that are only on disk come last.
     """
     states = {
-        model.name: condition(model)
+        model.name: format_model_state(model)
         for model in sorted(status.models, key=lambda model: model.on_demand)
         if model.state != "stopping" and not model.encoder
     }
@@ -23,10 +23,10 @@ def chat_models(status: ClusterStatus) -> dict[str, str]:
     return states
 
 
-def vision_models(status: ClusterStatus) -> list[str]:
-    """Return the `chat_models` that support images, in the same order."""
+def list_vision_models(status: ClusterStatus) -> list[str]:
+    """Return the `chat_model_states` that support images, in the same order."""
     capabilities = {model.name: model.capabilities for model in status.stored}
     capabilities |= {
         model.name: model.capabilities for model in status.models if model.capabilities
     }
-    return [name for name in chat_models(status) if "vision" in capabilities.get(name, ())]
+    return [name for name in chat_model_states(status) if "vision" in capabilities.get(name, ())]

@@ -3,11 +3,11 @@
 import shlex
 from datetime import datetime
 
-from pxd.views.formats import clean, listed
+from pxd.views.formats import format_list, sanitize
 from pxd.views.status_types import ClusterStatus, NodeView
 
 
-def until(end: float | None) -> str:
+def format_until_suffix(end: float | None) -> str:
     """Format a timestamp as " until 14:30" in local time; empty for None.
 
     The date is included unless it is today.
@@ -19,19 +19,19 @@ def until(end: float | None) -> str:
     return f" until {day}{time:%H:%M}"
 
 
-def node_argument(name: str, peer: str, status: ClusterStatus) -> str:
+def format_node_argument(name: str, peer: str, status: ClusterStatus) -> str:
     """Return the NODE argument, with a leading space: the name if unique, else the peer id."""
     is_unique = sum(node.name == name for node in status.nodes) <= 1
-    return f" {shlex.quote(clean(name))}" if is_unique else f" {clean(peer)}"
+    return f" {shlex.quote(sanitize(name))}" if is_unique else f" {sanitize(peer)}"
 
 
-def why_blocked(node: NodeView, status: ClusterStatus) -> str:
+def explain_blocked_drain(node: NodeView, status: ClusterStatus) -> str:
     """Explain why a node's drain cannot finish, and what to do."""
-    name = clean(node.name)
-    who = node_argument(node.name, node.id, status)
+    name = sanitize(node.name)
+    who = format_node_argument(node.name, node.id, status)
     models = [model for model in status.models if model.name in node.drain_blocked_by]
-    names = listed(clean(model.name) for model in models)
-    shortages = [clean(model.shortage) for model in models if model.shortage]
+    names = format_list(sanitize(model.name) for model in models)
+    shortages = [sanitize(model.shortage) for model in models if model.shortage]
     why = f" ({shortages[0]})" if shortages else ""
     return (
         f"{name} cannot finish draining: {names} cannot stay loaded without it{why}. `pxd drain "

@@ -9,19 +9,19 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from pxd.views.formats import clean, listed, seconds, unique_names
+from pxd.views.formats import disambiguate_names, format_duration, format_list, sanitize
 from pxd.views.status_types import Event, EventKind, NodeView
 from pxd.views.tables import AMBER, GREY
 
 WARNING_EVENTS: frozenset[EventKind] = frozenset(
     {"crashed", "died", "missing", "interrupted", "failed", "lost"}
 )
-ROUTINE: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moved"})
+ROUTINE_EVENTS: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moved"})
 """These are frequent where models load on demand, so they never displace the other kinds."""
-MAX_OF_ONE = 100
+MAX_EVENTS_PER_SUBJECT = 100
 
 
-def event_sentence(event: Event, names: Mapping[str, str]) -> str:
+def format_event(event: Event, names: Mapping[str, str]) -> str:
     """Describe an event in one sentence.
 
     `names` maps peer ids to current names. Other machines keep the name recorded in the event.
@@ -30,14 +30,14 @@ def event_sentence(event: Event, names: Mapping[str, str]) -> str:
     for peer_id, recorded_name in event.nodes.items():
         short_id = f"~{peer_id[-5:]}"
         node_names.append(names.get(peer_id) or recorded_name or short_id)
-    sentence = _describe_event(event, listed(sorted(node_names)))
+    sentence = _describe_event(event, format_list(sorted(node_names)))
     if event.reason:
         sentence += f": {event.reason}"
-    return clean(sentence)
+    return sanitize(sentence)
 
 
 def _describe_event(event: Event, who: str) -> str:
-    span = "" if event.since is None else seconds(max(1, round(event.at - event.since)))
+    span = "" if event.since is None else format_duration(max(1, round(event.at - event.since)))
     after = f" after {span}" if span else ""
     on = f" on {who}" if who else ""
     model = event.model
@@ -103,20 +103,20 @@ class EventLine(msgspec.Struct, frozen=True):
     is_warning: bool
 
 
-def event_lines(events: Iterable[Event], nodes: Iterable[NodeView]) -> list[EventLine]:
-    names = unique_names({node.id: node.name for node in nodes})
+def build_event_lines(events: Iterable[Event], nodes: Iterable[NodeView]) -> list[EventLine]:
+    names = disambiguate_names({node.id: node.name for node in nodes})
     return [
         EventLine(
             time=f"{datetime.fromtimestamp(event.at):%b %d %H:%M:%S}",
             iso_time=datetime.fromtimestamp(event.at, UTC).isoformat(timespec="seconds"),
-            words=event_sentence(event, names),
+            words=format_event(event, names),
             is_warning=event.kind in WARNING_EVENTS,
         )
         for event in events
     ]
 
 
-def event_table(lines: Iterable[EventLine]) -> Table:
+def build_event_table(lines: Iterable[EventLine]) -> Table:
     grid = Table.grid(padding=(0, 2, 0, 0))
     grid.add_column(style=GREY, no_wrap=True)
     grid.add_column(overflow="fold")
@@ -125,24 +125,24 @@ def event_table(lines: Iterable[EventLine]) -> Table:
     return grid
 
 
-def latest(events: Sequence[Event], notable: int, routine: int) -> tuple[Event, ...]:
+def select_recent_events(events: Sequence[Event], notable: int, routine: int) -> tuple[Event, ...]:
     """Return the latest events: up to `routine` routine ones, and up to `notable` others.
 
-    A flapping machine or model gets at most `MAX_OF_ONE` of the notable ones.
+    A flapping machine or model gets at most `MAX_EVENTS_PER_SUBJECT` of the notable ones.
     """
     routine_left = routine
     notable_left = notable
     num_by_subject = Counter[str]()
     kept = []
     for event in reversed(events):
-        if event.kind in ROUTINE:
+        if event.kind in ROUTINE_EVENTS:
             if routine_left:
                 routine_left -= 1
                 kept.append(event)
             continue
         subject = event.model or "".join(event.nodes)
         num_by_subject[subject] += 1
-        if notable_left and num_by_subject[subject] <= MAX_OF_ONE:
+        if notable_left and num_by_subject[subject] <= MAX_EVENTS_PER_SUBJECT:
             notable_left -= 1
             kept.append(event)
     return tuple(reversed(kept))

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 GIB = 1 << 30
-SHOWN = 4
+MAX_LIST_ITEMS = 4
 _DEVICE_NOISE = re.compile(r"\((?:R|TM)\)| \d+-Core\b| Processor\b| CPU\b| @ [\d.]+ ?GHz")
 _CONTROL_EXCEPT_TAB_AND_NEWLINE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _BIDIRECTIONAL = {chr(code) for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
 
 
-def listed(items: Iterable[str], limit: int = SHOWN) -> str:
+def format_list(items: Iterable[str], limit: int = MAX_LIST_ITEMS) -> str:
     """Join items: "a", "a and b", "a, b and c", or "a, b, c and 7 more"."""
     names = list(items)
     if len(names) > limit:
@@ -22,7 +22,7 @@ def listed(items: Iterable[str], limit: int = SHOWN) -> str:
     return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
-def unique_names(names: Mapping[str, str]) -> dict[str, str]:
+def disambiguate_names(names: Mapping[str, str]) -> dict[str, str]:
     """Make the nodes' names unique, by appending the end of the peer id to duplicates."""
     count = Counter(names.values())
     return {
@@ -30,30 +30,30 @@ def unique_names(names: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def plural(count: int, word: str) -> str:
+def pluralize(count: int, word: str) -> str:
     return f"{count} {word}" if count == 1 else f"{count} {word}s"
 
 
-def gib(size: float) -> str:
+def format_size(size: float) -> str:
     """Format bytes in GiB, or in MiB below one GiB."""
     if size < GIB:
         return f"{size / GIB * 1024:.0f} MiB"
     return f"{size / GIB:.1f} GiB" if size < 100 * GIB else f"{size / GIB:.0f} GiB"
 
 
-def gib_of(part: float, whole: float) -> str:
+def format_size_fraction(part: float, whole: float) -> str:
     """Format a part in the unit of the whole: 0.2 of 24.0 GiB, 205 of 819 MiB."""
     number = f"{part / GIB * 1024:.0f}" if whole < GIB else f"{part / GIB:.1f}"
-    return f"{number} of {gib(whole)}"
+    return f"{number} of {format_size(whole)}"
 
 
-def three_digits(value: float) -> str:
+def format_three_digits(value: float) -> str:
     """Round to three digits, without an exponent: 1310, not 1.31e+03."""
     rounded = float(f"{value:.3g}")
     return f"{rounded:g}"
 
 
-def path(where: Path) -> str:
+def format_path(where: Path) -> str:
     """Write the home directory as ~."""
     try:
         return str("~" / where.relative_to(Path.home()))
@@ -61,7 +61,7 @@ def path(where: Path) -> str:
         return str(where)
 
 
-def seconds(span: float) -> str:
+def format_duration(span: float) -> str:
     """Format a rough duration: "3 ms", "0.4 s", "12 s", "3 min", "5 h", "2 days"."""
     if span < 0.1:
         return f"{max(1.0, span * 1000):.0f} ms"
@@ -76,44 +76,48 @@ def seconds(span: float) -> str:
     return f"{span / 86400:.0f} days"
 
 
-def clean(text: str) -> str:
+def sanitize(text: str) -> str:
     """Replace line breaks and control characters, so that untrusted text is safe to print."""
     return "".join(c if c.isprintable() and c not in _BIDIRECTIONAL else "\ufffd" for c in text)
 
 
-def clean_output(text: str) -> str:
-    """Like `clean`, but keep line breaks, tabs and joined emoji: for a model's output."""
+def sanitize_multiline(text: str) -> str:
+    """Like `sanitize`, but keep line breaks, tabs and joined emoji: for a model's output."""
     return _CONTROL_EXCEPT_TAB_AND_NEWLINE.sub("\ufffd", text)
 
 
-def device(name: str) -> str:
+def shorten_device_name(name: str) -> str:
     """Shorten a device's name by dropping filler such as "(R)" and "Processor"."""
-    return _DEVICE_NOISE.sub("", clean(name))
+    return _DEVICE_NOISE.sub("", sanitize(name))
 
 
-def rate(value: float) -> str:
+def format_rate(value: float) -> str:
     """Format tokens per second, or seconds, with a sensible number of digits."""
     if value >= 10:
         return f"{value:.0f}"
     return f"{value:.1f}" if value >= 1 else f"{value:.2g}"
 
 
-def rough(value: float) -> str:
+def format_estimate(value: float) -> str:
     """Format an estimate with two significant digits."""
     rounded = float(f"{value:.2g}")
     return f"{rounded:,.10g}"
 
 
-def rough_time(span: float) -> str:
+def format_estimated_time(span: float) -> str:
     """Format an estimated duration with two significant digits."""
     if span < 1:
-        return f"{rough(span * 1000)} ms"
+        return f"{format_estimate(span * 1000)} ms"
     if span < 90:
-        return f"{rough(span)} s"
-    return f"{rough(span / 60)} min" if span < 90 * 60 else f"{rough(span / 3600)} h"
+        return f"{format_estimate(span)} s"
+    return (
+        f"{format_estimate(span / 60)} min"
+        if span < 90 * 60
+        else f"{format_estimate(span / 3600)} h"
+    )
 
 
-def short_time(seconds: float) -> str:
+def format_latency(seconds: float) -> str:
     """Format a measured latency, in ms below one second."""
     ms = seconds * 1000
     if ms >= 1000:
@@ -123,6 +127,6 @@ def short_time(seconds: float) -> str:
     return f"{ms:.1f} ms" if ms >= 1 else f"{ms:.2f} ms"
 
 
-def format_code(code: str) -> str:
+def format_invite_code(code: str) -> str:
     """Split an invitation code into groups, which are easier to read and to type."""
     return "-".join(code[at : at + 3] for at in range(0, len(code), 3))

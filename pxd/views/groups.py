@@ -5,27 +5,29 @@ from typing import assert_never
 
 from pxd.cluster.records import StageReport
 from pxd.planning.tensor_parallel.goal import NoGroupReason
-from pxd.views.formats import clean, listed, short_time
+from pxd.views.formats import format_latency, format_list, sanitize
 from pxd.views.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.wire import COLLECTIVE_NAMES
 
-Place = Callable[[str, int], str]
+DeviceNamer = Callable[[str, int], str]
 """Returns a display name for a peer id and a device index."""
 
 
-def stage_name(stage: PipelineStageView, place: Place) -> str:
+def stage_name(stage: PipelineStageView, device_name: DeviceNamer) -> str:
     """Return a stage's display name: `studio`, or `studio + mini` for a group."""
-    ranks = [place(rank.node, rank.device) for rank in stage.ranks]
-    return " + ".join(ranks) or place(stage.node, stage.device)
+    ranks = [device_name(rank.node, rank.device) for rank in stage.ranks]
+    return " + ".join(ranks) or device_name(stage.node, stage.device)
 
 
-def slowest_name(speed: SpeedMetrics, placement: Sequence[PipelineStageView], place: Place) -> str:
+def slowest_stage_name(
+    speed: SpeedMetrics, placement: Sequence[PipelineStageView], device_name: DeviceNamer
+) -> str:
     """Return the name of the slowest stage; empty if it is unknown or the only stage."""
     if len(placement) <= 1:
         return ""
     for stage in placement:
         if stage.node == speed.bottleneck and stage.device == speed.bottleneck_device:
-            return stage_name(stage, place)
+            return stage_name(stage, device_name)
     return ""
 
 
@@ -52,14 +54,16 @@ def format_group(ranks: Sequence[tuple[str, int]], collective: str, all_reduce_s
     Only all-reduces over TLS are measured, so other times are marked as estimates.
     """
     total_shares = sum(share for _, share in ranks)
-    shares = listed([f"{name} {share / total_shares:.0%}" for name, share in ranks], len(ranks))
+    shares = format_list(
+        [f"{name} {share / total_shares:.0%}" for name, share in ranks], len(ranks)
+    )
     takes = f"take {format_all_reduce(all_reduce_s)}" if all_reduce_s else "go"
     qualifier = " (estimated)" if all_reduce_s and collective != "tls" else ""
     return f"group of {shares}; all-reduces {takes} over {COLLECTIVE_NAMES[collective]}{qualifier}"
 
 
 def format_all_reduce(seconds: float) -> str:
-    return f"{seconds * 1e6:.0f} µs" if seconds < 0.001 else short_time(seconds)
+    return f"{seconds * 1e6:.0f} µs" if seconds < 0.001 else format_latency(seconds)
 
 
 def explain_no_group(why: NoGroupReason | None, names: Mapping[str, str]) -> str:
@@ -96,20 +100,20 @@ def explain_no_group(why: NoGroupReason | None, names: Mapping[str, str]) -> str
             assert_never(why.code)
 
 
-def no_group_note(why: str, *, has_group: bool) -> str:
+def format_no_group_note(why: str, *, has_group: bool) -> str:
     what = "some devices are not in a group" if has_group else "no group (tensor parallelism)"
-    return f"{what}: {clean(why)}"
+    return f"{what}: {sanitize(why)}"
 
 
-def group_notes(model: ModelView, place: Place) -> list[str]:
+def describe_groups(model: ModelView, device_name: DeviceNamer) -> list[str]:
     """Describe each of a model's groups, and why a requested group is missing."""
     notes = []
     for placement in model.pipelines:
         for stage in placement:
             if stage.ranks:
-                ranks = [(place(rank.node, rank.device), rank.share) for rank in stage.ranks]
+                ranks = [(device_name(rank.node, rank.device), rank.share) for rank in stage.ranks]
                 all_reduce_s = (stage.all_reduce_ms or 0.0) / 1000
                 notes.append(format_group(ranks, stage.collective or "tls", all_reduce_s))
     if model.why_no_group and model.pipelines:
-        notes.append(no_group_note(model.why_no_group, has_group=bool(notes)))
+        notes.append(format_no_group_note(model.why_no_group, has_group=bool(notes)))
     return notes

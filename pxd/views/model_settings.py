@@ -6,13 +6,13 @@ from typing import Any
 import msgspec
 
 from pxd.cluster.model_settings import FIELDS
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 from pxd.views.operation_types import SettingsView
 
-SET = "set for this model"
-FILES = "the model's files"
-DEFAULT = "default"
-PRECEDENCE = "A request's parameters and system message override these."
+ORIGIN_USER = "set for this model"
+ORIGIN_MODEL_FILES = "the model's files"
+ORIGIN_DEFAULT = "default"
+PRECEDENCE_NOTE = "A request's parameters and system message override these."
 
 
 class SettingRow(msgspec.Struct, frozen=True):
@@ -26,7 +26,7 @@ class SettingRow(msgspec.Struct, frozen=True):
     """The formatted value that applies if nothing is set."""
 
 
-def setting_rows(view: SettingsView) -> dict[str, SettingRow]:
+def build_setting_rows(view: SettingsView) -> dict[str, SettingRow]:
     """Return a row for each field of `ModelSettings`, by field name."""
     rows = {}
     for field in FIELDS:
@@ -37,27 +37,27 @@ def setting_rows(view: SettingsView) -> dict[str, SettingRow]:
             origin = ""
         elif in_files is None:
             fallback = FIELDS[field].setting.default
-            origin = DEFAULT
+            origin = ORIGIN_DEFAULT
         else:
             limit = "up to " if field == "context" else ""
             fallback = limit + format_value(in_files)
-            origin = FILES
+            origin = ORIGIN_MODEL_FILES
         is_set = value is not None
         shown = format_value(value) if is_set else fallback
-        rows[field] = SettingRow(value, shown, SET if is_set else origin, fallback)
+        rows[field] = SettingRow(value, shown, ORIGIN_USER if is_set else origin, fallback)
     return rows
 
 
 def format_value(value: Any) -> str:
     if isinstance(value, tuple | list):
-        return " ".join(clean(json.dumps(item, ensure_ascii=False)) for item in value) or "none"
+        return " ".join(sanitize(json.dumps(item, ensure_ascii=False)) for item in value) or "none"
     if isinstance(value, str):
-        return clean(" ".join(value.split())) or "empty"
+        return sanitize(" ".join(value.split())) or "empty"
     return f"{value:,}" if isinstance(value, int) else f"{value:g}"
 
 
-def unread_note(view: SettingsView) -> str:
+def explain_unreadable_defaults(view: SettingsView) -> str:
     """Say why the model's files could not be read; empty if they were read."""
     if not view.unread:
         return ""
-    return f"The model's own defaults could not be read: {clean(view.unread)}."
+    return f"The model's own defaults could not be read: {sanitize(view.unread)}."

@@ -55,7 +55,7 @@ class _Scenario(NamedTuple):
     inputs: PlanInputs
 
 
-def one_more(
+def evaluate_extra_machines(
     inputs: PlanInputs,
     machines: Mapping[str, str],
     plan: ClusterPlan,
@@ -78,7 +78,7 @@ def one_more(
                 machine=scenario.machine_kind,
                 like=scenario.cloned_node,
                 fits=shortage is None,
-                helps=_helps(plan, new_plan),
+                helps=_is_improvement(plan, new_plan),
                 context=new_plan.context,
                 session_s=new_plan.fastest.session_s if new_plan.fastest else None,
                 missing_gib=None if shortage is None else shortage.missing_bytes / GIB,
@@ -92,7 +92,7 @@ def adds_context(before: int, after: int) -> bool:
     return before < min(after, AGENT_CONTEXT)
 
 
-def _helps(old_plan: ClusterPlan, new_plan: ClusterPlan) -> bool:
+def _is_improvement(old_plan: ClusterPlan, new_plan: ClusterPlan) -> bool:
     if old_plan.fastest is None or new_plan.fastest is None:
         return new_plan.fastest is not None
     is_faster = new_plan.fastest.session_s * MACHINE_GAIN < old_plan.fastest.session_s

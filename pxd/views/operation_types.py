@@ -167,7 +167,7 @@ class SettingsChange(msgspec.Struct, frozen=True):
     confirmations: Confirmations
 
 
-def not_stored(change: str, reason: str) -> str:
+def explain_unsaved_change(change: str, reason: str) -> str:
     """The message for a `change` that is in force, but could not be written to disk."""
     return (
         f"{change}, but this node cannot save the change ({reason}), so a restart may undo it: "
@@ -175,6 +175,6 @@ def not_stored(change: str, reason: str) -> str:
     )
 
 
-def nothing_changed(error: OSError) -> str:
+def explain_rejected_change(error: OSError) -> str:
     """The message for a change that was not made, because it could not be written to disk."""
     return f"this node cannot save the change ({error.strerror or error}), so nothing has changed"

@@ -10,19 +10,28 @@ from pxd.planning.result import PipelineEstimate, Spare
 from pxd.planning.session import TURNS
 from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.units import format_layer_range
-from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, rough, rough_time
-from pxd.views.groups import explain_no_group, format_group, no_group_note
+from pxd.views.formats import (
+    GIB,
+    format_estimate,
+    format_estimated_time,
+    format_list,
+    format_size,
+    format_size_fraction,
+    pluralize,
+    sanitize,
+)
+from pxd.views.groups import explain_no_group, format_group, format_no_group_note
 from pxd.views.one_more_machine import WhatIfCandidate, adds_context
 from pxd.views.plan_report import (
     PlanReport,
-    capacity,
-    context_of,
-    exceeds_own_context,
-    group_called,
+    exceeds_native_context,
+    find_group,
+    max_layers_on_device,
+    report_context_length,
 )
 from pxd.views.shortage import explain_shortage
-from pxd.views.speeds import ESTIMATED, format_speed
-from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table
+from pxd.views.speeds import ESTIMATE_DISCLAIMER, format_speed
+from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, build_table, draw_bar
 
 _INDENT = 2
 
@@ -51,25 +60,25 @@ class PlanView:
         settings = self._inputs.settings
         yield Text.assemble(
             ("pxd plan ", f"bold {BLUE}"),
-            (clean(self._query.model), "bold"),
-            f"  {plural(model.layers, 'layer')}, {gib(model.total_bytes)} of weights",
+            (sanitize(self._query.model), "bold"),
+            f"  {pluralize(model.layers, 'layer')}, {format_size(model.total_bytes)} of weights",
         )
         if settings.has_ratios:
             ratios = f"weights {settings.weight_share:.0%} and KV {settings.kv_share:.0%} of memory"
             yield Text(f"strategy {self._report.strategy}, {ratios}", GREY)
         if self._query.files:
             kv = ", with an 8-bit KV cache" if self._query.kv_bits == 8 else ""
-            yield Text(f"files: {clean(self._query.files)}{kv}", GREY)
+            yield Text(f"files: {sanitize(self._query.files)}{kv}", GREY)
         if model.vision:
-            weights = gib(model.vision.weight_bytes)
-            working = gib(model.vision.working_bytes)
+            weights = format_size(model.vision.weight_bytes)
+            working = format_size(model.vision.working_bytes)
             yield Text(
                 f"vision encoder on the first stage: {weights} of weights, {working} for images",
                 GREY,
             )
         elif self._query.why_no_images:
-            yield Text(f"no images: {clean(self._query.why_no_images)}", AMBER)
-        if exceeds_own_context(self._inputs):
+            yield Text(f"no images: {sanitize(self._query.why_no_images)}", AMBER)
+        if exceeds_native_context(self._inputs):
             yield Text(
                 f"the model's own context is {model.context:,} tokens; more needs a rope scaling "
                 "that pxd supports",
@@ -79,9 +88,9 @@ class PlanView:
     def _render_plan(self, width: int) -> RenderResult:
         plan = self._plan
         if plan.shortage is None:
-            summary = plural(len(plan.pipelines), "pipeline")
+            summary = pluralize(len(plan.pipelines), "pipeline")
             if not self._inputs.settings.has_ratios:
-                summary += f", context of {context_of(self._report):,} tokens"
+                summary += f", context of {report_context_length(self._report):,} tokens"
             yield Text(summary, GREEN)
             for number, pipeline in enumerate(plan.pipelines):
                 yield from self._render_pipeline(number, pipeline, plan.estimates[number], width)
@@ -95,7 +104,7 @@ class PlanView:
             yield from self._render_grouping()
         else:
             reason = explain_shortage(plan.shortage, self._query.names)
-            yield Text(f"✗ no pipeline: {clean(reason)}", RED)
+            yield Text(f"✗ no pipeline: {sanitize(reason)}", RED)
             yield Text()
             yield Padding.indent(self._capacity_table(width), _INDENT)
 
@@ -121,7 +130,7 @@ class PlanView:
         if plan.fastest:
             prompt = f"a prompt of {plan.fastest.prompt_tokens:,} tokens"
             yield Text(f"A session is a coding agent's: {prompt}, then {TURNS} turns.", GREY)
-        yield Text(ESTIMATED, GREY)
+        yield Text(ESTIMATE_DISCLAIMER, GREY)
 
     def _render_unused(self) -> RenderResult:
         used = {spare.node for spare in self._plan.spares}
@@ -129,8 +138,8 @@ class PlanView:
             used.update(devices_of(pipeline.placement))
         machines = {offer.node for offer in self._inputs.offers}
         machines -= {offer.node for offer in self._inputs.offers if offer.id in used}
-        if names := sorted(clean(self._query.names.get(node, node)) for node in machines):
-            yield Text(f"\nnot needed for one conversation: {listed(names, 8)}")
+        if names := sorted(sanitize(self._query.names.get(node, node)) for node in machines):
+            yield Text(f"\nnot needed for one conversation: {format_list(names, 8)}")
 
     def _render_running(self) -> RenderResult:
         """Show the running pipelines that differ from the plan: they move only for a clear gain."""
@@ -148,15 +157,15 @@ class PlanView:
         """Say why `--tp` forms no group."""
         choice = self._report.grouping
         if choice and (why := explain_no_group(choice.why_no_group, self._query.names)):
-            yield Text("\n" + no_group_note(why, has_group=bool(choice.basis.inputs.groups)))
+            yield Text("\n" + format_no_group_note(why, has_group=bool(choice.basis.inputs.groups)))
 
     def _format_speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
         """Return lines with the pipeline's estimated speed and, if it runs, its measured one."""
-        reads = rough(estimate.prompt_tokens / estimate.ttft_s)
-        writes = rough(1 / estimate.token_s)
+        reads = format_estimate(estimate.prompt_tokens / estimate.ttft_s)
+        writes = format_estimate(1 / estimate.token_s)
         lines = [
             f"reads {reads} and writes {writes} tokens/s; first token after "
-            + rough_time(estimate.ttft_s),
+            + format_estimated_time(estimate.ttft_s),
         ]
         running = self._query.measured or {}
         if speed := running.get(pipeline.placement):
@@ -168,7 +177,7 @@ class PlanView:
     def _render_pipeline(
         self, number: int, pipeline: Allocation, estimate: PipelineEstimate, width: int
     ) -> RenderResult:
-        heading = f"estimated: {rough_time(estimate.session_s)} for a session"
+        heading = f"estimated: {format_estimated_time(estimate.session_s)} for a session"
         lines = self._format_speeds(pipeline, estimate)
         yield Text()
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(heading)
@@ -189,15 +198,15 @@ class PlanView:
                 notes.append("◀ bottleneck" if is_bottleneck and rank == 0 else "")
         total = self._inputs.model.layers
         nodes = (self._query.locate(stage.node).node for stage in stages)
-        machines = [clean(self._query.machines.get(node, "")) for node in nodes]
+        machines = [sanitize(self._query.machines.get(node, "")) for node in nodes]
         bars = [
-            bar(stage.start, stage.end, total, _bar_width(width)).append(
+            draw_bar(stage.start, stage.end, total, _bar_width(width)).append(
                 f" {format_layer_range(stage.start, stage.end)}"
             )
             for stage in stages
         ]
         memory_used = [
-            gib_of(stage.weight_bytes + stage.kv_bytes, self._memory[stage.node])
+            format_size_fraction(stage.weight_bytes + stage.kv_bytes, self._memory[stage.node])
             for stage in stages
         ]
         columns = [
@@ -208,24 +217,36 @@ class PlanView:
                 style="bold",
             ),
             Column("layers", bars),
-            Column("memory", memory_used, rank=2, right=True),
-            Column("token", [rough_time(time.decode_s) for time in times], right=True),
-            Column("prompt", [rough_time(time.prefill_s) for time in times], rank=4, right=True),
-            Column("hop", [rough_time(time.hop_s) for time in times], rank=6, right=True),
-            Column("", notes, rank=3, style=AMBER),
+            Column("memory", memory_used, priority=2, align_right=True),
+            Column(
+                "token", [format_estimated_time(time.decode_s) for time in times], align_right=True
+            ),
+            Column(
+                "prompt",
+                [format_estimated_time(time.prefill_s) for time in times],
+                priority=4,
+                align_right=True,
+            ),
+            Column(
+                "hop",
+                [format_estimated_time(time.hop_s) for time in times],
+                priority=6,
+                align_right=True,
+            ),
+            Column("", notes, priority=3, style=AMBER),
         ]
         if any(machines):
-            columns.insert(1, Column("machine", machines, rank=5, style=GREY))
-        return table(*columns, width=width)
+            columns.insert(1, Column("machine", machines, priority=5, style=GREY))
+        return build_table(*columns, width=width)
 
     def _render_stage_notes(self, pipeline: Allocation) -> RenderResult:
         for stage in pipeline.stages:
-            if group := group_called(self._report, stage.node):
+            if group := find_group(self._report, stage.node):
                 ranks = [(self._device_name(offer), share) for offer, share in group.ranks]
                 text = format_group(ranks, group.collective, group.all_reduce_s)
                 yield Padding.indent(Text(text, GREY), _INDENT)
             if stage.host_layers:
-                experts = f"the experts of {plural(stage.host_layers, 'layer')}"
+                experts = f"the experts of {pluralize(stage.host_layers, 'layer')}"
                 note = f"{self._device_name(stage.node)} keeps {experts} in RAM"
                 yield Padding.indent(Text(note, GREY), _INDENT)
 
@@ -233,19 +254,19 @@ class PlanView:
         """Show how many layers each node could hold."""
         total = self._inputs.model.layers
         offers = self._inputs.offers
-        layer_counts = [min(capacity(offer, self._inputs), total) for offer in offers]
+        layer_counts = [min(max_layers_on_device(offer, self._inputs), total) for offer in offers]
         bars = [
-            bar(0, count, total, _bar_width(width)).append(f" {count} of {total} layers")
+            draw_bar(0, count, total, _bar_width(width)).append(f" {count} of {total} layers")
             for count in layer_counts
         ]
-        return table(
+        return build_table(
             Column(
                 "node",
                 [self._device_name(offer.id) for offer in offers],
                 min_width=12,
                 style="bold",
             ),
-            Column("memory", [gib(offer.memory) for offer in offers], right=True),
+            Column("memory", [format_size(offer.memory) for offer in offers], align_right=True),
             Column("holds at most, without KV", bars),
             width=width,
         )
@@ -255,18 +276,18 @@ class PlanView:
         name = self._query.names.get(location.node, location.node)
         if location.device is not None:
             name += f" {location.device}"
-        return clean(name)
+        return sanitize(name)
 
     def _candidate_name(self, candidate: WhatIfCandidate) -> str:
         like = self._query.names.get(candidate.like or "", candidate.like)
-        return clean(candidate.machine or f"another like {like}")
+        return sanitize(candidate.machine or f"another like {like}")
 
     def _describe_effect(self, candidate: WhatIfCandidate) -> str:
         """Say what one more machine would change."""
         if candidate.session_s is None:
-            return f"not enough: still {gib((candidate.missing_gib or 0) * GIB)} missing"
+            return f"not enough: still {format_size((candidate.missing_gib or 0) * GIB)} missing"
         now = self._plan.fastest
-        session = f"{rough_time(candidate.session_s)} for a session"
+        session = f"{format_estimated_time(candidate.session_s)} for a session"
         if not candidate.helps:
             return "would not help one conversation"
         if now is None:

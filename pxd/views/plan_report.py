@@ -24,10 +24,10 @@ from pxd.views.formats import GIB
 from pxd.views.groups import explain_no_group
 from pxd.views.one_more_machine import (
     WhatIfResult,
-    one_more,
+    evaluate_extra_machines,
 )
 from pxd.views.shortage import explain_shortage
-from pxd.views.speeds import ESTIMATED
+from pxd.views.speeds import ESTIMATE_DISCLAIMER
 from pxd.views.status_types import SpeedMetrics
 
 
@@ -104,7 +104,7 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
     if plan.shortage and query.other_cost:
         shortage = with_vision_saving(plan.shortage, query.inputs, query.other_cost)
         plan = msgspec.structs.replace(plan, shortage=shortage)
-    what_if = one_more(query.inputs, query.machines, plan, planner, wanted)
+    what_if = evaluate_extra_machines(query.inputs, query.machines, plan, planner, wanted)
     return PlanReport(query, plan, what_if, strategy, grouping)
 
 
@@ -120,7 +120,7 @@ def _plan_in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
     return msgspec.structs.replace(plan, shortage=shortage)
 
 
-def capacity(
+def max_layers_on_device(
     offer: DeviceOffer, inputs: PlanInputs, *, embedding: bool = False, lm_head: bool = False
 ) -> int:
     """Return how many layers an offer can hold, optionally beside the embedding and `lm_head`."""
@@ -129,15 +129,17 @@ def capacity(
     return fitting if offer.max_layers is None else min(fitting, offer.max_layers)
 
 
-def context_of(report: PlanReport) -> int:
+def report_context_length(report: PlanReport) -> int:
     """Return the plan's context length: the tokens that every pipeline holds for one request."""
     inputs = report.query.inputs
     planned = report.plan.context
-    limit = inputs.settings.min_kv_tokens if exceeds_own_context(inputs) else inputs.model.context
+    limit = (
+        inputs.settings.min_kv_tokens if exceeds_native_context(inputs) else inputs.model.context
+    )
     return min(planned, limit or planned)
 
 
-def exceeds_own_context(inputs: PlanInputs) -> bool:
+def exceeds_native_context(inputs: PlanInputs) -> bool:
     """Whether more than the model's own context is asked for."""
     native_context = inputs.model.context
     settings = inputs.settings
@@ -157,11 +159,11 @@ def to_json(report: PlanReport) -> dict[str, Any]:
     return {
         "model": _model_json(query),
         "settings": _settings_json(report),
-        "context": None if query.inputs.settings.has_ratios else context_of(report),
+        "context": None if query.inputs.settings.has_ratios else report_context_length(report),
         "pipelines": [_stages_json(report, pipeline) for pipeline in plan.pipelines],
         "leftovers": [_spare_json(query, spare) for spare in plan.spares],
         "measured": [measured.get(pipeline.placement) for pipeline in plan.pipelines],
-        "note": f"About `predicted` and `one_more`: {ESTIMATED}",
+        "note": f"About `predicted` and `one_more`: {ESTIMATE_DISCLAIMER}",
         "predicted": _predictions_json(query, plan),
         "nodes": [
             _node_json(offer, query, used_bytes.get(offer.id, 0)) for offer in query.inputs.offers
@@ -243,14 +245,14 @@ def _predictions_json(query: PlanQuery, plan: ClusterPlan) -> dict[str, Any]:
     }
 
 
-def group_called(report: PlanReport, name: str) -> Group | None:
+def find_group(report: PlanReport, name: str) -> Group | None:
     groups = report.grouping.basis.inputs.groups if report.grouping else ()
     return next((group for group in groups if group.id == name), None)
 
 
 def _group_json(report: PlanReport, name: str) -> dict[str, Any]:
     """Return the extra fields of a stage that is a tensor-parallel group."""
-    if (group := group_called(report, name)) is None:
+    if (group := find_group(report, name)) is None:
         return {}
     return {
         "ranks": [
@@ -299,9 +301,9 @@ def _node_json(offer: DeviceOffer, query: PlanQuery, used_bytes: int) -> dict[st
         "kv_gib": budget.kv_bytes / GIB,
         "used_gib": used_bytes / GIB,
         "capacity": {
-            "plain": capacity(offer, inputs),
-            "embed": capacity(offer, inputs, embedding=True),
-            "lm_head": capacity(offer, inputs, lm_head=True),
-            "embed+lm_head": capacity(offer, inputs, embedding=True, lm_head=True),
+            "plain": max_layers_on_device(offer, inputs),
+            "embed": max_layers_on_device(offer, inputs, embedding=True),
+            "lm_head": max_layers_on_device(offer, inputs, lm_head=True),
+            "embed+lm_head": max_layers_on_device(offer, inputs, embedding=True, lm_head=True),
         },
     }

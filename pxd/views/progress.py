@@ -8,7 +8,7 @@ import msgspec
 
 CHECKING = "Checking"
 CHECKING_WEIGHTS = "checking the weights"
-QUIET_S = 2.0
+SHOW_AFTER_S = 2.0
 """A bar appears only after this time, so that short tasks do not flicker."""
 WINDOW_S = 30.0
 """The speed is the average over about this time."""
@@ -71,7 +71,7 @@ class ProgressEstimator:
             samples.append(_Sample(now, min(done, 1.0)))
         while len(samples) > MIN_ADVANCES + 1 and samples[1].time < now - WINDOW_S:
             samples.popleft()
-        if now < self._began + QUIET_S:
+        if now < self._began + SHOW_AFTER_S:
             return Progress()
         if not samples:
             return Progress(label)
@@ -87,7 +87,7 @@ class ProgressEstimator:
         window_s = last.time - first.time
         idle_s = now - last.time
         num_advances = len(self._samples) - 1
-        if num_advances < MIN_ADVANCES or window_s < QUIET_S:
+        if num_advances < MIN_ADVANCES or window_s < SHOW_AFTER_S:
             return ""
         if idle_s > max(STALLED_S, STALLED_FACTOR * window_s / num_advances):
             return ""

@@ -7,10 +7,10 @@ from pxd.views.operation_types import NewApiKey, SharingStatus
 NO_NETWORK = (
     "This machine is not connected to a network, so it has no address that others can reach."
 )
-NOT_YET = "The API is not shared yet: the address and the link work after `pxd share`."
+NOT_SHARED_WARNING = "The API is not shared yet: the address and the link work after `pxd share`."
 
 
-def sharing_sentences(status: SharingStatus) -> list[str]:
+def describe_sharing(status: SharingStatus) -> list[str]:
     """Describe who can reach the API. The first sentence says whether it is shared, and where."""
     if not status.shared:
         return [
@@ -38,7 +38,7 @@ def sharing_sentences(status: SharingStatus) -> list[str]:
     return sentences
 
 
-def with_address(new_key: NewApiKey, status: SharingStatus) -> NewApiKey:
+def add_connection_details(new_key: NewApiKey, status: SharingStatus) -> NewApiKey:
     """Add the API address and the chat link to a new key.
 
     The link has the key after a `#`. Browsers do not send that part, so the key is never logged.
@@ -50,5 +50,5 @@ def with_address(new_key: NewApiKey, status: SharingStatus) -> NewApiKey:
         new_key,
         address=f"{url}/v1",
         link=f"{url}/#key={new_key.key}",
-        warning="" if status.shared else NOT_YET,
+        warning="" if status.shared else NOT_SHARED_WARNING,
     )

@@ -6,7 +6,7 @@ from typing import assert_never
 
 from pxd.planning.model import Shortage
 from pxd.units import cdiv, format_layer_range
-from pxd.views.formats import GIB, listed
+from pxd.views.formats import GIB, format_list
 
 
 def explain_shortage(
@@ -19,7 +19,9 @@ def explain_shortage(
     if shortage.fits_without_vision:
         clauses.append("it would fit with `--no-vision`")
     elif shortage.vision_bytes:
-        clauses.append(f"`--no-vision` saves {in_gib(shortage.vision_bytes)[0]} of that")
+        clauses.append(
+            f"`--no-vision` saves {format_gib_rounded_up(shortage.vision_bytes)[0]} of that"
+        )
     prefix = "it must fit on one node; on the largest, " if shortage.one_node else ""
     return prefix + "; ".join(clauses)
 
@@ -35,7 +37,7 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
     needed += " of memory"
     if shortage.context:
         needed += f" for a context of {shortage.context:,} tokens"
-    ranges = listed([format_layer_range(start, end) for start, end in shortage.ranges], 4)
+    ranges = format_list([format_layer_range(start, end) for start, end in shortage.ranges], 4)
     fixed_layers = f"{node} has `--layers` {ranges}"
     match shortage.code:
         case "memory" if not shortage.nodes:
@@ -76,21 +78,23 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
 
 def _format_sizes(shortage: Shortage) -> tuple[str, str, str]:
     """Format the needed, offered and missing memory. The offer matches the table of nodes."""
-    needed, _, missing = in_gib(shortage.needed_bytes, shortage.free_bytes, shortage.missing_bytes)
-    offered = rounded_like(shortage.offered_bytes, missing)
-    free = rounded_like(shortage.free_bytes, missing)
+    needed, _, missing = format_gib_rounded_up(
+        shortage.needed_bytes, shortage.free_bytes, shortage.missing_bytes
+    )
+    offered = format_gib_with_same_decimals(shortage.offered_bytes, missing)
+    free = format_gib_with_same_decimals(shortage.free_bytes, missing)
     if free != offered:
         offered += f", of which other models leave {free}"
     return needed, offered, missing
 
 
-def rounded_like(size: int, other: str) -> str:
+def format_gib_with_same_decimals(size: int, other: str) -> str:
     """Format bytes in GiB, with as many decimals as `other`: two for "0.25 GiB"."""
     decimals = len(other.removesuffix(" GiB").partition(".")[2])
     return f"{size / GIB:.{decimals}f} GiB"
 
 
-def in_gib(*sizes: int) -> list[str]:
+def format_gib_rounded_up(*sizes: int) -> list[str]:
     """Format bytes in GiB, with enough decimals for two significant digits of the smallest size.
 
     Sizes are rounded up, so that adding the memory reported as missing is always enough.

@@ -11,18 +11,18 @@ from rich.text import Text
 from pxd.cluster.model_names import join_adapter, split_adapter
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
-from pxd.views.drain import until
-from pxd.views.events import event_lines, event_table, latest
-from pxd.views.formats import clean, device, seconds
+from pxd.views.drain import format_until_suffix
+from pxd.views.events import build_event_lines, build_event_table, select_recent_events
+from pxd.views.formats import format_duration, sanitize, shorten_device_name
 from pxd.views.groups import format_shard
-from pxd.views.speeds import NOT_MEASURED, device_speed
+from pxd.views.speeds import NOT_MEASURED, format_device_speed
 from pxd.views.status_rows import PipelineRow, StatusRows
 from pxd.views.status_text import (
-    condition,
     format_context,
     format_memory_use,
-    node_state,
-    stage_state,
+    format_model_state,
+    format_node_state,
+    format_stage_state,
 )
 from pxd.views.status_types import (
     ClusterStatus,
@@ -30,8 +30,18 @@ from pxd.views.status_types import (
     ModelView,
     NodeView,
 )
-from pxd.views.stored import download_lines
-from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, bar, table, total_width
+from pxd.views.stored import describe_downloads
+from pxd.views.tables import (
+    AMBER,
+    BLUE,
+    GREEN,
+    GREY,
+    RED,
+    Column,
+    build_table,
+    draw_bar,
+    total_width,
+)
 
 _OK_STATES = ("alive", "ready", "serving")
 _ERROR_STATES = ("dead", "failed", "no_memory", "interrupted")
@@ -51,7 +61,7 @@ class Overview:
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
         self._rows = StatusRows(status)
-        self.name = self._rows.name
+        self.node_name = self._rows.name
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         yield self._heading()
@@ -59,7 +69,7 @@ class Overview:
         yield self.models()
         yield Text()
         yield self._node_table(options.max_width)
-        for line in download_lines(self._status):
+        for line in describe_downloads(self._status):
             yield Text(line, BLUE)
         if problems := self._rows.problems():
             grid = Table.grid(padding=(0, 1, 0, 0))
@@ -68,9 +78,9 @@ class Overview:
                 grid.add_row(Text(f"! {name}"), Text(problem))
             yield Text()
             yield grid
-        if events := latest(self._status.events, notable=5, routine=1):
+        if events := select_recent_events(self._status.events, notable=5, routine=1):
             yield Text("\nlatest events; `pxd events` shows all", GREY)
-            yield event_table(event_lines(events, self._status.nodes))
+            yield build_event_table(build_event_lines(events, self._status.nodes))
 
     def models(self) -> RenderableType:
         """List the models with their pipelines, and why those that are waited for have none."""
@@ -86,23 +96,23 @@ class Overview:
         headline = self._rows.headline()
         return Text.assemble(
             ("pxd ", f"bold {BLUE}"),
-            (self.name(status.self_id), "bold"),
-            f"  {clean(status.http)}",
-            (f"  up {seconds(status.uptime)}  {clean(status.version)}\n", GREY),
+            (self.node_name(status.self_id), "bold"),
+            f"  {sanitize(status.http)}",
+            (f"  up {format_duration(status.uptime)}  {sanitize(status.version)}\n", GREY),
             (headline.text, _HEALTH_COLORS[headline.health]),
-            (f"\n{self._rows.count()} · leader {self.name(status.leader)}", GREY),
+            (f"\n{self._rows.count()} · leader {self.node_name(status.leader)}", GREY),
         )
 
     def _draw_model(self, model: ModelView) -> list[RenderableType]:
         below: list[RenderableType] = []
         for row in self._rows.pipelines(model):
             below.append(
-                Text("retiring: " if row.retires else "", GREY).append(_draw_pipeline(row))
+                Text("retiring: " if row.is_retiring else "", GREY).append(_draw_pipeline(row))
             )
             facts = _list_pipeline_facts(model, row)
             if facts:
                 below.append(Padding.indent(Text("; ".join(facts), GREY), 2))
-        styles = {"info": GREY, "warning": AMBER, "reason": _color(model.state)}
+        styles = {"info": GREY, "warning": AMBER, "reason": _state_color(model.state)}
         for note in self._rows.notes(model, model.reason):
             prefix = "! " if note.kind == "warning" else ""
             below.append(Text(prefix + note.text, styles[note.kind]))
@@ -121,19 +131,21 @@ class Overview:
 
         bar_width = min(16, max(5, width // 10))
         names = Column(
-            "node", node_cells(lambda node: self.name(node.id)), min_width=12, style="bold"
+            "node", node_cells(lambda node: self.node_name(node.id)), min_width=12, style="bold"
         )
-        states = Column("state", node_cells(lambda node: _draw_state(node.state, node_state(node))))
+        states = Column(
+            "state", node_cells(lambda node: _draw_state(node.state, format_node_state(node)))
+        )
         layers = Column("layers", [self._draw_layers(row, bar_width) for row in rows], min_width=26)
-        return table(
+        return build_table(
             names,
             states,
-            Column("role", node_cells(self._format_roles), rank=2, style=GREY),
+            Column("role", node_cells(self._format_roles), priority=2, style=GREY),
             *_build_device_columns(rows, width - total_width(names, states, layers), width),
             layers,
-            Column("requests", node_cells(self._format_requests), rank=3),
-            Column("rtt", node_cells(_format_rtt), rank=4, right=True),
-            Column("speed", [_format_device_speed(row.device) for row in rows], rank=5),
+            Column("requests", node_cells(self._format_requests), priority=3),
+            Column("rtt", node_cells(_format_rtt), priority=4, align_right=True),
+            Column("speed", [_format_speed_cell(row.device) for row in rows], priority=5),
             width=width,
         )
 
@@ -151,7 +163,7 @@ class Overview:
         ]
         notes = self._rows.limits(row.node)
         if row.node.drained:
-            notes.insert(0, f"drained{until(row.node.drained_until)}")
+            notes.insert(0, f"drained{format_until_suffix(row.node.drained_until)}")
         if row.device_index == 0 and notes:
             lines.append(Text(", ".join(notes), GREY))
         return Text("\n").join(lines) if lines else Text("-", GREY)
@@ -168,30 +180,32 @@ class Overview:
             for placement in (*model.pipelines, *model.retiring):
                 takes_part = any(node.id in stage.nodes for stage in placement)
                 if takes_part and placement[0].node in busy_ids:
-                    return f"see {self.name(placement[0].node)}"
+                    return f"see {self.node_name(placement[0].node)}"
         return "idle"
 
     def _draw_stage(self, stage: StageReport, width: int, *, show_model: bool) -> Text:
         """Draw the stage's position among all layers, and its state."""
-        color = _color(stage.state)
+        color = _state_color(stage.state)
         total = self._rows.total_layers(stage)
         done = stage.progress if stage.state == "loading" else 1.0
-        text = bar(stage.start, stage.end, total, width, color=color, done=done)
+        text = draw_bar(stage.start, stage.end, total, width, color=color, done=done)
         text.append(f" {format_layer_range(stage.start, stage.end)} ")
         if stage.shard:
             text.append(f"{format_shard(stage)} ")
         # A narrow screen cuts the end, so what matters least comes last.
         if show_model:
-            text.append(f"{clean(stage.model)} ")
-        text.append(stage_state(stage.state, stage, brief=False), color)
+            text.append(f"{sanitize(stage.model)} ")
+        text.append(format_stage_state(stage.state, stage, brief=False), color)
         if stage.executor:
-            text.append(f" {clean(stage.executor)}", GREY)
+            text.append(f" {sanitize(stage.executor)}", GREY)
         return text
 
 
 def _draw_model_heading(model: ModelView) -> Text:
     state = model.state
-    heading = _draw_state(state, condition(model)).append(f"  {clean(model.name)}", "bold")
+    heading = _draw_state(state, format_model_state(model)).append(
+        f"  {sanitize(model.name)}", "bold"
+    )
     heading.no_wrap = False
     if model.layers:
         heading.append(f"  {model.layers} layers", GREY)
@@ -199,14 +213,14 @@ def _draw_model_heading(model: ModelView) -> Text:
         heading.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
     base, adapter = split_adapter(model.source)
     if adapter:
-        heading.append(f"  {clean(join_adapter(base, adapter))}", GREY)
+        heading.append(f"  {sanitize(join_adapter(base, adapter))}", GREY)
     return heading
 
 
 def _list_pipeline_facts(model: ModelView, row: PipelineRow) -> list[str]:
     is_ready = all(stage.state == "ready" for stage in row.stages)
     facts = []
-    if model.metrics and is_ready and not row.speed and not row.retires:
+    if model.metrics and is_ready and not row.speed and not row.is_retiring:
         facts.append(NOT_MEASURED)
     facts += row.facts
     if row.slowest:
@@ -221,11 +235,11 @@ def _draw_pipeline(row: PipelineRow) -> Text:
             text.append(" → ", GREY)
         text.append(stage.name, "bold").append(f" {stage.layers}")
         if stage.state != "ready":
-            text.append(f" {stage.label}", _color(stage.state))
+            text.append(f" {stage.label}", _state_color(stage.state))
     return text
 
 
-def _color(state: str) -> str:
+def _state_color(state: str) -> str:
     """Return the color for the state of a node, a stage or a model."""
     if state in _OK_STATES:
         return GREEN
@@ -236,7 +250,7 @@ def _color(state: str) -> str:
 
 def _draw_state(state: str, text: str) -> Text:
     symbol = "✗" if state in _ERROR_STATES else _STATE_SYMBOLS.get(state, "○")
-    return Text(no_wrap=True).append(f"{symbol} {text}", _color(state))
+    return Text(no_wrap=True).append(f"{symbol} {text}", _state_color(state))
 
 
 def _format_rtt(node: NodeView) -> str:
@@ -247,17 +261,17 @@ def _build_device_columns(
     rows: list[_DeviceRow], free_width: int, screen_width: int
 ) -> list[Column]:
     """Show each device's name and memory: side by side if they fit, else stacked."""
-    names = [device(f"{row.device.label} {row.device.name}".strip()) for row in rows]
+    names = [shorten_device_name(f"{row.device.label} {row.device.name}".strip()) for row in rows]
     memory = [format_memory_use(row.node, row.device) for row in rows]
     name_column = Column("device", names)
-    memory_column = Column("memory", memory, right=True)
+    memory_column = Column("memory", memory, align_right=True)
     if total_width(name_column, memory_column) <= free_width:
         return [name_column, memory_column]
     cells = [f"{name}\n{used}" for name, used in zip(names, memory, strict=True)]
     # From 80 columns on, the table makes room for this column by narrowing the others.
-    rank = 0 if screen_width >= 80 else 1
-    return [Column("device, memory", cells, rank=rank, min_width=memory_column.width)]
+    priority = 0 if screen_width >= 80 else 1
+    return [Column("device, memory", cells, priority=priority, min_width=memory_column.width)]
 
 
-def _format_device_speed(view: DeviceView) -> str:
-    return device_speed(view.tflops, view.bandwidth_gbs) if view.tflops else "-"
+def _format_speed_cell(view: DeviceView) -> str:
+    return format_device_speed(view.tflops, view.bandwidth_gbs) if view.tflops else "-"

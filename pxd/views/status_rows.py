@@ -8,10 +8,10 @@ import msgspec
 
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
-from pxd.views.formats import clean
-from pxd.views.groups import group_notes, report_key, slowest_name, stage_name
+from pxd.views.formats import sanitize
+from pxd.views.groups import describe_groups, report_key, slowest_stage_name, stage_name
 from pxd.views.speeds import format_speed
-from pxd.views.status_text import StatusText, stage_state
+from pxd.views.status_text import StatusText, format_stage_state
 from pxd.views.status_types import (
     ClusterStatus,
     KvView,
@@ -22,7 +22,7 @@ from pxd.views.status_types import (
     SpeedMetrics,
 )
 
-_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
+_NODE_STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -45,7 +45,7 @@ class StageRow(msgspec.Struct, frozen=True):
 
 class PipelineRow(msgspec.Struct, frozen=True):
     stages: list[StageRow]
-    retires: bool
+    is_retiring: bool
     speed: SpeedMetrics | None
     """None until it is measured."""
     slowest: str
@@ -65,16 +65,18 @@ class StatusRows(StatusText):
             for stage in node.stages
         }
 
-    def nodes(self) -> list[NodeView]:
+    def sorted_nodes(self) -> list[NodeView]:
         """Return the nodes sorted by state and name, the online ones first."""
-        return sorted(self._status.nodes, key=lambda node: (_ORDER[node.state], node.name, node.id))
+        return sorted(
+            self._status.nodes, key=lambda node: (_NODE_STATE_ORDER[node.state], node.name, node.id)
+        )
 
     def total_layers(self, stage: StageReport) -> int:
         """Return the number of layers of a stage's model, or `stage.end` if that is unknown."""
         layers = (model.layers for model in self._status.models if model.name == stage.model)
         return max((stage.end, *layers))
 
-    def pipelines(self, model: ModelView) -> list[PipelineRow]:
+    def build_pipeline_rows(self, model: ModelView) -> list[PipelineRow]:
         """Return a row for each of a model's pipelines, the retiring ones last."""
         rows = []
         # `metrics` and `kv` are empty for an encoder.
@@ -83,20 +85,20 @@ class StatusRows(StatusText):
                 speed = metrics.measured if metrics else None
                 rows.append(self._pipeline_row(model, stages, speed, kv))
         for stages in model.retiring:
-            rows.append(self._pipeline_row(model, stages, retires=True))
+            rows.append(self._pipeline_row(model, stages, is_retiring=True))
         return rows
 
-    def notes(self, model: ModelView, reason: str) -> list[Note]:
-        """Return the lines to show below a model. Pass `model.reason` or `brief_reason(...)`."""
+    def list_notes(self, model: ModelView, reason: str) -> list[Note]:
+        """Return the lines to show below a model, including the `reason` for its state."""
         notes = [
-            *map(Note, group_notes(model, self.place)),
-            Note(self.spares(model)),
-            *map(Note, self.resilience(model)),
+            *map(Note, describe_groups(model, self.device_name)),
+            Note(self.describe_spares(model)),
+            *map(Note, self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
-            Note(clean(reason), "reason"),
-            Note(clean(model.context_note), "warning" if model.context_warning else "info"),
-            *(Note(clean(lack)) for lack in model.lacks),
-            Note(clean(model.warning), "warning"),
+            Note(sanitize(reason), "reason"),
+            Note(sanitize(model.context_note), "warning" if model.context_warning else "info"),
+            *(Note(sanitize(lack)) for lack in model.lacks),
+            Note(sanitize(model.warning), "warning"),
         ]
         return [note for note in notes if note.text]
 
@@ -107,7 +109,7 @@ class StatusRows(StatusText):
         speed: SpeedMetrics | None = None,
         kv: KvView | None = None,
         *,
-        retires: bool = False,
+        is_retiring: bool = False,
     ) -> PipelineRow:
         if any(stage.state != "ready" for stage in stages):
             speed = None
@@ -115,23 +117,23 @@ class StatusRows(StatusText):
         if kv and kv.free < kv.total:
             usage = max(1 - kv.free / kv.total, 0.01)  # A cache in use never shows 0%.
             facts.append(f"KV cache {usage:.0%} in use")
-        slowest = slowest_name(speed, stages, self.place) if speed else ""
+        slowest = slowest_stage_name(speed, stages, self.device_name) if speed else ""
         rows = [self._stage_row(model, stage) for stage in stages]
-        return PipelineRow(rows, retires, speed, slowest, facts)
+        return PipelineRow(rows, is_retiring, speed, slowest, facts)
 
     def _stage_row(self, model: ModelView, stage: PipelineStageView) -> StageRow:
         report = self._reports.get(report_key(stage.node, model.name, stage))
         state = report.state if report and report.state != "ready" else stage.state
-        name = stage_name(stage, self.place)
+        name = stage_name(stage, self.device_name)
         layers = format_layer_range(stage.start, stage.end)
-        return StageRow(stage, report, name, layers, state, stage_state(state, report))
+        return StageRow(stage, report, name, layers, state, format_stage_state(state, report))
 
 
 def stage_reports(status: ClusterStatus, model: str) -> list[StageReport]:
     return [stage for node in status.nodes for stage in node.stages if stage.model == model]
 
 
-def brief_reason(status: ClusterStatus, model: ModelView) -> str:
+def reason_without_progress(status: ClusterStatus, model: ModelView) -> str:
     """Explain a model's state without its loading progress, for use beside progress bars."""
     if model.state != "loading":
         return model.reason

@@ -13,9 +13,18 @@ from pxd.cluster.model_status import ModelState
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
-from pxd.views.drain import node_argument
-from pxd.views.fallbacks import left_out
-from pxd.views.formats import GIB, clean, gib, gib_of, listed, plural, seconds, unique_names
+from pxd.views.drain import format_node_argument
+from pxd.views.fallbacks import explain_disabled_fast_paths
+from pxd.views.formats import (
+    GIB,
+    disambiguate_names,
+    format_duration,
+    format_list,
+    format_size,
+    format_size_fraction,
+    pluralize,
+    sanitize,
+)
 from pxd.views.status_types import ClusterStatus, DeviceView, ModelView, NodeView
 
 Health = Literal["ok", "busy", "error"]
@@ -23,11 +32,11 @@ Health = Literal["ok", "busy", "error"]
 
 MAX_CLAUSES = 3
 NODE_STATES = {"alive": "online", "suspect": "no response", "dead": "offline", "left": "stopped"}
-_LACKING = {
+_CANNOT_LOSE_REASONS = {
     "memory": "the other machines cannot hold the model",
     "files": "the other machines lack some of the model's files",
 }
-_USES = {"embedding": "embeddings", "rerank": "reranking"}
+_ENCODER_TASK_LABELS = {"embedding": "embeddings", "rerank": "reranking"}
 MODEL_STATES: dict[ModelState, str] = {
     "serving": "loaded",
     "loading": "loading",
@@ -37,7 +46,7 @@ MODEL_STATES: dict[ModelState, str] = {
     "no_memory": "does not fit",
     "failed": "failed",
 }
-_PREDICATES: dict[ModelState, tuple[str, str]] = {
+_STATE_PHRASES: dict[ModelState, tuple[str, str]] = {
     "serving": ("is loaded", "are loaded"),
     "loading": ("is loading", "are loading"),
     "waiting": ("is waiting to load", "are waiting to load"),
@@ -58,20 +67,20 @@ class StatusText:
 
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
-        self._names = unique_names({node.id: node.name for node in status.nodes})
+        self._names = disambiguate_names({node.id: node.name for node in status.nodes})
         self._by_id = {node.id: node for node in status.nodes}
 
-    def name(self, peer: str | None) -> str:
+    def node_name(self, peer: str | None) -> str:
         """Return a node's name, with the end of its id if others have the same name."""
         if peer is None:
             return "none yet"
-        return clean(self._names.get(peer, f"~{peer[-5:]}"))
+        return sanitize(self._names.get(peer, f"~{peer[-5:]}"))
 
-    def place(self, peer: str, device: int) -> str:
+    def device_name(self, peer: str, device: int) -> str:
         """Return a node's name, with the device's label if the node has several."""
         node = self._by_id.get(peer)
-        label = clean(node.label(device)) if node else ""
-        return f"{self.name(peer)} {label}".strip()
+        label = sanitize(node.label(device)) if node else ""
+        return f"{self.node_name(peer)} {label}".strip()
 
     def headline(self) -> Headline:
         """Summarize the cluster in up to `MAX_CLAUSES` clauses, the most serious first.
@@ -86,7 +95,7 @@ class StatusText:
             num_warnings = self._count_warnings()
             if num_warnings:
                 verb = "is" if num_warnings == 1 else "are"
-                notices.append(f"there {verb} {plural(num_warnings, 'warning')}")
+                notices.append(f"there {verb} {pluralize(num_warnings, 'warning')}")
         loaded = [*self._model_clauses("serving")]
         if not errors and not notices:
             return Headline("ok", f"Healthy: {loaded[0] if loaded else 'no model is loaded'}")
@@ -96,41 +105,43 @@ class StatusText:
     def _model_clauses(self, *states: ModelState) -> Iterator[str]:
         models = (*self._status.models, *self._status.pending)
         for state in states:
-            names = [short_name(model.name) for model in models if model.state == state]
-            yield from _clause(names, *_PREDICATES[state])
+            names = [short_model_name(model.name) for model in models if model.state == state]
+            yield from _make_clause(names, *_STATE_PHRASES[state])
 
     def _machine_clauses(self) -> Iterator[str]:
         status = self._status
         live = [node for node in status.nodes if node.live]
-        dead = [self.name(node.id) for node in status.nodes if node.state == "dead"]
-        yield from _clause(dead, "is offline", "are offline")
-        silent = [self.name(node.id) for node in live if node.state == "suspect"]
-        yield from _clause(silent, "is not responding", "are not responding")
+        dead = [self.node_name(node.id) for node in status.nodes if node.state == "dead"]
+        yield from _make_clause(dead, "is offline", "are offline")
+        silent = [self.node_name(node.id) for node in live if node.state == "suspect"]
+        yield from _make_clause(silent, "is not responding", "are not responding")
         if lost := sum(node.lost_answers.count for node in live if node.lost_answers):
             yield f"{_requests_were(lost)} lost recently"
         draining = [node for node in live if node.drained and node.stages]
-        blocked = [self.name(node.id) for node in draining if node.drain_blocked_by]
-        yield from _clause(blocked, "cannot finish draining", "cannot finish draining")
-        progressing = [self.name(node.id) for node in draining if not node.drain_blocked_by]
-        yield from _clause(progressing, "is being drained", "are being drained")
-        leaving = [self.name(node.id) for node in live if node.leaving]
-        yield from _clause(leaving, "is stopping", "are stopping")
+        blocked = [self.node_name(node.id) for node in draining if node.drain_blocked_by]
+        yield from _make_clause(blocked, "cannot finish draining", "cannot finish draining")
+        progressing = [self.node_name(node.id) for node in draining if not node.drain_blocked_by]
+        yield from _make_clause(progressing, "is being drained", "are being drained")
+        leaving = [self.node_name(node.id) for node in live if node.leaving]
+        yield from _make_clause(leaving, "is stopping", "are stopping")
         local_version = {node.id: node.version for node in live}.get(status.self_id)
         mismatched = [
-            self.name(node.id) for node in live if node.version and node.version != local_version
+            self.node_name(node.id)
+            for node in live
+            if node.version and node.version != local_version
         ]
-        yield from _clause(
+        yield from _make_clause(
             mismatched, "runs a different pxd version", "run a different pxd version"
         )
 
-    def count(self) -> str:
+    def format_machine_count(self) -> str:
         """Say how many machines are online."""
         nodes = self._status.nodes
         num_online = sum(node.state == "alive" for node in nodes)
-        total = plural(len(nodes), "machine")
+        total = pluralize(len(nodes), "machine")
         return f"{num_online} of {total} online" if num_online < len(nodes) else f"{total} online"
 
-    def roles(self, node: NodeView) -> list[str]:
+    def list_roles(self, node: NodeView) -> list[str]:
         roles = {
             "this node": node.id == self._status.self_id,
             "leader": node.id == self._status.leader,
@@ -140,7 +151,7 @@ class StatusText:
         }
         return [role for role, applies in roles.items() if applies]
 
-    def limits(self, node: NodeView) -> list[str]:
+    def list_limits(self, node: NodeView) -> list[str]:
         """List the limits that a node's options impose on it."""
         limits = []
         if node.endpoint:
@@ -151,49 +162,54 @@ class StatusText:
             layers = f"{start + 1}–last" if is_open_ended else format_layer_range(start, end)
             limits.append(f"{layers} of pinned models")
         if node.max_requests:
-            limits.append(f"{plural(node.max_requests, 'request')} at once")
+            limits.append(f"{pluralize(node.max_requests, 'request')} at once")
         return limits
 
-    def spares(self, model: ModelView) -> str:
+    def describe_spares(self, model: ModelView) -> str:
         """Say which machines keep layers loaded that no pipeline uses; empty if none does."""
         spares = [
-            f"{self.place(spare.node, spare.device)} {format_layer_range(spare.start, spare.end)}"
+            f"{self.device_name(spare.node, spare.device)} "
+            f"{format_layer_range(spare.start, spare.end)}"
             for spare in model.spares
         ]
-        return f"spare: {listed(spares, 8)}" if spares else ""
+        return f"spare: {format_list(spares, 8)}" if spares else ""
 
-    def resilience(self, model: ModelView) -> list[str]:
+    def describe_resilience(self, model: ModelView) -> list[str]:
         """Describe a model's standby machines, and the machines that it cannot afford to lose."""
         lines = []
         for standby in model.standby:
             state = "on disk" if standby.on_disk else "not on disk yet"
             layers = format_layer_range(standby.start, standby.end)
-            lines.append(f"standby: {self.name(standby.node)}, {layers} {state}")
+            lines.append(f"standby: {self.node_name(standby.node)}, {layers} {state}")
         if len(self._status.nodes) == 1 or model.state != "serving":
             return lines
-        for lacking, reason in _LACKING.items():
-            names = [self.name(node.node) for node in model.cannot_lose if node.lacking == lacking]
+        for lacking, reason in _CANNOT_LOSE_REASONS.items():
+            names = [
+                self.node_name(node.node) for node in model.cannot_lose if node.lacking == lacking
+            ]
             if names:
                 lines.append(f"cannot lose {' or '.join(sorted(names))}: {reason}")
         return lines
 
-    def problems(self) -> list[tuple[str, str]]:
+    def list_problems(self) -> list[tuple[str, str]]:
         """List (node, what is wrong with it), the more serious first."""
         status = self._status
-        local_name = self.name(status.self_id)
+        local_name = self.node_name(status.self_id)
         hints = (*status.hints, *status.better_files)
-        entries = self._node_warnings() + [(local_name, clean(hint)) for hint in hints]
+        entries = self._node_warnings() + [(local_name, sanitize(hint)) for hint in hints]
         if status.waits_for:
-            entries.append((local_name, f"is stopping and waiting for {clean(status.waits_for)}"))
+            entries.append(
+                (local_name, f"is stopping and waiting for {sanitize(status.waits_for)}")
+            )
         for node in status.nodes:
             if node.path == "relayed" and node.state == "alive":
-                text = f"is only reachable through {self.name(node.through)}, which is slower"
-                entries.append((self.name(node.id), text))
+                text = f"is only reachable through {self.node_name(node.through)}, which is slower"
+                entries.append((self.node_name(node.id), text))
             for stage in node.stages:
                 remarks = _stage_remarks(
-                    stage, f"pxd resume{node_argument(node.name, node.id, status)}"
+                    stage, f"pxd resume{format_node_argument(node.name, node.id, status)}"
                 )
-                entries += [(self.place(node.id, stage.device), remark) for remark in remarks]
+                entries += [(self.device_name(node.id, stage.device), remark) for remark in remarks]
         return entries
 
     def _count_warnings(self) -> int:
@@ -204,55 +220,56 @@ class StatusText:
     def _node_warnings(self) -> list[tuple[str, str]]:
         warnings = []
         for node in self._status.nodes:
-            warnings += [(self.name(node.id), text) for text in self._machine_warnings(node)]
+            warnings += [(self.node_name(node.id), text) for text in self._machine_warnings(node)]
             for stage in node.stages:
                 warnings += [
-                    (self.place(node.id, stage.device), fault) for fault in _stage_faults(stage)
+                    (self.device_name(node.id, stage.device), fault)
+                    for fault in _stage_faults(stage)
                 ]
         return warnings
 
     def _machine_warnings(self, node: NodeView) -> Iterator[str]:
-        who = node_argument(node.name, node.id, self._status)
+        who = format_node_argument(node.name, node.id, self._status)
         if node.state == "dead":
             forget = f"`pxd forget{who}` if it will not return"
-            yield f"has been {node_state(node)}; {forget}"
+            yield f"has been {format_node_state(node)}; {forget}"
         if not node.live:
             return
         if node.state == "suspect":
-            yield f"has not responded for {seconds(node.since)}"
+            yield f"has not responded for {format_duration(node.since)}"
         elif not node.connected:
             yield "is online, but this node has no connection to it"
         if lost := node.lost_answers:
-            yield f"lost {plural(lost.count, 'request')} recently: {clean(lost.reason)}"
+            yield f"lost {pluralize(lost.count, 'request')} recently: {sanitize(lost.reason)}"
         if node.drain_blocked_by:
-            names = listed(map(short_name, node.drain_blocked_by))
+            names = format_list(map(short_model_name, node.drain_blocked_by))
             yield (
                 f"cannot finish draining: the other machines cannot take over {names}. `pxd "
                 f"drain --force{who}` frees it anyway, `pxd resume{who}` cancels the drain"
             )
         if node.problem:
-            yield clean(node.problem)
+            yield sanitize(node.problem)
 
 
-def condition(model: ModelView) -> str:
+def format_model_state(model: ModelView) -> str:
     """Return the short label of a model's state."""
     return MODEL_STATES[model.state]
 
 
-def model_sentence(model: ModelView) -> str:
+def describe_model_state(model: ModelView) -> str:
     """Describe a model's state, such as "demo is loaded"."""
-    singular, _ = _PREDICATES[model.state]
-    return f"{short_name(model.name)} {singular}"
+    singular, _ = _STATE_PHRASES[model.state]
+    return f"{short_model_name(model.name)} {singular}"
 
 
-def model_sentence_with_reason(model: ModelView) -> str:
-    return model_sentence(model) + (f": {clean(model.reason)}" if model.reason else "")
+def explain_model_state(model: ModelView) -> str:
+    return describe_model_state(model) + (f": {sanitize(model.reason)}" if model.reason else "")
 
 
-def node_state(node: NodeView) -> str:
+def format_node_state(node: NodeView) -> str:
     """Format a node's state, such as "online" or "offline for 3 h"."""
     word = NODE_STATES[node.state]
-    span = seconds(max(node.since, 1.0))
+    span = format_duration(max(node.since, 1.0))
     if node.state == "alive":
         return word
     if node.state == "left":
@@ -260,13 +277,13 @@ def node_state(node: NodeView) -> str:
     return f"{word} for {span}{' or more' if node.unseen else ''}"
 
 
-def stage_state(state: str, report: StageReport | None, *, brief: bool = True) -> str:
+def format_stage_state(state: str, report: StageReport | None, *, brief: bool = True) -> str:
     """Format a stage's state. While it loads, add its progress and, unless `brief`, its step."""
     if report and state == "loading":
-        what = f" ({clean(report.reason)})" if report.reason and not brief else ""
+        what = f" ({sanitize(report.reason)})" if report.reason and not brief else ""
         return f"loading {report.progress:.0%}{what}"
     spare = "spare, " if report and report.pipeline.startswith(SPARE_PREFIX) else ""
-    return spare + NODE_STATES.get(state, clean(state))
+    return spare + NODE_STATES.get(state, sanitize(state))
 
 
 def format_memory_use(node: NodeView, device: DeviceView) -> str:
@@ -274,29 +291,29 @@ def format_memory_use(node: NodeView, device: DeviceView) -> str:
     if not device.memory_gib:
         return "-"
     if not node.live:
-        return gib(device.memory_gib * GIB)
-    return gib_of(device.memory_used_gib * GIB, device.memory_gib * GIB)
+        return format_size(device.memory_gib * GIB)
+    return format_size_fraction(device.memory_used_gib * GIB, device.memory_gib * GIB)
 
 
 def format_context(model: ModelView) -> str:
     if model.encoder:
-        return f"{model.context:,} tokens of context, for {_USES[model.encoder]}"
+        return f"{model.context:,} tokens of context, for {_ENCODER_TASK_LABELS[model.encoder]}"
     bits = f", KV in {model.options.kv_bits} bits" if model.options.kv_bits != 16 else ""
     vision = ", vision" if "vision" in model.capabilities else ""
     return f"{model.context:,} tokens of context{bits}{vision}"
 
 
-def short_name(model: str) -> str:
+def short_model_name(model: str) -> str:
     """Return a model's name without its publisher or parent directory."""
-    return clean(model.rpartition("/")[2])
+    return sanitize(model.rpartition("/")[2])
 
 
-def _clause(subjects: Sequence[str], singular_form: str, plural_form: str) -> list[str]:
+def _make_clause(subjects: Sequence[str], singular_form: str, plural_form: str) -> list[str]:
     """Return one clause such as "a and b are offline", or none if there are no subjects."""
     if not subjects:
         return []
     predicate = singular_form if len(subjects) == 1 else plural_form
-    return [f"{listed(subjects)} {predicate}"]
+    return [f"{format_list(subjects)} {predicate}"]
 
 
 def _requests_were(count: int) -> str:
@@ -304,14 +321,14 @@ def _requests_were(count: int) -> str:
 
 
 def _stage_label(stage: StageReport) -> str:
-    return f"{clean(stage.model)} {format_layer_range(stage.start, stage.end)}"
+    return f"{sanitize(stage.model)} {format_layer_range(stage.start, stage.end)}"
 
 
 def _label_with_restarts(stage: StageReport) -> str:
     if not stage.restarts:
         return _stage_label(stage)
-    hung = f" ({_times(stage.hangs)} because it stopped responding)" if stage.hangs else ""
-    return f"{_stage_label(stage)}, restarted {_times(stage.restarts)}{hung},"
+    hung = f" ({_format_times(stage.hangs)} because it stopped responding)" if stage.hangs else ""
+    return f"{_stage_label(stage)}, restarted {_format_times(stage.restarts)}{hung},"
 
 
 def _stage_faults(stage: StageReport) -> Iterator[str]:
@@ -323,27 +340,29 @@ def _stage_faults(stage: StageReport) -> Iterator[str]:
         )
         yield f"{_stage_label(stage)} {text}"
     if stage.state in ("failed", "relinking", "restarting"):
-        reason = f": {clean(stage.reason)}" if stage.reason else ""
+        reason = f": {sanitize(stage.reason)}" if stage.reason else ""
         yield f"{_label_with_restarts(stage)} {stage.state}{reason}"
 
 
 def _stage_remarks(stage: StageReport, resume: str) -> Iterator[str]:
     """Yield notes on a stage's fallbacks, and on failures that it has recovered from."""
     where = _stage_label(stage)
-    yield from (f"{where} {clause}" for clause in left_out(stage.fast_paths, resume))
+    yield from (
+        f"{where} {clause}" for clause in explain_disabled_fast_paths(stage.fast_paths, resume)
+    )
     if stage.compiling:
         yield f"{where} is compiling kernels; that happens once, and can take an hour"
     if stage.out_of_memory:
         text = "ran out of memory in a step, and retried with smaller steps"
         remedy = "`pxd start --memory SIZE` with a smaller value leaves more headroom"
-        yield f"{where} {_times(stage.out_of_memory)} {text}: {remedy}"
+        yield f"{where} {_format_times(stage.out_of_memory)} {text}: {remedy}"
     if stage.not_finite:
-        yield f"{where} {_times(stage.not_finite)} computed NaN or infinity"
+        yield f"{where} {_format_times(stage.not_finite)} computed NaN or infinity"
     if stage.state == "ready" and stage.reason:
-        yield f"{_label_with_restarts(stage)} ready: {clean(stage.reason)}"
+        yield f"{_label_with_restarts(stage)} ready: {sanitize(stage.reason)}"
     elif stage.state in ("ready", "loading") and stage.restarts:
         yield f"{_label_with_restarts(stage)} {stage.state} again"
 
 
-def _times(count: int) -> str:
+def _format_times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"

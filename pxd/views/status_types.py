@@ -12,7 +12,7 @@ from pxd.views.progress import Progress
 from pxd.wire import CollectiveKind, ModelOptions
 
 NodeState = Literal["alive", "suspect", "dead", "left"]
-Path = Literal["", "direct", "punched", "relayed"]
+ConnectionPath = Literal["", "direct", "punched", "relayed"]
 
 
 class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +49,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """When its daemon started, in seconds since the epoch by its own clock."""
     rtt_ms: float | None = None
     connected: bool = False
-    path: Path = ""
+    path: ConnectionPath = ""
     """How it is connected; empty if it is not. "punched" means by NAT hole punching."""
     through: str = ""
     """The peer id of the relay, if `path` is "relayed"."""
@@ -345,7 +345,7 @@ class LocalModelView(msgspec.Struct, frozen=True, kw_only=True):
     size: int
 
 
-class AddedView(msgspec.Struct, frozen=True, kw_only=True):
+class PulledModelView(msgspec.Struct, frozen=True, kw_only=True):
     """A model that was added to this node with `pxd pull`."""
 
     name: str
@@ -380,7 +380,7 @@ class RemovedCopy(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class Removed(msgspec.Struct, frozen=True, kw_only=True):
+class RemovedModel(msgspec.Struct, frozen=True, kw_only=True):
     """The result of removing a model. `offline` names the nodes that follow when they return."""
 
     model: str
@@ -456,7 +456,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     aliases: dict[str, str] = {}
     """The model of each alias."""
     downloads: list[DownloadView] = []
-    added: list[AddedView] = []
+    added: list[PulledModelView] = []
     progress: dict[str, Progress] = {}
     """The progress of the models that are being downloaded or loaded, by name."""
     offline_models: dict[str, str] = {}
@@ -473,7 +473,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What this node is waiting for before it leaves."""
 
 
-class Leaving(msgspec.Struct, frozen=True):
+class StopResult(msgspec.Struct, frozen=True):
     """The response to a request to leave. `within` is the max time it waits, in seconds."""
 
     within: float
@@ -515,7 +515,7 @@ class Recommendation(msgspec.Struct, frozen=True):
     """Whether an executor would dequantize its weights, so that they take more than `size`."""
 
 
-MAX_FOUND = 50
+MAX_SEARCH_RESULTS = 50
 
 
 class FoundModel(msgspec.Struct, frozen=True, kw_only=True):
@@ -544,7 +544,7 @@ class SearchResult(msgspec.Struct, frozen=True):
     error: str = ""
 
 
-class Started(msgspec.Struct, frozen=True):
+class StartupInfo(msgspec.Struct, frozen=True):
     """What a person needs to know once a node is up."""
 
     http: str

@@ -6,15 +6,21 @@ from typing import Literal
 import msgspec
 
 from pxd.cluster.model_status import ModelState
-from pxd.views.formats import clean, gib, gib_of, listed, seconds
+from pxd.views.formats import (
+    format_duration,
+    format_list,
+    format_size,
+    format_size_fraction,
+    sanitize,
+)
 from pxd.views.status_text import MODEL_STATES, StatusText
 from pxd.views.status_types import (
-    AddedView,
     ClusterStatus,
     DownloadView,
     ModelView,
     NodeView,
-    Removed,
+    PulledModelView,
+    RemovedModel,
     StoredCopy,
     StoredModel,
 )
@@ -29,7 +35,7 @@ class ListedModel(msgspec.Struct, frozen=True):
     planned: ModelView | None
     """None unless the model is loaded, or about to be."""
     stored: StoredModel
-    added: AddedView | None
+    added: PulledModelView | None
     """None unless the model was pulled on this node."""
     downloads: list[DownloadView]
 
@@ -59,7 +65,11 @@ class ListedModel(msgspec.Struct, frozen=True):
             return ""
         if not model.on_demand:
             return "pinned"
-        return "needs memory" if model.expires_in is None else f"{seconds(model.expires_in)} left"
+        return (
+            "needs memory"
+            if model.expires_in is None
+            else f"{format_duration(model.expires_in)} left"
+        )
 
     @property
     def note(self) -> str:
@@ -82,7 +92,7 @@ class ListedModel(msgspec.Struct, frozen=True):
         return self.stored.size or (self.planned.size if self.planned else 0)
 
 
-def listed_models(status: ClusterStatus) -> list[ListedModel]:
+def collect_models(status: ClusterStatus) -> list[ListedModel]:
     """Return all models that the status mentions, the planned ones first."""
     planned = {model.name: model for model in status.models}
     stored = {model.name: model for model in status.stored}
@@ -102,18 +112,18 @@ def listed_models(status: ClusterStatus) -> list[ListedModel]:
 
 def machine_names(status: ClusterStatus) -> dict[str, str]:
     """Return the machines' display names, by peer id."""
-    name = StatusText(status).name
+    name = StatusText(status).node_name
     return {node.id: name(node.id) for node in status.nodes}
 
 
-def online(status: ClusterStatus) -> list[NodeView]:
+def online_nodes(status: ClusterStatus) -> list[NodeView]:
     """Return the online machines. Only their models are listed."""
     return [node for node in status.nodes if node.live]
 
 
-def disk_size(size: float) -> str:
+def format_disk_size(size: float) -> str:
     """Format bytes as `gib` does, but use KiB below one MiB."""
-    return f"{size / 1024:.0f} KiB" if 0 < size < 1 << 20 else gib(size)
+    return f"{size / 1024:.0f} KiB" if 0 < size < 1 << 20 else format_size(size)
 
 
 def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
@@ -125,11 +135,11 @@ def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
     if copy.external == copy.size:
         notes.append("external")
     elif copy.external:
-        notes.append(f"{disk_size(copy.external)} external")
-    return f"{machine} {disk_size(copy.size)}" + (f" ({', '.join(notes)})" if notes else "")
+        notes.append(f"{format_disk_size(copy.external)} external")
+    return f"{machine} {format_disk_size(copy.size)}" + (f" ({', '.join(notes)})" if notes else "")
 
 
-def stored_on(status: ClusterStatus, node: NodeView) -> int:
+def stored_bytes_on(status: ClusterStatus, node: NodeView) -> int:
     """Return the bytes that all models take on a machine's disks."""
     copies = (copy for model in status.stored for copy in model.copies)
     return sum(copy.size for copy in copies if copy.node == node.id)
@@ -138,7 +148,7 @@ def stored_on(status: ClusterStatus, node: NodeView) -> int:
 def disk_notes(status: ClusterStatus) -> list[str]:
     """Return the notes to show below the table of disks."""
     names = machine_names(status)
-    live = online(status)
+    live = online_nodes(status)
     notes = []
     if offline := [names[node.id] for node in status.nodes if node not in live]:
         notes.append(f"Offline, so not counted: {', '.join(offline)}.")
@@ -147,69 +157,73 @@ def disk_notes(status: ClusterStatus) -> list[str]:
     return notes
 
 
-def format_free(node: NodeView) -> str:
+def format_free_disk(node: NodeView) -> str:
     if len(node.free_disk) > 1:
-        return f"{gib(node.free_disk[0])}, and {gib(node.free_disk[1])} for downloads"
-    return gib(node.free_disk[0]) if node.free_disk else "unknown"
+        return (
+            f"{format_size(node.free_disk[0])}, and {format_size(node.free_disk[1])} for downloads"
+        )
+    return format_size(node.free_disk[0]) if node.free_disk else "unknown"
 
 
 def format_download(download: DownloadView) -> str:
     """Format a download as "1.2 of 4.0 GiB, 102 MiB/s, 28 s left"."""
-    text = gib_of(download.done, download.total)
+    text = format_size_fraction(download.done, download.total)
     speed = download.bytes_per_s
     if speed is None:
         return text
     if speed == 0:
         return f"{text}, stalled"
     left_s = (download.total - download.done) / speed
-    return f"{text}, {disk_size(speed)}/s, {seconds(left_s)} left"
+    return f"{text}, {format_disk_size(speed)}/s, {format_duration(left_s)} left"
 
 
-def download_lines(status: ClusterStatus) -> list[str]:
+def describe_downloads(status: ClusterStatus) -> list[str]:
     """Return one line for each running download."""
     names = machine_names(status)
     return [
-        f"{names.get(download.node, 'a machine')} is downloading {clean(download.model)}: "
+        f"{names.get(download.node, 'a machine')} is downloading {sanitize(download.model)}: "
         + format_download(download)
         for download in status.downloads
     ]
 
 
-def removal_question(status: ClusterStatus, model: StoredModel) -> str:
+def format_removal_question(status: ClusterStatus, model: StoredModel) -> str:
     names = machine_names(status)
     deletable = [
-        f"{disk_size(copy.size - copy.external)} on {names.get(copy.node, 'a machine')}"
+        f"{format_disk_size(copy.size - copy.external)} on {names.get(copy.node, 'a machine')}"
         for copy in model.copies
         if copy.size > copy.external
     ]
     if any(download.model == model.name for download in status.downloads):
         frees = "This cancels its download and deletes the partial files."
     elif deletable:
-        frees = f"This frees {listed(deletable, len(deletable))}."
+        frees = f"This frees {format_list(deletable, len(deletable))}."
     else:
         frees = "No files will be deleted."
     stays = " External files are kept." if any(copy.external for copy in model.copies) else ""
-    return f"Remove {clean(model.name)} from all machines? {frees}{stays}"
+    return f"Remove {sanitize(model.name)} from all machines? {frees}{stays}"
 
 
-def removal_sentences(removed: Removed) -> list[str]:
-    name = clean(removed.model)
+def describe_removal(removed: RemovedModel) -> list[str]:
+    name = sanitize(removed.model)
     copies = removed.copies
-    freed = [f"{disk_size(copy.freed)} on {clean(copy.name)}" for copy in copies if copy.freed]
+    freed = [
+        f"{format_disk_size(copy.freed)} on {sanitize(copy.name)}" for copy in copies if copy.freed
+    ]
     is_complete = not removed.offline and not any(copy.error for copy in copies)
     sentences = [
         f"{name} is removed." if is_complete else f"{name} has not been removed everywhere yet."
     ]
-    sentences.append(f"Freed {listed(freed, len(freed))}." if freed else "No space was freed.")
+    sentences.append(f"Freed {format_list(freed, len(freed))}." if freed else "No space was freed.")
     for copy in copies:
         sentences += [
-            f"On {clean(copy.name)}, {clean(path)} was kept: pxd did not put it there."
+            f"On {sanitize(copy.name)}, {sanitize(path)} was kept: pxd did not put it there."
             for path in copy.left
         ]
         if copy.error:
-            sentences.append(f"{clean(copy.name)} failed: {clean(copy.error)}. Try again.")
+            sentences.append(f"{sanitize(copy.name)} failed: {sanitize(copy.error)}. Try again.")
     sentences += [
-        f"{clean(machine)} is offline and will delete its copy when it returns."
+        f"{sanitize(machine)} is offline and will delete its copy when it returns."
         for machine in removed.offline
     ]
     return sentences

@@ -22,16 +22,16 @@ _GAP = 2
 class Column(msgspec.Struct):
     """A table column whose cells have one or more lines.
 
-    A column of `rank` 0 is always shown. The others are shown while they fit, smallest rank first.
+    A column of `priority` 0 is always shown. Then 1, 2 and so on are added while they fit.
     If space is short, columns are narrowed to `min_width`, the widest first.
     """
 
     header: str
     cells: Sequence[Text | str]
-    rank: int = 0
+    priority: int = 0
     min_width: int | None = None
     """None if the cells must not be cut."""
-    right: bool = False
+    align_right: bool = False
     style: str = ""
 
     @property
@@ -49,15 +49,15 @@ class Column(msgspec.Struct):
 def _fit_columns(columns: Sequence[Column], width: int) -> dict[str, int]:
     """Return the widths of the columns to show in `width`, by header."""
     widths = {column.header: column.width for column in columns}
-    required = [column for column in columns if column.rank == 0]
-    optional = [column for column in columns if column.rank != 0]
+    required = [column for column in columns if column.priority == 0]
+    optional = [column for column in columns if column.priority != 0]
     free = width - sum(widths[column.header] + _GAP for column in required)
     for column in sorted(required, key=lambda column: column.width, reverse=True):
         if free < 0:
             num_cut = min(-free, column.width - column.narrowest_width)
             widths[column.header] -= num_cut
             free += num_cut
-    for column in sorted(optional, key=lambda column: column.rank):
+    for column in sorted(optional, key=lambda column: column.priority):
         available = free - _GAP
         if column.narrowest_width <= available:
             widths[column.header] = min(column.width, available)
@@ -72,7 +72,7 @@ def total_width(*columns: Column) -> int:
     return sum(column.width + _GAP for column in columns)
 
 
-def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
+def build_table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
     """Build a table from the columns that fit into `width`."""
     widths = _fit_columns(columns, width)
     shown = [column for column in columns if column.header in widths]
@@ -89,7 +89,7 @@ def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
             width=widths[column.header],
             no_wrap=True,
             overflow="ellipsis",
-            justify="right" if column.right else "left",
+            justify="right" if column.align_right else "left",
             style=column.style,
         )
     for row in zip(*(column.cells for column in shown), strict=True):
@@ -97,7 +97,7 @@ def table(*columns: Column, width: int = PIPE_WIDTH) -> Table:
     return drawn
 
 
-def bar(
+def draw_bar(
     start: int, end: int, total: int, width: int, *, color: str = GREEN, done: float = 1.0
 ) -> Text:
     """Draw where layers [start, end) lie among all. The part not `done`, from 0 to 1, is thin."""

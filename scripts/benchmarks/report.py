@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 from pxd.hardware import device_name
-from pxd.views.formats import device
+from pxd.views.formats import shorten_device_name
 
 Verdict = Literal["ok", "below", "not measured"]
 
@@ -172,4 +172,4 @@ def target_lines(rows: Sequence[Row]) -> list[str]:
 
 
 def machine() -> str:
-    return f"{device(device_name())}, {os.cpu_count()} cores, {platform.system()}"
+    return f"{shorten_device_name(device_name())}, {os.cpu_count()} cores, {platform.system()}"

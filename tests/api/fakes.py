@@ -55,18 +55,18 @@ from pxd.views.operation_types import (
 )
 from pxd.views.progress import Progress
 from pxd.views.status_types import (
-    AddedView,
     ClusterStatus,
     FoundModel,
     LocalModelView,
     ModelView,
     NodeView,
     PipelineStageView,
+    PulledModelView,
     Recommendation,
-    Removed,
     RemovedCopy,
+    RemovedModel,
     SearchResult,
-    Started,
+    StartupInfo,
 )
 from pxd.wire import ModelOptions, ToolSupport
 from tests.memory_network import MemoryHub
@@ -412,14 +412,14 @@ class FakeDownloads:
         self.asked: list[tuple[str, bool]] = []
         self.until_complete = trio.lowlevel.checkpoint
 
-    async def add(self, name: str, wanted: str = "", *, hub_only: bool = False) -> AddedView:
+    async def add(self, name: str, wanted: str = "", *, hub_only: bool = False) -> PulledModelView:
         await trio.lowlevel.checkpoint()
         self.asked.append((name, hub_only))
         name = wanted or name
         if name.endswith("nonsense"):
             raise ChoiceError("bad_model", "nonsense is not available: no such model")
         self.names.append(name)
-        return AddedView(name=name, state="fetching")
+        return PulledModelView(name=name, state="fetching")
 
     async def wait_until_complete(self, name: str) -> None:
         await self.until_complete()
@@ -431,13 +431,13 @@ class FakeRemover:
     def __init__(self) -> None:
         self.names: list[str] = []
 
-    async def remove(self, name: str) -> Removed:
+    async def remove(self, name: str) -> RemovedModel:
         await trio.lowlevel.checkpoint()
         if name == "needed":
             raise ChoiceError("in_use", "needed is pinned")
         self.names.append(name)
         copy = RemovedCopy(node=PEERS["ben"], name="ben", freed=3 << 30, left=["/hub/cache"])
-        return Removed(model=name, copies=[copy])
+        return RemovedModel(model=name, copies=[copy])
 
 
 class FakeModelFiles:
@@ -514,9 +514,9 @@ class FakeDaemon:
     def ticket(self) -> str:
         return TICKET
 
-    async def started(self) -> Started:
+    async def started(self) -> StartupInfo:
         await trio.lowlevel.checkpoint()
-        return Started("http://127.0.0.1:8470", ("demo",), "qwen3:8b")
+        return StartupInfo("http://127.0.0.1:8470", ("demo",), "qwen3:8b")
 
     async def local_models(self) -> list[LocalModelView]:
         await trio.lowlevel.checkpoint()

@@ -14,10 +14,10 @@ from pxd.cli.http_client import Client
 from pxd.cluster.model_names import join_adapter
 from pxd.serving.operations.drain import Drain
 from pxd.views.status_types import (
-    AddedView,
     ClusterStatus,
     DownloadView,
     ModelView,
+    PulledModelView,
     SpareView,
     StoredCopy,
     StoredModel,
@@ -200,7 +200,7 @@ def test_the_status_shows_who_is_drained(server: LiveServer) -> None:
 
 
 def added(server: LiveServer, **fields: object) -> None:
-    view = AddedView(name="acme/other", **fields)  # type: ignore[arg-type]
+    view = PulledModelView(name="acme/other", **fields)  # type: ignore[arg-type]
     server.daemon.cluster = msgspec.structs.replace(serving_status(), added=[view])
 
 

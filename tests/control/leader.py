@@ -20,7 +20,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.plan_sync import PlanSync
-from pxd.views.causes import explain
+from pxd.views.causes import explain_cause
 from pxd.wire import ModelOptions
 from tests.memory_network import MemoryHub
 from tests.serving.harness import ServingCluster
@@ -154,7 +154,7 @@ class Leader:
         return next(model for model in self.plan.models if model.name == name)
 
     def reason(self, name: str = "sums") -> str:
-        return explain(self.model(name).cause, name, self.cluster.members)
+        return explain_cause(self.model(name).cause, name, self.cluster.members)
 
     def states(self) -> dict[str, str]:
         return {model.name: model.state for model in self.plan.models}

@@ -17,7 +17,7 @@ from pxd.control.moves import IDLE_S
 from pxd.planning.links import GroupPath
 from pxd.planning.model import Sharding
 from pxd.serving.status.view import model_views
-from pxd.views.groups import explain_no_group, group_notes
+from pxd.views.groups import describe_groups, explain_no_group
 from tests.control.leader import GIB, Leader, Models, description
 
 CABLE = GroupPath(median=8e-5, p90=1e-4, bandwidth=1.0)
@@ -108,7 +108,7 @@ async def test_a_group_replaces_replicas_survives_a_loss_and_ends_with_the_optio
         first = next(p.models[0] for p in leader.plans if len(p.models[0].pipelines) == 1)
         assert [line.id for line in first.retiring] == [line.id for line in replicas]
         [view] = model_views(leader.plan, leader.cluster.members)
-        assert group_notes(view, lambda node, _: node) == [
+        assert describe_groups(view, lambda node, _: node) == [
             "group of a 50% and b 50%; all-reduces take 100 µs over TLS",
         ]
 

@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.records import Device, ModelDemand
 from pxd.serving.status.view import _explain_exclusion_by_fixed_layers, model_views, with_speeds
-from pxd.views.causes import explain
+from pxd.views.causes import explain_cause
 from pxd.views.status_types import ModelView
 from tests.control.leader import GIB, Leader, Models, description
 
@@ -35,7 +35,7 @@ async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: Mock
         nursery.start_soon(leader.run_for, 20)
         await trio.sleep(5)
         assert "no machine has memory" in leader.reason()
-        assert "no machine has memory" in explain(leader.plan.pending["other"], "other", {})
+        assert "no machine has memory" in explain_cause(leader.plan.pending["other"], "other", {})
         leader.record("a", devices=(Device(tflops=1.0, offer=40 << 30),))
         leader.changed.notify()
     assert leader.model().pipelines[0].placement == (("a", 0, 6),)

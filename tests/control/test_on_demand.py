@@ -30,7 +30,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import OUTAGE_S
-from pxd.views.progress import QUIET_S
+from pxd.views.progress import SHOW_AFTER_S
 from tests.control.household import IDLE_S, LOAD_S, Household
 from tests.control.leader import GIB
 from tests.serving.views import set_revision
@@ -44,7 +44,7 @@ async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockC
             while house.views["b"].status(name).state != "loading":
                 await house.changed.event.wait()
             assert progress.poll(name).percent is None
-            await trio.sleep(QUIET_S)
+            await trio.sleep(SHOW_AFTER_S)
             for step, done, shown in [
                 ("fetch", 0.375, f"Downloading {name}: 75%"),
                 ("fetch", 0.5, f"Loading {name}"),

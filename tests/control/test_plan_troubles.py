@@ -11,7 +11,7 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.records import Quarantine, StageReport
 from pxd.control.inputs import inputs_from_members
 from pxd.control.rollout import SPARE_TTL_S
-from pxd.views.causes import explain
+from pxd.views.causes import explain_cause
 from tests.control.leader import Leader, Models, description, nodes
 from tests.control.member_records import member
 from tests.planning.clusters import model_of
@@ -96,7 +96,7 @@ def test_who_is_away_anyway_is_not_named() -> None:
         "d": member("d", drained=True),
         "e": member("e", "dead", drained=True),
     }
-    assert explain(Cause("no-executor"), "sums", members) == (
+    assert explain_cause(Cause("no-executor"), "sums", members) == (
         "a is left out: its executor keeps dying (`pxd resume a` retries now); "
         "d is drained (undo with `pxd resume d`)"
     )

@@ -378,15 +378,15 @@ def test_a_gpu_that_computes_nothing(
 
 def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
-    assert formats.path(Path("/home/anna/a/b")) == "~/a/b"
-    assert formats.path(Path("/srv/a")) == "/srv/a"
-    assert formats.listed([]) == ""
-    assert formats.listed("abcdef") == "a, b, c and 3 more"
-    assert formats.listed(["a", "b"]) == "a and b"
-    assert formats.plural(1, "node") == "1 node"
-    assert [formats.seconds(s) for s in (0.003, 0.4, 12, 200, 9e3, 2e5)] == [
+    assert formats.format_path(Path("/home/anna/a/b")) == "~/a/b"
+    assert formats.format_path(Path("/srv/a")) == "/srv/a"
+    assert formats.format_list([]) == ""
+    assert formats.format_list("abcdef") == "a, b, c and 3 more"
+    assert formats.format_list(["a", "b"]) == "a and b"
+    assert formats.pluralize(1, "node") == "1 node"
+    assert [formats.format_duration(s) for s in (0.003, 0.4, 12, 200, 9e3, 2e5)] == [
         "3 ms", "0.4 s", "12 s", "3 min", "2 h", "2 days"]  # fmt: skip
-    assert [formats.gib(size) for size in (5 << 20, 3 << 29)] == ["5 MiB", "1.5 GiB"]
+    assert [formats.format_size(size) for size in (5 << 20, 3 << 29)] == ["5 MiB", "1.5 GiB"]
 
 
 def test_mlx_on_a_cpu_is_not_credited_with_the_speed_of_llama_cpp() -> None:

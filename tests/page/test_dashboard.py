@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from pxd.page.dashboard import HUES, build_dashboard
+from pxd.page.dashboard import NUM_MACHINE_COLORS, build_dashboard
 from pxd.views.progress import Progress
 from pxd.views.status_types import (
-    AddedView,
     KvView,
     PipelineMetrics,
+    PulledModelView,
     SpeedMetrics,
     StoredCopy,
     StoredModel,
@@ -97,7 +97,7 @@ def test_models_that_come_that_are_here_and_that_can_go() -> None:
         model(state="loading"),
         progress={"demo": Progress("Loading", 62), "copy": Progress("Downloading", 25)},
         stored=[StoredModel(name="small", complete=True, copies=[copy])],
-        added=[AddedView(name="copy", state="fetching", progress=0.25)],
+        added=[PulledModelView(name="copy", state="fetching", progress=0.25)],
     )
     model_list = {
         each.name: (
@@ -122,4 +122,8 @@ def test_among_many_machines_those_in_trouble_come_first() -> None:
     assert dashboard.machines[0].name == "n30"
     assert dashboard.machine_count == "49 of 50 machines online"
     assert {machine.hue for machine in dashboard.machines} == {0}
-    assert len({each.hue for each in build_dashboard(serving_status()).machines}) == 3 <= HUES
+    assert (
+        len({each.hue for each in build_dashboard(serving_status()).machines})
+        == 3
+        <= NUM_MACHINE_COLORS
+    )

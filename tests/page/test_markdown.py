@@ -5,7 +5,7 @@ from html.parser import HTMLParser
 
 import pytest
 
-from pxd.page.markdown import MAX_FORMULA, render
+from pxd.page.markdown import MAX_FORMULA_CHARS, render
 
 TAGS = {
     *("a", "blockquote", "br", "button", "code", "del", "div", "em", "figcaption", "figure", "h1"),
@@ -93,8 +93,8 @@ def test_a_growing_completion_is_rendered_in_parts() -> None:
     [
         r"\newcommand{\a}{xx}\newcommand{\b}{\a\a}\b",
         r"\def\a{\a}\a",
-        "{" * (MAX_FORMULA // 2),
-        "x" * (MAX_FORMULA + 1),
+        "{" * (MAX_FORMULA_CHARS // 2),
+        "x" * (MAX_FORMULA_CHARS + 1),
         r"\frac",
     ],
 )

@@ -199,4 +199,4 @@ def test_the_recipes_have_the_address_that_the_browser_uses() -> None:
     target = AgentTarget(url=body["url"], key="YOUR_KEY", model="demo", context=4096)
     for name, agent in AGENTS.items():
         assert f"pxd launch {name} --model demo --node https://example.org/pxd" in shown
-        assert agent.recipe(target).for_shell() in shown
+        assert agent.recipe(target).to_shell_command() in shown

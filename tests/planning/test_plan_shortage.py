@@ -2,7 +2,7 @@ from pxd.planning.context import make_plan_settings
 from pxd.planning.model import DeviceOffer, ModelCost, PlanSettings, Shortage
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PlanInputs
-from pxd.views.shortage import explain_shortage, in_gib
+from pxd.views.shortage import explain_shortage, format_gib_rounded_up
 
 GIB = 2**30
 SETTINGS = PlanSettings(weight_share=0.5, kv_share=0.5, min_kv_tokens=0)
@@ -104,6 +104,6 @@ def test_layers_that_fit_in_sum_only() -> None:
 
 
 def test_in_gib() -> None:
-    assert in_gib(0, 2 * GIB) == ["0.0 GiB", "2.0 GiB"]
-    assert in_gib(round(0.07513 * GIB)) == ["0.076 GiB"]
-    assert in_gib(1) == ["0.000000001 GiB"]
+    assert format_gib_rounded_up(0, 2 * GIB) == ["0.0 GiB", "2.0 GiB"]
+    assert format_gib_rounded_up(round(0.07513 * GIB)) == ["0.076 GiB"]
+    assert format_gib_rounded_up(1) == ["0.000000001 GiB"]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from pxd.views.agents import AGENTS, AgentTarget, context_warning, loaded_for_agents
+from pxd.views.agents import AGENTS, AgentTarget, format_context_warning, list_agent_models
 from pxd.views.status_types import ContextPrice, ModelView
 from pxd.wire import ModelOptions
 from tests.api.fakes import serving_status
@@ -34,15 +34,15 @@ def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Pa
     echo = "import json, os, sys; print(json.dumps([dict(os.environ), sys.argv[1:]]))"
     line = replace(recipe, command=[sys.executable, "-IS", "-c", echo, *recipe.command])
     own = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path), "NO_PROXY": "b", "no_proxy": "c,d"}
-    shell = ["sh", "-c", line.for_shell()]
+    shell = ["sh", "-c", line.to_shell_command()]
     env, command = json.loads(subprocess.check_output(shell, env=own))
     assert {variable: Path(env[variable]).read_text() for variable in recipe.files} == recipe.files
     assert command == recipe.command
     assert recipe.env.items() <= env.items()
-    for variables in (env, recipe.variables(own)):
+    for variables in (env, recipe.build_environment(own)):
         for variable in ("NO_PROXY", "no_proxy"):
             assert set(variables[variable].split(",")) == set("abcd"), "the node's and the user's"
-    assert recipe.variables({"no_proxy": "*", "ALL_PROXY": "p"})["ALL_PROXY"] == ""
+    assert recipe.build_environment({"no_proxy": "*", "ALL_PROXY": "p"})["ALL_PROXY"] == ""
 
 
 def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
@@ -76,12 +76,14 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
     ],
 )
 def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: str) -> None:
-    assert remedy in context_warning("Claude Code", model(**{"max_context": 1 << 18} | fields))
-    assert context_warning("Claude Code", model(context=65_536)) == ""
+    assert remedy in format_context_warning(
+        "Claude Code", model(**{"max_context": 1 << 18} | fields)
+    )
+    assert format_context_warning("Claude Code", model(context=65_536)) == ""
 
 
 def test_no_longer_context_is_suggested_for_a_model_without_rope_scaling() -> None:
-    warning = context_warning("Claude Code", model(max_context=8192))
+    warning = format_context_warning("Claude Code", model(max_context=8192))
     assert warning.endswith("maximum is 8,192; `pxd search` recommends others.")
 
 
@@ -90,4 +92,4 @@ def test_agents_get_loaded_chat_models_and_the_default_one_first() -> None:
     models += [model("waits", context=0), model("idle", on_demand=True), model("pinned")]
     usable = {each.name for each in models} - {"barred"}
     status = replace(serving_status(), models=models, default_model="pinned")
-    assert [each.name for each in loaded_for_agents(status, usable)] == ["pinned", "demo", "idle"]
+    assert [each.name for each in list_agent_models(status, usable)] == ["pinned", "demo", "idle"]

@@ -20,7 +20,7 @@ from pxd.planning.model import (
     StageAllocation,
 )
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, StageEstimate
-from pxd.views.formats import GIB, rate, short_time
+from pxd.views.formats import GIB, format_latency, format_rate
 from pxd.views.groups import format_group
 from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.views.plan import PlanView
@@ -187,11 +187,11 @@ def test_names_of_strangers_steer_no_terminal(
     ],
 )
 def test_times_have_three_digits_at_most(ms: float, words: str) -> None:
-    assert short_time(ms / 1000) == words
+    assert format_latency(ms / 1000) == words
 
 
 def test_rates_have_as_many_digits_as_they_deserve() -> None:
-    assert [rate(value) for value in (1234.5, 99.94, 2.345, 0.0123)] == [
+    assert [format_rate(value) for value in (1234.5, 99.94, 2.345, 0.0123)] == [
         "1234",
         "100",
         "2.3",

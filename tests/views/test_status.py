@@ -11,7 +11,15 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from pxd.cluster.records import FastPath
-from pxd.views.formats import GIB, clean, clean_output, device, gib, seconds, three_digits
+from pxd.views.formats import (
+    GIB,
+    format_duration,
+    format_size,
+    format_three_digits,
+    sanitize,
+    sanitize_multiline,
+    shorten_device_name,
+)
 from pxd.views.status import Overview
 from pxd.views.status_types import (
     ClusterStatus,
@@ -22,7 +30,7 @@ from pxd.views.status_types import (
     SpareView,
     SpeedMetrics,
 )
-from pxd.views.tables import bar
+from pxd.views.tables import draw_bar
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 
 
@@ -222,13 +230,13 @@ def test_a_screen_never_overflows(width: int, status: ClusterStatus) -> None:
 def test_bars_fill_their_width(total: int, width: int, done: float, data: st.DataObject) -> None:
     start = data.draw(st.integers(0, total - 1))
     end = data.draw(st.integers(start + 1, total))
-    text = bar(start, end, total, width, done=done).plain
+    text = draw_bar(start, end, total, width, done=done).plain
     assert len(text) == width
     assert "━" in text or "╌" in text
 
 
 def test_stages_that_share_a_model_do_not_overlap_in_their_bars() -> None:
-    drawn = [bar(start, end, 8, 16).plain for start, end in ((0, 3), (3, 6), (6, 8))]
+    drawn = [draw_bar(start, end, 8, 16).plain for start, end in ((0, 3), (3, 6), (6, 8))]
     assert all(sum(line[i] == "━" for line in drawn) == 1 for i in range(16))
 
 
@@ -240,28 +248,35 @@ def test_an_unknown_node_in_a_plan_is_shown_by_its_id() -> None:
 
 @given(st.text())
 def test_names_cannot_steer_a_terminal(text: str) -> None:
-    assert all(c == " " or unicodedata.category(c)[0] not in "CZ" for c in clean(text))
-    assert len(clean(text)) == len(text)
+    assert all(c == " " or unicodedata.category(c)[0] not in "CZ" for c in sanitize(text))
+    assert len(sanitize(text)) == len(text)
 
 
 @given(st.text())
 def test_output_cannot_control_a_terminal(text: str) -> None:
-    assert all(c in "\n\t" or unicodedata.category(c) != "Cc" for c in clean_output(text))
+    assert all(c in "\n\t" or unicodedata.category(c) != "Cc" for c in sanitize_multiline(text))
 
 
 def test_output_keeps_what_people_read() -> None:
-    assert clean_output("a\n\tb 👩‍💻 日本 é") == "a\n\tb 👩‍💻 日本 é"
-    assert clean_output("\x1b[2J\r\x9b") == "\ufffd[2J\ufffd\ufffd"
+    assert sanitize_multiline("a\n\tb 👩‍💻 日本 é") == "a\n\tb 👩‍💻 日本 é"
+    assert sanitize_multiline("\x1b[2J\r\x9b") == "\ufffd[2J\ufffd\ufffd"
 
 
 def test_words() -> None:
-    assert [seconds(s) for s in (0.4, 12, 89, 100, 7200, 200_000)] == [
+    assert [format_duration(s) for s in (0.4, 12, 89, 100, 7200, 200_000)] == [
         *("0.4 s", "12 s", "89 s"),
         *("2 min", "2 h", "2 days"),
     ]
-    assert [gib(size * GIB) for size in (0.5, 15.53, 480)] == ["512 MiB", "15.5 GiB", "480 GiB"]
-    assert [three_digits(value) for value in (1310.4, 0.1234, 12)] == ["1310", "0.123", "12"]
-    assert device("cpu: Intel(R) Xeon(R) CPU E5-2680 @ 2.50GHz") == "cpu: Intel Xeon E5-2680"
+    assert [format_size(size * GIB) for size in (0.5, 15.53, 480)] == [
+        "512 MiB",
+        "15.5 GiB",
+        "480 GiB",
+    ]
+    assert [format_three_digits(value) for value in (1310.4, 0.1234, 12)] == ["1310", "0.123", "12"]
+    assert (
+        shorten_device_name("cpu: Intel(R) Xeon(R) CPU E5-2680 @ 2.50GHz")
+        == "cpu: Intel Xeon E5-2680"
+    )
 
 
 def test_only_fast_paths_that_are_off_are_shown() -> None:

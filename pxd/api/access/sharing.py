@@ -24,7 +24,7 @@ from pxd.api.http.server import NetworkListener
 from pxd.identity import write_private
 from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
 from pxd.settings import DEFAULT_HTTP, Settings, StartupError, is_loopback, parse_endpoint
-from pxd.views.operation_types import SharingStatus, nothing_changed
+from pxd.views.operation_types import SharingStatus, explain_rejected_change
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.api")
@@ -145,7 +145,9 @@ class Sharing:
                         await trio.to_thread.run_sync(write_private, self._path, content)
                 except OSError as error:
                     await self._apply(old_state)
-                    raise ApiError(500, nothing_changed(error), type=SERVER_ERROR) from error
+                    raise ApiError(
+                        500, explain_rejected_change(error), type=SERVER_ERROR
+                    ) from error
 
     async def _apply(self, new_state: _SharingState) -> None:
         """Open or close the port, in such an order that it is never open without needing keys."""

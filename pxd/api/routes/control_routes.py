@@ -23,9 +23,9 @@ from pxd.identity import IdentityError, Ticket
 from pxd.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
 from pxd.views.operation_types import DrainSeconds, ModelChoiceResult
-from pxd.views.sharing import with_address
-from pxd.views.status_types import MAX_FOUND, Leaving
-from pxd.views.stored import removal_sentences
+from pxd.views.sharing import add_connection_details
+from pxd.views.status_types import MAX_SEARCH_RESULTS, StopResult
+from pxd.views.stored import describe_removal
 from pxd.wire import DECODE_ERRORS, Identifier
 
 BodyT = TypeVar("BodyT")
@@ -106,7 +106,7 @@ class ShareBody(msgspec.Struct, forbid_unknown_fields=True):
 
 class SearchBody(msgspec.Struct, forbid_unknown_fields=True):
     words: Annotated[str, Meta(max_length=200, pattern=r"\w")]
-    limit: Annotated[int, Meta(ge=1, le=MAX_FOUND)] = 10
+    limit: Annotated[int, Meta(ge=1, le=MAX_SEARCH_RESULTS)] = 10
 
 
 class JoinBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -222,7 +222,7 @@ class _Handlers:
             shares_cache=body.shares_cache,
             no_load=body.no_load,
         )
-        return with_address(created, self._daemon.sharing.status())
+        return add_connection_details(created, self._daemon.sharing.status())
 
     async def get_launch_key(self, _: EmptyBody) -> object:
         return {
@@ -275,10 +275,10 @@ class _Handlers:
 
     async def remove_model(self, body: ModelBody) -> object:
         removed = await self._daemon.operations.remover.remove(body.model)
-        return msgspec.structs.asdict(removed) | {"message": " ".join(removal_sentences(removed))}
+        return msgspec.structs.asdict(removed) | {"message": " ".join(describe_removal(removed))}
 
     async def stop_node(self, body: StopBody) -> object:
-        return Leaving(self._daemon.stop(now=body.now))
+        return StopResult(self._daemon.stop(now=body.now))
 
     async def restart_node(self, body: RestartBody) -> object:
         return await self._daemon.operations.restarter.restart(body.node, now=body.now)

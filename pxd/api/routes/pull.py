@@ -27,7 +27,7 @@ from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import candidate_repositories, match_model_name, unknown_model_advice
 from pxd.models.hub.hugging_face import DEMO, is_hub_id
 from pxd.views.status_types import ClusterStatus
-from pxd.views.stored import listed_models, removal_sentences
+from pxd.views.stored import collect_models, describe_removal
 from pxd.wire import Name
 
 POLL_S = 0.5
@@ -66,7 +66,7 @@ class PullAndDelete:
             raise forbidden(f"the API key {key.name} is restricted, so it may not delete models")
         removed = await self._daemon.operations.remover.remove(body.model or body.name)
         if any(copy.error for copy in removed.copies):
-            raise ApiError(500, " ".join(removal_sentences(removed)), type=SERVER_ERROR)
+            raise ApiError(500, " ".join(describe_removal(removed)), type=SERVER_ERROR)
         return json_response({"status": "success"})
 
     async def _authorize_and_parse(self, request: Request) -> PullRequest:
@@ -90,7 +90,7 @@ class PullAndDelete:
         if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", candidate_repositories(name)[0])):
             return name
         status = self._daemon.status()
-        names = [model.name for model in listed_models(status)]
+        names = [model.name for model in collect_models(status)]
         if match := match_model_name(name, {listed: listed for listed in names}):
             return match
         # A plain name is just unknown. Anything else may be a path.

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from pxd.models.catalog import catalog
-from pxd.views.chat_models import vision_models
+from pxd.views.chat_models import list_vision_models
 from pxd.views.status_types import ClusterStatus
 
 _MAX_SUGGESTIONS = 3
@@ -11,7 +11,7 @@ _MAX_SUGGESTIONS = 3
 
 def vision_advice(status: ClusterStatus, usable: Collection[str]) -> str:
     """Name the `usable` models of this cluster, loaded ones first, or else a well-known one."""
-    if with_vision := [name for name in vision_models(status) if name in usable]:
+    if with_vision := [name for name in list_vision_models(status) if name in usable]:
         return f"Choose a vision model: {' or '.join(with_vision[:_MAX_SUGGESTIONS])}"
     candidates = (entry for entry in catalog() if entry.cost_with_vision(entry.repositories[0]))
     with_tools = [entry.name for entry in candidates if "tools" in entry.good_at]

@@ -9,7 +9,7 @@ from rich.text import Text
 
 from pxd.cli import output
 from pxd.doctor.findings import DoctorReport, Finding
-from pxd.views.formats import clean, plural
+from pxd.views.formats import pluralize, sanitize
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED
 
 _SYMBOLS = {"ok": "✓", "note": "·", "warning": "!", "problem": "✗"}
@@ -27,8 +27,8 @@ def _render_heading(report: DoctorReport) -> Text:
     no_node_note = "" if report.daemon else "  no node responded; checked only this machine"
     return Text.assemble(
         ("pxd doctor", f"bold {BLUE}"),
-        (f"  {clean(report.node)}", "bold"),
-        (f"  pxd {clean(report.version)}", GREY),
+        (f"  {sanitize(report.node)}", "bold"),
+        (f"  pxd {sanitize(report.version)}", GREY),
         (no_node_note, AMBER),
     )
 
@@ -45,7 +45,7 @@ def _render_table(report: DoctorReport) -> Table:
         previous_check = finding.check
         table.add_row(
             Text(_SYMBOLS[finding.level], f"bold {color}"),
-            Text(clean(label), GREY),
+            Text(sanitize(label), GREY),
             _render_body(finding),
         )
     return table
@@ -54,8 +54,8 @@ def _render_table(report: DoctorReport) -> Table:
 def _render_body(finding: Finding) -> Group:
     is_severe = finding.level in ("warning", "problem")
     color = _COLORS[finding.level] if is_severe else ""
-    parts: list[Text | Padding] = [Text(clean(finding.text), color)]
-    parts += [Padding.indent(Text(clean(line), GREY), 2) for line in finding.details]
+    parts: list[Text | Padding] = [Text(sanitize(finding.text), color)]
+    parts += [Padding.indent(Text(sanitize(line), GREY), 2) for line in finding.details]
     if finding.remedy:
         parts.append(Padding.indent(_render_remedy(finding.remedy, is_severe=is_severe), 2))
     return Group(*parts)
@@ -67,10 +67,10 @@ def _render_remedy(remedy: str, *, is_severe: bool) -> Table:
     grid = Table.grid()
     grid.add_column(no_wrap=True)
     grid.add_column()
-    text = Text(clean(instruction), "" if is_severe else GREY)
+    text = Text(sanitize(instruction), "" if is_severe else GREY)
     grid.add_row(Text("→ ", "bold" if is_severe else GREY), text)
     for command in commands:
-        grid.add_row("", Text(f"  {clean(command)}", BLUE))
+        grid.add_row("", Text(f"  {sanitize(command)}", BLUE))
     return grid
 
 
@@ -78,6 +78,6 @@ def _render_summary(report: DoctorReport) -> Text:
     counts: Counter[str] = Counter(finding.level for finding in report.findings)
     levels = [level for level in ("problem", "warning") if counts[level]]
     worst = levels[0] if levels else "ok"
-    parts = [plural(counts[level], level) for level in levels]
+    parts = [pluralize(counts[level], level) for level in levels]
     text = Text(", ".join(parts) or "no problems found", f"bold {_COLORS[worst]}")
     return text.append(f"  {report.seconds:.1f} s", GREY)

@@ -26,11 +26,11 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles, NoHome
-from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, context_warning, loaded_for_agents
-from pxd.views.formats import clean, clean_output, listed
+from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, format_context_warning, list_agent_models
+from pxd.views.formats import format_list, sanitize, sanitize_multiline
 from pxd.views.operation_types import SharingStatus
 from pxd.views.status_types import ModelView
-from pxd.views.tables import Column, table
+from pxd.views.tables import Column, build_table
 
 HELP = build_help(
     f"Start a coding agent that uses this cluster: {', '.join(AGENTS)}. The address, model and "
@@ -78,7 +78,7 @@ def launch(
         return
     if name not in AGENTS:
         raise UsageError(
-            f"unknown agent {name!r}; choose from {listed(AGENTS, len(AGENTS))}. For other "
+            f"unknown agent {name!r}; choose from {format_list(AGENTS, len(AGENTS))}. For other "
             "programs, use the API address from `pxd status`"
         )
     agent = AGENTS[name]
@@ -101,7 +101,7 @@ def launch(
     target = AgentTarget(url=daemon.url, key=key, model=model_id, context=context, vision=vision)
     recipe = agent.recipe(target)
     recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *(arguments or ())])
-    variables = recipe.variables(os.environ)
+    variables = recipe.build_environment(os.environ)
 
     warnings = _collect_warnings(name, model_id, loaded, daemon)
     if as_json:
@@ -109,9 +109,9 @@ def launch(
         print_json({"env": variables, "command": recipe.command, "files": recipe.files} | details)
         return
     for warning in warnings:
-        warn(clean(warning))
+        warn(sanitize(warning))
     if not will_start or program is None:
-        print(clean_output(recipe.for_shell()))
+        print(sanitize_multiline(recipe.to_shell_command()))
         return
     # The agent's own screen would hide the warning at once.
     if warnings and not arguments and sys.stdin.isatty() and sys.stderr.isatty():
@@ -129,7 +129,7 @@ def _collect_warnings(
         warnings.append(
             f"{model_id} is not loaded, so these settings do not include its context length."
         )
-    elif warning := context_warning(agent.title, loaded):
+    elif warning := format_context_warning(agent.title, loaded):
         warnings.append(warning)
     if daemon.token and daemon.url.startswith("https:"):
         warnings.append(_TLS_WARNING.format(url=daemon.url))
@@ -147,7 +147,7 @@ def _list_agents(*, as_json: bool) -> None:
         Column("starts", [agent.title for agent in AGENTS.values()]),
         Column("to install it", states),
     )
-    show(table(*columns, width=screen_width()))
+    show(build_table(*columns, width=screen_width()))
 
 
 def _find_program(name: str) -> str | None:
@@ -186,7 +186,7 @@ def _choose_model(client: Client, requested: str | None) -> str:
 
 
 def _find_loaded(client: Client, name: str) -> ModelView | None:
-    return next(iter(loaded_for_agents(client.status(), [name])), None)
+    return next(iter(list_agent_models(client.status(), [name])), None)
 
 
 def _load_model(client: Client, name: str) -> ModelView:

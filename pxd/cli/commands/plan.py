@@ -11,7 +11,7 @@ from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_j
 from pxd.cli.output import screen_width, show
 from pxd.planning.machines import MACHINES, MachineSpec, find_machine
 from pxd.planning.result import Strategy
-from pxd.views.tables import Column, table
+from pxd.views.tables import Column, build_table
 
 MAX_WHAT_IF = 8
 
@@ -127,7 +127,7 @@ def _list_machines(*, as_json: bool) -> None:
         print_json(MACHINES)
         return
     show(
-        table(
+        build_table(
             Column("machine", [machine.name for machine in MACHINES]),
             Column("memory", [f"{machine.memory_gib:g} GiB" for machine in MACHINES]),
             Column("fp16", [f"{machine.tflops:g} TFLOP/s" for machine in MACHINES]),

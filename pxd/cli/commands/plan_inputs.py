@@ -26,8 +26,8 @@ from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_
 from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost
 from pxd.serving.status.planner_inputs import Planning
-from pxd.views.causes import NO_ENCODER, explain
-from pxd.views.formats import gib, unique_names
+from pxd.views.causes import NO_ENCODER, explain_cause
+from pxd.views.formats import disambiguate_names, format_size
 from pxd.views.plan_report import PlanQuery
 from pxd.wire import MAX_DEVICES
 
@@ -103,7 +103,7 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     Raises `CommandError` if the daemon or the model cannot be read.
     """
     live = client.get("/cluster/planning", Planning)
-    names = unique_names(live.names)
+    names = disambiguate_names(live.names)
     if model is None and not live.model:
         raise UsageError(
             "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
@@ -130,7 +130,7 @@ def _query_for_loaded_model(live: Planning, names: dict[str, str]) -> PlanQuery:
         labels=live.labels,
         measured=dict(live.measured),
         other_cost=None if cause and cause.code == "vision-not-fetched" else other_cost,
-        why_no_images=explain(cause, live.model, {}) if spec.has_vision_encoder else "",
+        why_no_images=explain_cause(cause, live.model, {}) if spec.has_vision_encoder else "",
         vision=live.options.vision,
         kv_bits=live.options.kv_bits,
         replicas=live.options.replicas or 1,
@@ -179,7 +179,7 @@ def apply_vision_option(query: PlanQuery, wants_vision: bool | None) -> PlanQuer
         return replace(
             query, inputs=replace(inputs, model=with_vision), other_cost=text_only, why_no_images=""
         )
-    saved = f"that saves {gib(with_vision.vision_bytes)}"
+    saved = f"that saves {format_size(with_vision.vision_bytes)}"
     why = f"its vision encoder is switched off, and {saved}"
     if wants_vision is None:
         why = f"its vision encoder is left out to make room, and {saved}; --vision keeps it"

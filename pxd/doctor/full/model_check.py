@@ -40,7 +40,7 @@ from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.protocol import ExecutorError
 from pxd.models.gguf.file_names import resolve_gguf_path
 from pxd.units import format_layer_range
-from pxd.views.formats import rate, seconds
+from pxd.views.formats import format_duration, format_rate
 from pxd.views.status_types import ClusterStatus
 
 # The error that rounding explains; see `Comparison`. It is the median token's, because rounding
@@ -296,14 +296,15 @@ class ModelCheck:
             else:
                 continue
             lines.append(
-                f"{activity} {rate(our_speed)} tokens a second; alone {rate(reference_speed)}"
+                f"{activity} {format_rate(our_speed)} tokens a second; alone "
+                f"{format_rate(reference_speed)}"
             )
             if our_speed < MIN_RELATIVE_SPEED * reference_speed:
                 is_slow = True
         if KILLED in checks:
             times = self._completions[layout, KILLED][0].times
             pause = max(later - earlier for earlier, later in pairwise(times))
-            lines.append(f"resumes {seconds(pause)} after its last stage is killed")
+            lines.append(f"resumes {format_duration(pause)} after its last stage is killed")
         self._add_finding(ok, f"{layout}: {text}", *self._stage_lines.get(layout, ()), *lines)
         if is_slow and layout == WHOLE and not self._model.is_tiny:
             self._add_finding(

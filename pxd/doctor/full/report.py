@@ -22,7 +22,7 @@ from pxd.doctor.full.model_check import ModelCheck
 from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny_model
 from pxd.doctor.full.redact import redact, redact_model_name
 from pxd.executors.client.environments import describe_versions, is_installed
-from pxd.views.formats import GIB, device, gib, plural
+from pxd.views.formats import GIB, format_size, pluralize, shorten_device_name
 
 
 def examine_fully(
@@ -83,7 +83,9 @@ def _check_free_memory(kind: str, findings: list[Finding]) -> bool:
     free = hardware.memory_available()
     if free >= needed:
         return True
-    text = f"not checked: it needs {gib(needed)} of memory, and {gib(free)} are free"
+    text = (
+        f"not checked: it needs {format_size(needed)} of memory, and {format_size(free)} are free"
+    )
     remedy = "close other programs, or stop a running node with `pxd stop`"
     findings.append(problem(kind, text, remedy))
     return False
@@ -93,14 +95,14 @@ def _describe_setup() -> list[Finding]:
     # A kernel's full release may name who built it.
     release = re.split(r"[^\d.]", platform.mac_ver()[0] or platform.release())[0]
     system = f"{platform.system().replace('Darwin', 'macOS')} {release} ({platform.machine()})"
-    cores = plural(os.cpu_count() or 1, "core")
-    memory = gib(hardware.memory_total())
+    cores = pluralize(os.cpu_count() or 1, "core")
+    memory = format_size(hardware.memory_total())
     versions = [f"Python {platform.python_version()}"]
     if driver := hardware.nvidia_driver():
         versions.append(f"NVIDIA driver {driver}")
     # SGLang has an environment of its own.
     versions += dict.fromkeys(map(describe_versions, ("torch", "sglang")))
-    machine = f"{device(hardware.device_name())}, {cores}, {memory}, {system}"
+    machine = f"{shorten_device_name(hardware.device_name())}, {cores}, {memory}, {system}"
     terms = (
         "error: the difference of log probabilities, at the median token",
         "gap: the largest margin by which the engine prefers another token (limit "

@@ -2,7 +2,7 @@
 
 This is `pxd pull` and `pxd rm`. `add` checks a model and saves its name, so the download resumes
 after a restart. `run` starts one task for each model, which retries until all files are here. A
-model's view (`AddedView`) is its state as clients see it: "fetching", "failed" or "here".
+model's view (`PulledModelView`) is its state as clients see it: "fetching", "failed" or "here".
 """
 
 import logging
@@ -33,7 +33,7 @@ from pxd.serving.model_manager.peers.fetch_chunks import Progress
 from pxd.serving.model_manager.source import ModelSource
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs
 from pxd.serving.model_manager.threads import in_thread
-from pxd.views.status_types import AddedView
+from pxd.views.status_types import PulledModelView
 
 log = logging.getLogger("pxd.serving.downloads")
 
@@ -76,7 +76,9 @@ class Downloads:
         self._specs = specs
         self._library = library
         self._inventory = inventory
-        self._views = {name: AddedView(name=name, state="fetching") for name in cluster.state.added}
+        self._views = {
+            name: PulledModelView(name=name, state="fetching") for name in cluster.state.added
+        }
         self._tasks: dict[str, _DownloadTask] = {}
         self._download_requested = ChangeSignal()
         self._retry_now = ChangeSignal()
@@ -88,7 +90,7 @@ class Downloads:
     def names(self) -> tuple[str, ...]:
         return tuple(self._views)
 
-    def views(self) -> list[AddedView]:
+    def views(self) -> list[PulledModelView]:
         return [self._views[name] for name in sorted(self._views)]
 
     async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
@@ -105,7 +107,7 @@ class Downloads:
 
     async def add(
         self, requested: str, merged_name: str = "", *, hub_only: bool = False
-    ) -> AddedView:
+    ) -> PulledModelView:
         """Check a model, and start to download all of it. Raises `ChoiceError`.
 
         Args:
@@ -160,13 +162,13 @@ class Downloads:
             advice = "free some, or use `pxd pin`, with which each machine stores only its layers"
             check_disk(name, directory, missing_bytes(directory, absent), advice)
 
-    async def _start_download(self, name: str) -> AddedView:
+    async def _start_download(self, name: str) -> PulledModelView:
         if name not in self._views:
             if len(self._views) >= MAX_ADDED:
                 message = f"a node keeps {MAX_ADDED} models at most; `pxd rm` one of them"
                 raise ChoiceError("full", message)
             await self._save_state({*self.names, name})
-            self._views[name] = AddedView(name=name, state="fetching")
+            self._views[name] = PulledModelView(name=name, state="fetching")
             self._inventory.invalidate(name)
         elif self._views[name].state != "fetching":
             # Also if all files were here before: users delete files.

@@ -36,7 +36,7 @@ from pxd.serving.model_manager.standby import prefetch_standby_layers
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL
-from pxd.views.causes import explain
+from pxd.views.causes import explain_cause
 from pxd.wire import ModelOptions, ModelVariant
 
 log = logging.getLogger("pxd.serving.models")
@@ -147,7 +147,7 @@ class ModelManager:
             if spec.why_no_images and options.vision == "on":
                 error_type = ExecutorError if spec.has_vision_encoder else ModelError
                 raise error_type(
-                    f"--vision is not possible: {explain(spec.why_no_images, name, {})}"
+                    f"--vision is not possible: {explain_cause(spec.why_no_images, name, {})}"
                 )
             check_fits_unsplit(name, spec, options.context, self._cluster.members)
         except ExecutorError:

@@ -7,15 +7,15 @@ from pxd.control.inputs import inputs_from_members
 from pxd.models.errors import ModelError
 from pxd.planning.context import can_hold_model
 from pxd.planning.shortage import find_shortage
-from pxd.views.causes import missing_memory
-from pxd.views.shortage import in_gib
+from pxd.views.causes import explain_missing_memory
+from pxd.views.shortage import format_gib_rounded_up
 
 
 def explain_unsplittable(name: str, spec: ModelSpec, context: int, members: Members) -> str:
     """Return sentences on why a model stays whole, and the memory for that; empty if it splits."""
     if not spec.cost.is_unsplittable_gguf:
         return ""
-    [needed] = in_gib(
+    [needed] = format_gib_rounded_up(
         find_shortage(inputs_from_members(name, spec.cost, members, context)).needed_bytes
     )
     return f"{spec.why_unsplit}. It needs at least {needed} of memory on one machine."
@@ -27,5 +27,7 @@ def check_fits_unsplit(name: str, spec: ModelSpec, context: int, members: Member
         return
     inputs = inputs_from_members(name, spec.cost, members, context)
     if inputs.offers and not can_hold_model(inputs):
-        shortage = missing_memory(Cause("no-memory", shortage=find_shortage(inputs)), members)
+        shortage = explain_missing_memory(
+            Cause("no-memory", shortage=find_shortage(inputs)), members
+        )
         raise ModelError(f"{spec.why_unsplit}; {shortage}. `pxd search` lists models that fit")

@@ -40,8 +40,8 @@ from pxd.views.operation_types import (
     KeyRotation,
     KickResult,
     NodeRef,
-    not_stored,
-    nothing_changed,
+    explain_rejected_change,
+    explain_unsaved_change,
 )
 from pxd.wire import MAX_COUNT, Count
 
@@ -166,7 +166,7 @@ class AccessControl:
             except IdentityError as error:
                 raise AccessError("other_cluster", str(error)) from error
             except OSError as error:
-                raise AccessError("storage", nothing_changed(error)) from error
+                raise AccessError("storage", explain_rejected_change(error)) from error
             if self.ring.cluster != before:
                 # In a new cluster, its settings win over those that this node brings along.
                 await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
@@ -493,7 +493,7 @@ class AccessControl:
 
     def _raise_if_not_stored(self, change: str) -> None:
         if self._store_error:
-            raise AccessError("storage", not_stored(change, self._store_error))
+            raise AccessError("storage", explain_unsaved_change(change, self._store_error))
 
     def _log_change(self, before: frozenset[str], source: str) -> None:
         banned = self.bans.banned
@@ -545,4 +545,4 @@ async def _store_before_granting(write: Callable[[], None]) -> None:
     try:
         await trio.to_thread.run_sync(write)
     except OSError as error:
-        raise AccessError("storage", nothing_changed(error)) from error
+        raise AccessError("storage", explain_rejected_change(error)) from error

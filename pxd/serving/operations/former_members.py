@@ -19,7 +19,7 @@ from pxd.identity import write_private
 from pxd.serving.cluster import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
 from pxd.serving.operations.find_node import resolve_node
-from pxd.views.operation_types import NodeRef, not_stored
+from pxd.views.operation_types import NodeRef, explain_unsaved_change
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.serving.former_members")
@@ -99,7 +99,9 @@ class FormerMembers:
         try:
             await self._save()
         except OSError as error:
-            message = not_stored(f"{node.name} is forgotten", error.strerror or str(error))
+            message = explain_unsaved_change(
+                f"{node.name} is forgotten", error.strerror or str(error)
+            )
             raise AccessError("storage", message) from error
         return node
 

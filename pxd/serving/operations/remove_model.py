@@ -29,7 +29,7 @@ from pxd.serving.model_manager.downloads import Downloads
 from pxd.serving.model_manager.name_resolution import resolve_alias
 from pxd.serving.operations.served_models import ServedModels
 from pxd.settings import DEMO_MODEL
-from pxd.views.status_types import Removed, RemovedCopy
+from pxd.views.status_types import RemovedCopy, RemovedModel
 from pxd.wire import Count, Name
 
 log = logging.getLogger("pxd.serving.remove")
@@ -93,7 +93,7 @@ class ModelRemover:
         network.serve(CHECK, self._serve_check)
         network.serve(DELETE, self._serve_delete)
 
-    async def remove(self, requested_name: str) -> Removed:
+    async def remove(self, requested_name: str) -> RemovedModel:
         """Remove a model from all nodes, once its running requests have ended.
 
         Raises:
@@ -121,7 +121,7 @@ class ModelRemover:
         with trio.move_on_after(SHOWN_WITHIN_S):
             while done & {*self._find_holders(name)}:
                 await cluster.changed.event.wait()
-        return Removed(
+        return RemovedModel(
             model=name,
             copies=[
                 self._describe_removal(peer, replies[peer])

@@ -40,7 +40,11 @@ from pxd.serving.model_manager.name_resolution import (
 )
 from pxd.serving.operations.access_control import AccessError
 from pxd.settings import DEMO_MODEL
-from pxd.views.operation_types import ModelChoiceResult, not_stored, nothing_changed
+from pxd.views.operation_types import (
+    ModelChoiceResult,
+    explain_rejected_change,
+    explain_unsaved_change,
+)
 from pxd.wire import ModelOptions
 
 log = logging.getLogger("pxd.serving.choice")
@@ -199,7 +203,7 @@ class ServedModels:
         try:
             await self._cluster.save(trusted=tuple(sorted(trusted)))
         except OSError as error:
-            raise ChoiceError("storage", nothing_changed(error)) from error
+            raise ChoiceError("storage", explain_rejected_change(error)) from error
 
     async def stop(self, name: str) -> ModelChoiceResult:
         """Stop serving a model. Raises `ChoiceError`."""
@@ -255,7 +259,9 @@ class ServedModels:
         try:
             await self._save()
         except OSError as error:
-            message = not_stored(f"the cluster will serve {names}", error.strerror or str(error))
+            message = explain_unsaved_change(
+                f"the cluster will serve {names}", error.strerror or str(error)
+            )
             raise ChoiceError("storage", message) from error
         options = self._cluster.options_of(model)
         # `choice.outgoing` still names models that stopped long ago.

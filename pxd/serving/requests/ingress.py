@@ -81,7 +81,7 @@ from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.requests.routing.unresponsive_nodes import Failover
 from pxd.serving.vision_support import explain_no_images, format_no_images_error
 from pxd.settings import Settings
-from pxd.views.causes import explain
+from pxd.views.causes import explain_cause
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,
     MAX_TIMEOUT_S,
@@ -220,7 +220,7 @@ class ChatIngress:
             return self._explain_no_image_support(planned)
         if self.cluster.model_settings.for_model(name).options.vision == "off":
             return format_no_images_error(
-                name, explain(Cause("vision-off"), name, self.cluster.members)
+                name, explain_cause(Cause("vision-off"), name, self.cluster.members)
             )
         for model in stored_models(self.cluster.live_records()):
             if model.name == name and model.capabilities and "vision" not in model.capabilities:

@@ -24,8 +24,8 @@ from pxd.serving.model_manager.offline import (
     list_alternative_models,
 )
 from pxd.serving.requests.generation import CannotLoad, NotReady, RequestError
-from pxd.views.causes import explain
-from pxd.views.formats import listed
+from pxd.views.causes import explain_cause
+from pxd.views.formats import format_list
 
 OUTAGE_S = 120.0
 """How long requests wait for a model that has stopped serving. Loading does not count."""
@@ -137,7 +137,7 @@ class Obstacles:
         # Check for offline machines first, because a load cannot succeed without their files.
         if missing := find_missing_machines(cluster, name):
             return self._missing_machines_obstacle(name, missing)
-        why = explain(status.cause, name, cluster.members)
+        why = explain_cause(status.cause, name, cluster.members)
         if status.is_starting:
             awaits_turn = status.cause is not None and status.cause.code in ("turn", "unload")
             return _make_wait_obstacle(f"{name} is being loaded: {why}", awaits_turn=awaits_turn)
@@ -164,7 +164,7 @@ class Obstacles:
             # The machine that served last may not be listed as a former member yet.
             lost_at = max(lost_at, outage.started_at)
         if others := list_alternative_models(cluster, name):
-            advice = f"Use one of the models here: {listed(others)}"
+            advice = f"Use one of the models here: {format_list(others)}"
         else:
             advice = "`pxd search` lists the models that fit here"
         error = CannotLoad(f"{name} {missing.reason}. {advice}")

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.records import Timestamp
-from pxd.views.events import latest
+from pxd.views.events import select_recent_events
 from pxd.views.status_types import (
     ClusterStatus,
     Event,
@@ -158,7 +158,7 @@ def _append_events(history: EventHistory, new_events: Iterable[Event]) -> EventH
             events = (*events, event)
     if events is history.events:
         return history
-    return replace(history, events=latest(events, MAX_NOTABLE, MAX_ROUTINE))
+    return replace(history, events=select_recent_events(events, MAX_NOTABLE, MAX_ROUTINE))
 
 
 def _can_merge(last: Event, event: Event) -> bool:

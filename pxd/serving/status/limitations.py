@@ -10,14 +10,14 @@ from pxd.control.inputs import (
 )
 from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.serving.vision_support import explain_no_images
-from pxd.views.causes import unsupported
+from pxd.views.causes import explain_unsupported_nodes
 from pxd.wire import COLLECTIVE_NAMES
 
 
 def list_limitations(model: ModelPlan, members: Members) -> list[str]:
     """Return one message per limitation, such as "on laptop it has no speculative decoding"."""
     return [
-        *unsupported(model.support, members),
+        *explain_unsupported_nodes(model.support, members),
         *_describe_image_limitations(model, members),
         *_describe_missing_features(model, members),
         *_describe_offloaded_experts(model, members),

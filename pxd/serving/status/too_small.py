@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from pxd.cluster.plans import Plan
 from pxd.planning.capacity import StageSizes, overhead_bytes
-from pxd.views.shortage import in_gib, rounded_like
+from pxd.views.shortage import format_gib_rounded_up, format_gib_with_same_decimals
 
 
 class _Shortfall(NamedTuple):
@@ -47,8 +47,8 @@ def find_undersized_nodes(plan: Plan) -> dict[str, str]:
         # The node's best case: the device and model that lack the least.
         missing, offered, name = min(shortfalls)
         if missing > 0:
-            _, missing_text = in_gib(offered, missing)
-            offered_text = rounded_like(offered, missing_text)
+            _, missing_text = format_gib_rounded_up(offered, missing)
+            offered_text = format_gib_with_same_decimals(offered, missing_text)
             reasons[node_id] = (
                 f"it holds no layers: pxd's own processes and one layer of {name} need "
                 f"{missing_text} more than the {offered_text} that it offers; "

@@ -49,7 +49,7 @@ from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.serving.status.too_small import find_undersized_nodes
 from pxd.serving.vision_support import explain_no_images
 from pxd.units import GIB
-from pxd.views.causes import explain, missing_memory
+from pxd.views.causes import explain_cause, explain_missing_memory
 from pxd.views.groups import explain_no_group
 from pxd.views.status_types import (
     DeviceView,
@@ -210,7 +210,7 @@ def unplanned_views(cluster: Cluster) -> list[ModelView]:
             name=name,
             state=status.state,
             cause=status.cause.code if status.cause else None,
-            reason=explain(status.cause, name, cluster.members),
+            reason=explain_cause(status.cause, name, cluster.members),
             layers=0,
             pipelines=[],
             on_demand=name not in cluster.choice.names,
@@ -265,9 +265,9 @@ def model_views(
                 expires_in=round(max(0.0, use.keep_alive - idle_s), 1) if expires else None,
                 name=model.name,
                 state=state,
-                reason=explain(status.cause, model.name, members),
+                reason=explain_cause(status.cause, model.name, members),
                 cause=status.cause.code if status.cause else None,
-                shortage=missing_memory(status.cause, members),
+                shortage=explain_missing_memory(status.cause, members),
                 layers=model.layers,
                 context=limits.advertised,
                 max_context=model.max_context,

@@ -18,7 +18,7 @@ from pxd.serving.model_manager.inventory import RESCAN_S, Inventory
 from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.operations.remove_model import DELETE, UNLOAD_TIMEOUT_S, ModelRemover, Removal
 from pxd.serving.operations.served_models import ServedModels
-from pxd.views.stored import removal_sentences
+from pxd.views.stored import describe_removal
 from tests.models.files import du, flip, keep_part, write_model
 from tests.serving.views import Described, set_revision, view
 
@@ -102,7 +102,7 @@ async def test_all_nodes_delete_their_copies_once_even_those_that_were_offline(
         ("anna", 0),
         ("ben", size + 4096),
     ]
-    assert removal_sentences(removed)[2:] == [
+    assert describe_removal(removed)[2:] == [
         f"On anna, {nodes.own} was kept: pxd did not put it there.",
         "carl is offline and will delete its copy when it returns.",
     ]

@@ -17,7 +17,7 @@ from pxd.executors.worker.messages import Suspects
 from pxd.executors.worker.step_errors import classify_step_error
 from pxd.models.catalog import suggest_other_format
 from pxd.serving.requests.generation import GenerationFailed
-from pxd.views.fallbacks import left_out
+from pxd.views.fallbacks import explain_disabled_fast_paths
 from pxd.wire import NackCode, Step
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.pipeline.frail_executor import Frail
@@ -80,7 +80,9 @@ async def test_it_falls_back_until_somebody_resumes(
         assert [*dict.fromkeys(ways(node))] == LADDER[: depth + 1]
         [path] = node.view.record.stages[0].fast_paths
         assert (path.name, path.cause) == ([GRAPHS, "SGLang"][depth - 1], trouble)
-        assert left_out((path,), "pxd resume")[0].endswith("`pxd resume` tries again")
+        assert explain_disabled_fast_paths((path,), "pxd resume")[0].endswith(
+            "`pxd resume` tries again"
+        )
         broken.clear()
         node.stages.reset_failures()
         await cluster.until(runs_with_graphs(node))

@@ -12,7 +12,7 @@ from pxd.cluster.records import LostAnswers
 from pxd.serving.status import events
 from pxd.serving.status.event_log import EventLog, read_history
 from pxd.serving.status.events import EventHistory
-from pxd.views.events import MAX_OF_ONE, event_sentence
+from pxd.views.events import MAX_EVENTS_PER_SUBJECT, format_event
 from pxd.views.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView, RankView
 from tests.serving.views import view
 
@@ -65,7 +65,7 @@ class Anna:
         seen = status(*parts, uptime=self.now - self._began, plan=plan)
         self.state = events.observe(self.state, seen, self.now)
         found, self._told = self.state.history.events[self._told :], len(self.state.history.events)
-        return [event_sentence(each, {}) for each in found]
+        return [format_event(each, {}) for each in found]
 
 
 BEN, CARL = node("ben"), node("carl")
@@ -105,7 +105,7 @@ def test_a_model_that_cannot_be_loaded_on_demand_is_an_event_though_no_plan_has_
         pending=[ModelView(name="big", state="failed", reason="why", layers=0, pipelines=[])],
     )
     state = events.observe(events.observe(Anna().state, refused, 1001), refused, 1002)
-    assert [event_sentence(each, {}) for each in state.history.events[1:]] == [
+    assert [format_event(each, {}) for each in state.history.events[1:]] == [
         "big cannot be loaded: why"
     ]
 
@@ -178,8 +178,8 @@ def test_neither_loads_nor_a_flapping_machine_displace_a_death() -> None:
         anna.sees(CARL, model("anna"))
         anna.sees(node("carl", "dead"))
     kept = anna.state.history.events
-    assert len(kept) == 3 + events.MAX_ROUTINE + MAX_OF_ONE
-    assert event_sentence(kept[2], {}) == "ben went offline"
+    assert len(kept) == 3 + events.MAX_ROUTINE + MAX_EVENTS_PER_SUBJECT
+    assert format_event(kept[2], {}) == "ben went offline"
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff{", b'{"events":[{"at":1e300,"kind":"died"}]}'])

@@ -18,8 +18,8 @@ from pxd.cli import output, progress
 from pxd.cli.commands.bench.options import MAX_SESSION_CONTEXT, MIN_SESSION_CONTEXT, BenchOptions
 from pxd.cli.commands.bench.server import wait_until_warm
 from pxd.cli.options import CommandError, print_json
-from pxd.views.formats import plural, short_time
-from pxd.views.tables import AMBER, Column, table
+from pxd.views.formats import format_latency, pluralize
+from pxd.views.tables import AMBER, Column, build_table
 
 TURN_LABELS = {"first": "first prompt", "read": "reading", "tool": "tool call", "edit": "editing"}
 """The label for each kind of turn."""
@@ -89,12 +89,12 @@ def _print_results(
     output.show(
         Text(f"{model or 'The model'} at {url}: an agent's session in a context of {context:,}"),
         "",
-        table(
+        build_table(
             Column("turn", [*(TURN_LABELS[kind] for kind in medians), "total"]),
             Column(
                 "time",
-                [short_time(seconds) for seconds in (*medians.values(), total_s)],
-                right=True,
+                [format_latency(seconds) for seconds in (*medians.values(), total_s)],
+                align_right=True,
             ),
             Column("", _describe_sizes(results, list(medians))),
         ),
@@ -118,14 +118,14 @@ def session_notes(results: Sequence[TurnResult]) -> Iterator[str]:
     """Yield the caveats that apply to a session's times."""
     num_short = sum(result.output_tokens < result.planned_output_tokens for result in results)
     if num_short:
-        yield f"{plural(num_short, 'answer')} ended early; times are scaled to the full length"
+        yield f"{pluralize(num_short, 'answer')} ended early; times are scaled to the full length"
     num_uncopied = sum(
         result.kind == "edit" and result.copied < MIN_COPIED_FRACTION for result in results
     )
     if num_uncopied:
-        turns = plural(num_uncopied, "editing turn")
+        turns = pluralize(num_uncopied, "editing turn")
         yield f"in {turns}, the model did not write out the function"
     # The first turn has nothing to reuse.
     num_cache_misses = sum(result.cached_tokens == 0 for result in results[1:])
     if num_cache_misses:
-        yield f"{plural(num_cache_misses, 'turn')} got nothing from the prefix cache"
+        yield f"{pluralize(num_cache_misses, 'turn')} got nothing from the prefix cache"

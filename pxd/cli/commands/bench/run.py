@@ -19,7 +19,7 @@ from pxd.cli.commands.bench.options import CONVERSATION_OUTPUT_TOKENS, BenchOpti
 from pxd.cli.commands.bench.server import find_server, wait_until_warm
 from pxd.cli.options import UsageError, print_json
 from pxd.process import open_files
-from pxd.views.tables import AMBER, GREY, RED, Column, table
+from pxd.views.tables import AMBER, GREY, RED, Column, build_table
 
 
 def run_bench(options: BenchOptions) -> int:
@@ -79,7 +79,7 @@ def _render_result(result: LoadResult) -> Iterator[RenderableType]:
             Column(header, cells, right=bool(header))
             for header, cells in zip(wording.HEADERS, cells_by_column, strict=True)
         )
-        body.append(table(*columns))
+        body.append(build_table(*columns))
     body += [Text(note, AMBER) for note in result.notes]
     if result.failed:
         body.append(Text(f"✗ {wording.format_failures(result)}", RED))

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from pxd.cli.commands.chat.terminal_markdown import THEME, ChatMarkdown, split_blocks
 from pxd.cli.progress import spinner_text
-from pxd.views.formats import seconds
+from pxd.views.formats import format_duration
 from pxd.views.progress import Progress
 from pxd.views.tables import BLUE, GREY
 
@@ -167,7 +167,7 @@ class CompletionView:
     def _fold_reasoning(self) -> None:
         """Replace the reasoning on the screen with a line that says how long it took."""
         if self._reasoning_started_at is not None:
-            text = f"reasoned for {seconds(time.monotonic() - self._reasoning_started_at)}"
+            text = f"reasoned for {format_duration(time.monotonic() - self._reasoning_started_at)}"
             self._reasoning_started_at = None
             self._reasoning = ""
             self._console.print(text, style=f"{GREY} italic")

@@ -10,7 +10,7 @@ import msgspec
 from pxd.cli.commands.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import CommandError
-from pxd.views.formats import clean_output, plural, rate, short_time
+from pxd.views.formats import format_latency, format_rate, pluralize, sanitize_multiline
 from pxd.views.progress import Progress
 
 DEFAULT_RETRY_S = 2.0
@@ -35,18 +35,18 @@ class CompletionStats(msgspec.Struct):
         return (self.tokens - 1) / elapsed if self.tokens > 1 and elapsed > 0 else 0.0
 
     def __str__(self) -> str:
-        parts = [plural(self.tokens, "token")]
+        parts = [pluralize(self.tokens, "token")]
         if self.rate:
-            parts.append(f"{rate(self.rate)} tokens/s")
-        parts.append(f"first token after {short_time(self.ttft)}")
+            parts.append(f"{format_rate(self.rate)} tokens/s")
+        parts.append(f"first token after {format_latency(self.ttft)}")
         if self.finish == "length":
             parts.append("hit max tokens")
         return " · ".join(parts)
 
     def format_verbose(self) -> str:
         """Format the statistics for `--verbose`."""
-        prompt = f"{plural(self.prompt_tokens, 'token')} ({self.cached_tokens} cached)"
-        return f"prompt: {prompt}\noutput: {self}\ntotal:  {short_time(self.total)}"
+        prompt = f"{pluralize(self.prompt_tokens, 'token')} ({self.cached_tokens} cached)"
+        return f"prompt: {prompt}\noutput: {self}\ntotal:  {format_latency(self.total)}"
 
 
 class Conversation:
@@ -150,8 +150,8 @@ class Conversation:
         if (reasoning or text) and not stats.ttft:
             stats.ttft = stats.total
         if reasoning and self.shows_reasoning:
-            self.on_reasoning(clean_output(reasoning))
-        return clean_output(text)
+            self.on_reasoning(sanitize_multiline(reasoning))
+        return sanitize_multiline(text)
 
     def ask_when_ready(self, question: UserMessage, timeout: float) -> Generator[str, None, None]:
         """Like `ask`, but while the cluster is not ready, report why and ask again.

@@ -31,8 +31,8 @@ from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import CommandError
 from pxd.cluster.model_settings import Reasoning
 from pxd.settings import DEMO_MODEL, DataFiles, NoHome
-from pxd.views.chat_models import chat_models, vision_models
-from pxd.views.formats import clean, plural
+from pxd.views.chat_models import chat_model_states, list_vision_models
+from pxd.views.formats import pluralize, sanitize
 from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import BLUE, GREY, RED
 
@@ -138,11 +138,11 @@ class ChatSession:
             except KeyboardInterrupt:
                 _print_note("(stopped)")
             except CommandError as error:
-                _print_note(clean(str(error)), RED)
+                _print_note(sanitize(str(error)), RED)
 
     def _select_initial_model(self, status: ClusterStatus) -> str:
         """Fix the model for this chat if necessary, and return its name."""
-        models = chat_models(status)
+        models = chat_model_states(status)
         options = self._conversation.options
         default_model = next(iter(models), "")
         is_pinned = any(
@@ -154,10 +154,10 @@ class ChatSession:
         return str(options.get("model") or default_model)
 
     def _print_greeting(self, status: ClusterStatus, model_name: str) -> None:
-        state = chat_models(status).get(status.aliases.get(model_name, model_name))
-        model_label = clean(model_name) + (f" ({state})" if state else "")
+        state = chat_model_states(status).get(status.aliases.get(model_name, model_name))
+        model_label = sanitize(model_name) + (f" ({state})" if state else "")
         node_name = next(
-            (clean(node.name) for node in status.nodes if node.id == status.self_id), ""
+            (sanitize(node.name) for node in status.nodes if node.id == status.self_id), ""
         )
         heading = Text.assemble(("pxd ", f"bold {BLUE}"), (model_label or "no model yet", "bold"))
         Console(highlight=False).print(heading.append(f" at {node_name}"))
@@ -166,7 +166,7 @@ class ChatSession:
                 "demo is a tiny test model that can only do sums. `pxd search` finds real ones."
             )
         _print_note("Ctrl-C stops a response, Alt-Enter adds a line, /help lists the commands.")
-        if status.aliases.get(model_name, model_name) in vision_models(status):
+        if status.aliases.get(model_name, model_name) in list_vision_models(status):
             _print_note("This model accepts images: drag one here, or type its path.")
 
     def _send_message(self, typed: str) -> None:
@@ -190,8 +190,8 @@ class ChatSession:
         """Raise `CommandError` if the model is known to lack vision, before it gets loaded."""
         status = self._conversation.client.status()
         model_name = self._current_model(status)
-        with_vision = vision_models(status)
-        if model_name in chat_models(status) and model_name not in with_vision:
+        with_vision = list_vision_models(status)
+        if model_name in chat_model_states(status) and model_name not in with_vision:
             remedy = (
                 f"`/model {with_vision[0]}` switches to one that can"
                 if with_vision
@@ -201,14 +201,17 @@ class ChatSession:
             raise CommandError(f"{model_name} cannot see images; {remedy}. {undo}.")
 
     def _current_model(self, status: ClusterStatus) -> str:
-        name = str(self._conversation.options.get("model") or next(iter(chat_models(status)), ""))
+        name = str(
+            self._conversation.options.get("model") or next(iter(chat_model_states(status)), "")
+        )
         return status.aliases.get(name, name)
 
     def _attach(self, text: str) -> None:
         """Handle `/image`. If `text` has a message beside its paths, send that right away."""
         if not text:
             _print_note(
-                f"{plural(len(self._pending_images), 'image')} removed; /image PATH attaches one."
+                f"{pluralize(len(self._pending_images), 'image')} removed; "
+                f"/image PATH attaches one."
             )
             self._pending_images = []
             return
@@ -287,7 +290,7 @@ class ChatSession:
             options["model"] = client.model(name).id
         status = client.status()
         current = self._current_model(status)
-        with_vision = vision_models(status)
-        for model, state in chat_models(status).items():
+        with_vision = list_vision_models(status)
+        for model, state in chat_model_states(status).items():
             vision = ", vision" if model in with_vision else ""
-            _print_note(f"{'●' if model == current else ' '} {clean(model)} ({state}{vision})")
+            _print_note(f"{'●' if model == current else ' '} {sanitize(model)} ({state}{vision})")

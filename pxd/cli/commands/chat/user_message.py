@@ -10,7 +10,7 @@ from pxd.chat.images.image_limits import MAX_FILE_BYTES
 from pxd.cli.commands.chat.image_paths import find_file, find_images
 from pxd.cli.options import UsageError
 from pxd.views import formats
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 
 PLAIN_TEXT_HINT = "To send a file name as plain text, put it in backticks"
 
@@ -56,14 +56,14 @@ class UserMessage(NamedTuple):
 
 
 def _format_path(path: Path) -> str:
-    return clean(formats.path(path).replace("\u202f", " "))
+    return sanitize(formats.format_path(path).replace("\u202f", " "))
 
 
 def read_image(typed_path: str) -> AttachedImage:
     """Read the image at a path, whatever its suffix. Raises `UsageError`."""
     path = find_file(typed_path)
     if path is None:
-        raise UsageError(f"there is no file {clean(typed_path)}")
+        raise UsageError(f"there is no file {sanitize(typed_path)}")
     return _read_image_file(path)
 
 
@@ -100,11 +100,11 @@ def build_user_message(
     """
     parsed = find_images(typed)
     if parsed.missing:
-        raise UsageError(f"there is no file {clean(parsed.missing[0])}. {PLAIN_TEXT_HINT}")
+        raise UsageError(f"there is no file {sanitize(parsed.missing[0])}. {PLAIN_TEXT_HINT}")
     images = [_read_image_file(path) for path in parsed.paths]
     for image in images:
         on_notice(f"Attached {image}")
     if parsed.unknown:
-        names = formats.listed(map(clean, dict.fromkeys(parsed.unknown)))
+        names = formats.format_list(map(sanitize, dict.fromkeys(parsed.unknown)))
         on_notice(f"Not attached (file not found): {names}")
     return UserMessage(parsed.text(len(attached)) if images else typed, [*attached, *images])

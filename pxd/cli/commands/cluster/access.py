@@ -14,7 +14,7 @@ from pxd.cli.options import (
     parse_duration_option,
     print_result,
 )
-from pxd.views.formats import clean, plural, seconds
+from pxd.views.formats import format_duration, pluralize, sanitize
 from pxd.views.operation_types import Confirmations, KeyRotation, KickResult
 
 TICKET_HELP = build_help(
@@ -67,7 +67,7 @@ def rotate(
 def _format_rotation(rotation: KeyRotation) -> str:
     """Say what a rotation changes."""
     if rotation.grace:
-        old = f"The old key still works for {seconds(rotation.grace)}."
+        old = f"The old key still works for {format_duration(rotation.grace)}."
         tickets = "Existing tickets expire with it"
         remedy = "They will get the new key if they reconnect before the old one expires."
     else:
@@ -95,9 +95,11 @@ def format_confirmations(
     """Say which members confirmed a change. `remedy` says how the others will get it."""
     if not (result.confirmed or result.unconfirmed):
         return ""
-    text = f"{plural(len(result.confirmed), 'other node')} confirmed it."
+    text = f"{pluralize(len(result.confirmed), 'other node')} confirmed it."
     if result.unconfirmed:
-        names = ", ".join(f"{clean(node.name)} ({clean(node.id)})" for node in result.unconfirmed)
+        names = ", ".join(
+            f"{sanitize(node.name)} ({sanitize(node.id)})" for node in result.unconfirmed
+        )
         text += f"\nNot confirmed yet by {names}. {remedy}"
     return text
 
@@ -135,14 +137,14 @@ def kick(
 
 def _format_bans(bans: list[dict[str, str]]) -> str:
     lines = [
-        f"{clean(ban['id'])}  {clean(ban['name']) or '-'}  banned by {clean(ban['by'])}"
+        f"{sanitize(ban['id'])}  {sanitize(ban['name']) or '-'}  banned by {sanitize(ban['by'])}"
         for ban in bans
     ]
     return "\n".join(lines) or "No node is banned."
 
 
 def _format_kick(result: KickResult) -> str:
-    name = f"{clean(result.node.name) or 'The node'} ({clean(result.node.id)})"
+    name = f"{sanitize(result.node.name) or 'The node'} ({sanitize(result.node.id)})"
     if result.banned:
         lines = [f"{name} is banned from the cluster."]
     else:

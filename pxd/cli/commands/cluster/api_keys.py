@@ -22,9 +22,9 @@ from pxd.cli.options import (
     print_wrapped,
 )
 from pxd.cli.output import has_unicode, screen_width, show
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
-from pxd.views.tables import Column, table
+from pxd.views.tables import Column, build_table
 
 CREATE_HELP = build_help(
     "Create an API key that works on all nodes. Prints the key, the API address, and a chat link "
@@ -121,14 +121,14 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
         print_json(keys)
     elif keys:
         show(
-            table(
-                Column("name", [clean(key.name) for key in keys]),
-                Column("requests", [str(key.requests) for key in keys], right=True),
-                Column("tokens", [str(key.tokens) for key in keys], right=True),
-                Column("created", [_format_date(key.created) for key in keys], rank=1),
+            build_table(
+                Column("name", [sanitize(key.name) for key in keys]),
+                Column("requests", [str(key.requests) for key in keys], align_right=True),
+                Column("tokens", [str(key.tokens) for key in keys], align_right=True),
+                Column("created", [_format_date(key.created) for key in keys], priority=1),
                 Column("expires", [_format_date(key.expires) for key in keys]),
                 Column("models", [_format_models(key) for key in keys], min_width=12),
-                Column("parallel", [str(key.parallel or "-") for key in keys], right=True),
+                Column("parallel", [str(key.parallel or "-") for key in keys], align_right=True),
                 Column("cache", ["shared" if key.shares_cache else "private" for key in keys]),
                 width=screen_width(),
             )
@@ -141,12 +141,12 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
 def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     revoked = Client(node, data_dir).control("api-keys/revoke", RevokedApiKey, {"name": name})
     confirmations = format_confirmations(revoked.confirmations)
-    text = f"The key {clean(revoked.name)} no longer works. {confirmations}"
+    text = f"The key {sanitize(revoked.name)} no longer works. {confirmations}"
     print_result(revoked, text.strip(), as_json=as_json)
 
 
 def _format_models(key: ApiKeyView) -> str:
-    return (clean(", ".join(key.models)) or "all") + (", if loaded" if key.no_load else "")
+    return (sanitize(", ".join(key.models)) or "all") + (", if loaded" if key.no_load else "")
 
 
 def _format_date(seconds: int | None) -> str:

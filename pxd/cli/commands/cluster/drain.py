@@ -17,8 +17,8 @@ from pxd.cli.options import (
     print_wrapped,
 )
 from pxd.units import format_layer_range
-from pxd.views.drain import node_argument, until, why_blocked
-from pxd.views.formats import clean, listed
+from pxd.views.drain import explain_blocked_drain, format_node_argument, format_until_suffix
+from pxd.views.formats import format_list, sanitize
 from pxd.views.operation_types import MAX_DRAIN_S, DrainResult
 from pxd.views.status_types import ClusterStatus
 
@@ -73,12 +73,14 @@ def drain(
     result = client.control(
         "drain", DrainResult, {"node": node_name, "force": force, "seconds": seconds}
     )
-    name = clean(result.node.name or result.node.id)
+    name = sanitize(result.node.name or result.node.id)
     peer = result.node.id
-    argument = node_argument(result.node.name, peer, client.status()) if node_name else ""
+    argument = format_node_argument(result.node.name, peer, client.status()) if node_name else ""
     undo = f"pxd resume{argument}"
     print_result(
-        result, f"{name} is drained{until(result.until)}; `{undo}` undoes that.", as_json=as_json
+        result,
+        f"{name} is drained{format_until_suffix(result.until)}; `{undo}` undoes that.",
+        as_json=as_json,
     )
     if no_wait:
         return
@@ -94,16 +96,18 @@ def resume(
 ) -> None:
     result = Client(node, data_dir).control("resume", DrainResult, {"node": node_name})
     done = "is back in service" if result.changed else "was not drained"
-    print_result(result, f"{clean(result.node.name or result.node.id)} {done}.", as_json=as_json)
+    print_result(result, f"{sanitize(result.node.name or result.node.id)} {done}.", as_json=as_json)
 
 
 def _format_outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
     free = f"{name} has no models loaded now"
-    stopped = [clean(model.name) for model in status.models if model.is_blocked]
+    stopped = [sanitize(model.name) for model in status.models if model.is_blocked]
     if force and stopped:
-        return f"{free}. Without it, {listed(stopped)} cannot be loaded; `pxd status` says why."
-    if loading := [clean(model.name) for model in status.models if model.state == "loading"]:
-        return f"{free}. Requests wait while others load {listed(loading)}."
+        return (
+            f"{free}. Without it, {format_list(stopped)} cannot be loaded; `pxd status` says why."
+        )
+    if loading := [sanitize(model.name) for model in status.models if model.state == "loading"]:
+        return f"{free}. Requests wait while others load {format_list(loading)}."
     return f"{free}. It is safe to stop it."
 
 
@@ -117,12 +121,14 @@ def _drain_progress(status: ClusterStatus, peer: str) -> str | None:
         return None
     if not target.drained:
         # This may also be gossip that has not arrived yet. The caller retries for a few seconds.
-        raise progress.CannotProceed(f"{clean(target.name)} was resumed before its drain finished")
+        raise progress.CannotProceed(
+            f"{sanitize(target.name)} was resumed before its drain finished"
+        )
     if target.drain_blocked_by:
-        raise progress.CannotProceed(why_blocked(target, status))
+        raise progress.CannotProceed(explain_blocked_drain(target, status))
     if target.stages:
         loaded_stages = ", ".join(
-            f"{clean(stage.model)} {format_layer_range(stage.start, stage.end)}"
+            f"{sanitize(stage.model)} {format_layer_range(stage.start, stage.end)}"
             for stage in target.stages
         )
         return progress.append_loading_stages(f"waiting for it to unload {loaded_stages}", status)

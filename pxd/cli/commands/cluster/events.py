@@ -11,8 +11,8 @@ from pxd.cli.find_daemon import NotRunning, local_data_dir
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, build_help, print_json
 from pxd.settings import DataFiles
-from pxd.views.events import event_lines, event_table
-from pxd.views.formats import clean
+from pxd.views.events import build_event_lines, build_event_table
+from pxd.views.formats import sanitize
 from pxd.views.status_types import Event
 
 HELP = build_help(
@@ -46,11 +46,11 @@ def events(
             raise
         recorded = list(history.events)
         nodes = []
-        print(f"pxd: {clean(str(error))}", file=sys.stderr)
+        print(f"pxd: {sanitize(str(error))}", file=sys.stderr)
     recorded = recorded[-last:] if last else recorded
-    lines = event_lines(recorded, nodes)
+    lines = build_event_lines(recorded, nodes)
     if as_json:
         pairs = zip(msgspec.to_builtins(recorded), lines, strict=True)
         print_json({"events": [event | {"text": line.words} for event, line in pairs]})
     else:
-        output.show(event_table(lines))
+        output.show(build_event_table(lines))

@@ -6,7 +6,7 @@ import typer
 
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, build_help, print_result
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 from pxd.views.operation_types import NodeRef
 
 HELP = build_help(
@@ -24,5 +24,5 @@ def forget(
 ) -> None:
     gone = Client(node, data_dir).control("forget", NodeRef, {"node": who})
     print_result(
-        gone, f"Forgot {clean(gone.name)}. It will reappear if it starts again.", as_json=as_json
+        gone, f"Forgot {sanitize(gone.name)}. It will reappear if it starts again.", as_json=as_json
     )

@@ -8,7 +8,7 @@ from pxd.cli.autostart import start_if_needed
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_json
 from pxd.identity import InvitationStatus
-from pxd.views.formats import clean, format_code, listed, plural
+from pxd.views.formats import format_invite_code, format_list, pluralize, sanitize
 from pxd.views.status_types import ClusterStatus
 
 HELP = build_help(
@@ -36,20 +36,20 @@ def invite(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -
             client, _make_join_check(known_nodes, caller), quiet=False
         )
         new_names = ", ".join(
-            clean(name) for peer, name in _alive_names(status).items() if peer not in known_nodes
+            sanitize(name) for peer, name in _alive_names(status).items() if peer not in known_nodes
         )
         print(
             f"{new_names} has joined: "
-            f"the cluster has {plural(len(_alive_names(status)), 'machine')}.\n"
+            f"the cluster has {pluralize(len(_alive_names(status)), 'machine')}.\n"
         )
         invitation = client.control("invite", InvitationStatus, {})
 
 
 def _print_join_commands(invitation: InvitationStatus) -> None:
-    command = f"pxd join {format_code(invitation.code)}"
+    command = f"pxd join {format_invite_code(invitation.code)}"
     print(f"On the other machine:\n\n  {command}\n", flush=True)
     if invitation.at:
-        lines = "".join(f"  {command} --at {shlex.quote(clean(at))}\n" for at in invitation.at)
+        lines = "".join(f"  {command} --at {shlex.quote(sanitize(at))}\n" for at in invitation.at)
         print(f"Or, from another network:\n\n{lines}", flush=True)
 
 
@@ -62,7 +62,7 @@ def _wait_until_used(client: Client, code: str) -> str:
                 fail("this code no longer works: the node restarted or issued a new one")
             if invitation.state == "used":
                 return invitation.used_by
-            sources = listed(list(dict.fromkeys(map(clean, invitation.wrong))))
+            sources = format_list(list(dict.fromkeys(map(sanitize, invitation.wrong))))
             if invitation.state == "void":
                 fail(
                     f"the code was revoked after too many wrong attempts from {sources}. If that "
@@ -71,7 +71,7 @@ def _wait_until_used(client: Client, code: str) -> str:
             if invitation.state == "expired":
                 fail("the code expired before anyone joined; run `pxd invite` again")
             attempts = (
-                f"; {plural(len(invitation.wrong), 'wrong attempt')} from {sources}"
+                f"; {pluralize(len(invitation.wrong), 'wrong attempt')} from {sources}"
                 if sources
                 else ""
             )

@@ -15,7 +15,7 @@ from pxd.cli.find_daemon import NotRunning, configured_data_dir, find_daemon_wit
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, UsageError, build_help, fail
 from pxd.settings import DEFAULT_LISTEN, data_dir_option, expand_home, parse_endpoint
-from pxd.views.formats import listed
+from pxd.views.formats import format_list
 
 HELP = build_help(
     "Join a cluster with a code from `pxd invite`. Starts a node in the background if none is "
@@ -55,7 +55,7 @@ def join(
     client = Client(None, data_dir)
     if is_running and (others := progress.list_peer_names(client.status())):
         # Check this before redeeming the code, which works only once.
-        fail(f"this machine is already in a cluster with {listed(others)}")
+        fail(f"this machine is already in a cluster with {format_list(others)}")
     if is_running and memory is not None:
         fail(f"--memory: a node is already running; stop it with `pxd stop{dir_option}`, then join")
     ticket = _redeem_code(digits, endpoint)

@@ -8,7 +8,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, build_help, print_result
 from pxd.settings import data_dir_option
 from pxd.views.operation_types import SharingStatus
-from pxd.views.sharing import sharing_sentences
+from pxd.views.sharing import describe_sharing
 
 HELP = build_help(
     "Open this node's API and web page to the network, now and after restarts. All clients then "
@@ -49,7 +49,7 @@ def share(
         status = client.control("sharing/off", SharingStatus, {})
     else:
         status = client.control("sharing/on", SharingStatus, {"url": url or ""})
-    sentences = sharing_sentences(status)
+    sentences = describe_sharing(status)
     if off and status.shared:
         raise CommandError(f"{sentences[0]} {sentences[-1]}")
     dir_option = data_dir_option(data_dir) if data_dir else ""

@@ -21,24 +21,24 @@ from pxd.cli.options import (
     print_wrapped,
 )
 from pxd.cli.output import screen_width, show
-from pxd.views.chat_models import vision_models
-from pxd.views.formats import clean, listed
-from pxd.views.groups import group_notes
+from pxd.views.chat_models import list_vision_models
+from pxd.views.formats import format_list, sanitize
+from pxd.views.groups import describe_groups
 from pxd.views.status_text import StatusText
 from pxd.views.status_types import ClusterStatus, LocalModelView, ModelView
 from pxd.views.stored import (
     ListedModel,
+    collect_models,
+    describe_downloads,
     disk_notes,
-    disk_size,
-    download_lines,
     format_copy,
-    format_free,
-    listed_models,
+    format_disk_size,
+    format_free_disk,
     machine_names,
-    online,
-    stored_on,
+    online_nodes,
+    stored_bytes_on,
 )
-from pxd.views.tables import Column, table
+from pxd.views.tables import Column, build_table
 
 LIST_HELP = build_help(
     "List the models on all machines, with their state and disk usage, and those that Ollama, "
@@ -83,7 +83,9 @@ def list_models(
             }
         )
         return
-    models = [model for model in listed_models(status) if name_filter.lower() in model.name.lower()]
+    models = [
+        model for model in collect_models(status) if name_filter.lower() in model.name.lower()
+    ]
     local_models = [model for model in local_models if name_filter.lower() in model.name.lower()]
     if models:
         _show_models(status, models)
@@ -96,17 +98,18 @@ def list_models(
 
 
 def _show_notes(status: ClusterStatus, models: list[ListedModel]) -> None:
-    notes = [f"{clean(model.name)}: {clean(model.note)}" for model in models if model.note]
-    place = StatusText(status).place
+    notes = [f"{sanitize(model.name)}: {sanitize(model.note)}" for model in models if model.note]
+    place = StatusText(status).device_name
     notes += [
-        f"{clean(model.name)}: {note}"
+        f"{sanitize(model.name)}: {note}"
         for model in status.models
-        for note in group_notes(model, place)
+        for note in describe_groups(model, place)
     ]
     notes += [
-        f"{clean(alias)} is an alias of {clean(name)}." for alias, name in status.aliases.items()
+        f"{sanitize(alias)} is an alias of {sanitize(name)}."
+        for alias, name in status.aliases.items()
     ]
-    if lines := [*download_lines(status), *notes]:
+    if lines := [*describe_downloads(status), *notes]:
         print()
         print_wrapped("\n".join(lines))
 
@@ -121,11 +124,13 @@ def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
     columns = [
         Column("state", [model.label for model in models]),
         Column(
-            "size", [disk_size(model.size) if model.size else "-" for model in models], right=True
+            "size",
+            [format_disk_size(model.size) if model.size else "-" for model in models],
+            align_right=True,
         ),
         Column("stored on", copies, min_width=20),
     ]
-    if with_vision := vision_models(status):
+    if with_vision := list_vision_models(status):
         vision_cells = ["yes" if model.name in with_vision else "-" for model in models]
         columns.insert(2, Column("vision", vision_cells))
     show(_build_model_table([model.name for model in models], columns, width))
@@ -133,9 +138,9 @@ def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
 
 def _show_local_models(models: list[LocalModelView]) -> None:
     columns = [
-        Column("size", [disk_size(model.size) for model in models], right=True),
-        Column("format", [clean(model.format) for model in models]),
-        Column("from", [clean(model.program) for model in models]),
+        Column("size", [format_disk_size(model.size) for model in models], align_right=True),
+        Column("format", [sanitize(model.format) for model in models]),
+        Column("from", [sanitize(model.program) for model in models]),
     ]
     show(
         "",
@@ -146,9 +151,9 @@ def _show_local_models(models: list[LocalModelView]) -> None:
 
 def _build_model_table(names: list[str], columns: list[Column], width: int) -> RenderableType:
     """Build a table of models. Users copy names, so long ones get their own line, uncut."""
-    name_column = Column("model", [clean(name) for name in names])
+    name_column = Column("model", [sanitize(name) for name in names])
     if sum(column.width + 2 for column in (name_column, *columns)) <= width:
-        return table(name_column, *columns, width=width)
+        return build_table(name_column, *columns, width=width)
     lines: list[RenderableType] = []
     for row, name in enumerate(name_column.cells):
         facts = (_labeled_cell(column, row) for column in columns)
@@ -168,20 +173,24 @@ def _labeled_cell(column: Column, row: int) -> str:
 
 def _show_machines(status: ClusterStatus) -> None:
     names = machine_names(status)
-    live = online(status)
+    live = online_nodes(status)
     columns = (
         Column("machine", [names[node.id] for node in live], min_width=12),
-        Column("models", [disk_size(stored_on(status, node)) for node in live], right=True),
-        Column("free disk", [format_free(node) for node in live]),
+        Column(
+            "models",
+            [format_disk_size(stored_bytes_on(status, node)) for node in live],
+            align_right=True,
+        ),
+        Column("free disk", [format_free_disk(node) for node in live]),
     )
-    show("", table(*columns, width=screen_width()))
+    show("", build_table(*columns, width=screen_width()))
     for note in disk_notes(status):
         print_wrapped(note)
 
 
 def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     status = Client(node, data_dir).status()
-    models = [model for model in listed_models(status) if model.planned]
+    models = [model for model in collect_models(status) if model.planned]
     names = machine_names(status)
     if as_json:
         print_json({"models": status.models})
@@ -193,12 +202,14 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
     columns = [
         Column("state", [model.label for model in models]),
         Column(
-            "size", [disk_size(model.size) if model.size else "-" for model in models], right=True
+            "size",
+            [format_disk_size(model.size) if model.size else "-" for model in models],
+            align_right=True,
         ),
         Column(
             "context",
             [f"{model.context:,}" if model.context else "-" for model in status.models],
-            right=True,
+            align_right=True,
         ),
         Column("on", [_format_machines(model, names) for model in status.models]),
         Column("until", [model.until or "-" for model in models]),
@@ -212,4 +223,4 @@ def _format_machines(model: ModelView, names: Mapping[str, str]) -> str:
     for placement in (*model.pipelines, *model.retiring):
         for stage in placement:
             node_ids += stage.nodes
-    return listed(dict.fromkeys(names.get(node_id, "?") for node_id in node_ids), 3) or "-"
+    return format_list(dict.fromkeys(names.get(node_id, "?") for node_id in node_ids), 3) or "-"

@@ -15,11 +15,11 @@ from pxd.cli.commands.models.options import (
 from pxd.cli.commands.models.pull import call_with_progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_result, print_wrapped
-from pxd.views.formats import clean, listed, plural
-from pxd.views.groups import group_notes
+from pxd.views.formats import format_list, pluralize, sanitize
+from pxd.views.groups import describe_groups
 from pxd.views.operation_types import ModelChoiceResult
 from pxd.views.progress import Progress
-from pxd.views.status_text import StatusText, format_context, model_sentence_with_reason
+from pxd.views.status_text import StatusText, explain_model_state, format_context
 from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.wire import MAX_REPLICAS, ModelOptions
 
@@ -90,12 +90,12 @@ def wait_until_loaded(
     if view is None:
         return
     if view.context < options.context:
-        fail(f"{clean(name)} did not get the requested context. {clean(view.context_note)}")
+        fail(f"{sanitize(name)} did not get the requested context. {sanitize(view.context_note)}")
     if options.vision == "on" and view.why_no_images:
-        fail(f"{clean(name)} cannot take images: {clean(view.why_no_images)}")
+        fail(f"{sanitize(name)} cannot take images: {sanitize(view.why_no_images)}")
     if not quiet:
         _print_loaded(view)
-        for note in group_notes(view, StatusText(status).place):
+        for note in describe_groups(view, StatusText(status).device_name):
             print_wrapped(f"{note[0].upper()}{note[1:]}.")
         _print_replicas(view, StatusText(status))
 
@@ -106,11 +106,12 @@ def _print_replicas(model: ModelView, text: StatusText) -> None:
     if model.options.replicas > 1:
         is_short = num_replicas < model.options.replicas < MAX_REPLICAS
         limit = "; the machines hold no more" if is_short else ""
-        print_wrapped(f"It gets {plural(num_replicas, 'replica')}{limit}.")
-    if names := [text.name(standby.node) for standby in model.standby if not standby.on_disk]:
+        print_wrapped(f"It gets {pluralize(num_replicas, 'replica')}{limit}.")
+    if names := [text.node_name(standby.node) for standby in model.standby if not standby.on_disk]:
         print_wrapped(
-            f"To take over if a machine fails, {listed(names)} will fetch its layers to disk in "
-            f"the background. `pxd set {clean(model.name)} --replicas 1` declines that."
+            f"To take over if a machine fails, {format_list(names)} will "
+            f"fetch its layers to disk in "
+            f"the background. `pxd set {sanitize(model.name)} --replicas 1` declines that."
         )
 
 
@@ -121,13 +122,13 @@ def find_loaded_model(status: ClusterStatus, name: str) -> ModelView | None:
 
 def _print_loaded(model: ModelView) -> None:
     for lack in model.lacks:
-        print_wrapped(f"Note: {clean(lack)}")
+        print_wrapped(f"Note: {sanitize(lack)}")
     if model.context_note:
         print_wrapped(
-            f"{'Warning' if model.context_warning else 'Note'}: {clean(model.context_note)}"
+            f"{'Warning' if model.context_warning else 'Note'}: {sanitize(model.context_note)}"
         )
-    caveat = f", but {clean(model.warning)}" if model.warning else ""
-    print_wrapped(f"{clean(model.name)} is loaded with {format_context(model)}{caveat}.")
+    caveat = f", but {sanitize(model.warning)}" if model.warning else ""
+    print_wrapped(f"{sanitize(model.name)} is loaded with {format_context(model)}{caveat}.")
 
 
 def unpin(
@@ -135,7 +136,7 @@ def unpin(
 ) -> None:
     body = {"model": absolutize_if_path(name)}
     result = Client(node, data_dir).control("models/unpin", ModelChoiceResult, body)
-    model = clean(result.model)
+    model = sanitize(result.model)
     text = f"Unpinned {model}. It will be unloaded when idle."
     print_result(result, text if result.changed else f"{model} is not pinned.", as_json=as_json)
 
@@ -143,7 +144,7 @@ def unpin(
 def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
     """Carry out `pxd stop MODEL`."""
     result = client.control("models/stop", ModelChoiceResult, {"model": absolutize_if_path(name)})
-    model = clean(result.model)
+    model = sanitize(result.model)
 
     def check_unloaded(status: ClusterStatus) -> str | None:
         view = find_loaded_model(status, result.model)
@@ -168,15 +169,15 @@ def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
 
 
 def _format_pin_result(result: ModelChoiceResult) -> str:
-    model = clean(result.model)
+    model = sanitize(result.model)
     text = f"Pinned {model}."
-    if others := ", ".join(clean(name) for name in result.names if name != result.model):
+    if others := ", ".join(sanitize(name) for name in result.names if name != result.model):
         text += f" Also pinned: {others}."
-    if outgoing := ", ".join(map(clean, result.outgoing)):
+    if outgoing := ", ".join(map(sanitize, result.outgoing)):
         text += f" It replaces {outgoing}."
-    if left_out := ", ".join(map(clean, result.left_out)):
+    if left_out := ", ".join(map(sanitize, result.left_out)):
         text += f"\n{model} has settings that pxd ignores: {left_out}."
-    return "\n".join((*map(clean, result.notes), text))
+    return "\n".join((*map(sanitize, result.notes), text))
 
 
 def _unload_progress(status: ClusterStatus, chosen: ModelChoiceResult) -> str | None:
@@ -190,7 +191,7 @@ def _unload_progress(status: ClusterStatus, chosen: ModelChoiceResult) -> str | 
     )
     outgoing = (model for model in status.models if model.name in chosen.outgoing)
     remaining = [model.name for model in outgoing if model.state == "serving" or needs_memory]
-    return f"unloading {clean(remaining[0])}" if remaining else None
+    return f"unloading {sanitize(remaining[0])}" if remaining else None
 
 
 def _load_progress(
@@ -211,5 +212,5 @@ def _load_progress(
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
         fallback_note = [f"it stays loaded with {format_context(model)}"] if model.context else []
         reason = "; ".join((model.reason, *model.lacks, *fallback_note))
-        raise progress.CannotProceed(f"{clean(name)} {state}: {clean(reason)}")
-    return status.progress.get(name) or model_sentence_with_reason(model)
+        raise progress.CannotProceed(f"{sanitize(name)} {state}: {sanitize(reason)}")
+    return status.progress.get(name) or explain_model_state(model)

@@ -10,10 +10,10 @@ from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 from pxd.views.progress import CHECKING, Progress
-from pxd.views.status_types import AddedView, ClusterStatus, Removed
-from pxd.views.stored import removal_sentences
+from pxd.views.status_types import ClusterStatus, PulledModelView, RemovedModel
+from pxd.views.stored import describe_removal
 
 HELP = build_help(
     "Download a model to this machine without loading it, or update it. Other nodes copy the "
@@ -57,7 +57,7 @@ def pull(
     body = {"model": resolve_model_source(name, adapter), "name": merged_name}
     client = start_if_needed(node, data_dir)
     result = pull_model(client, body, wait=not no_wait, quiet=as_json)
-    model = clean(result.name)
+    model = sanitize(result.name)
     if result.state == "here":
         text = f"Pulled {model}.{_format_usage_hint(client.status(), result.name)}"
     else:
@@ -69,7 +69,7 @@ def _format_usage_hint(status: ClusterStatus, name: str) -> str:
     """Say how to use a model, or return "" if its capabilities are not known yet."""
     capabilities = next((model.capabilities for model in status.stored if model.name == name), [])
     if "completion" in capabilities:
-        return f" Chat with it: `pxd run {shlex.quote(clean(name))}`"
+        return f" Chat with it: `pxd run {shlex.quote(sanitize(name))}`"
     if "rerank" in capabilities:
         return " Use it with /v1/rerank; see `pxd help apps`."
     if "embedding" in capabilities:
@@ -77,11 +77,11 @@ def _format_usage_hint(status: ClusterStatus, name: str) -> str:
     return ""
 
 
-def pull_model(client: Client, body: object, *, wait: bool, quiet: bool) -> AddedView:
+def pull_model(client: Client, body: object, *, wait: bool, quiet: bool) -> PulledModelView:
     """Add a model to the node and, if `wait` is set, show the progress until it is there."""
-    added = call_with_progress(client, "add", AddedView, body, quiet=quiet)
+    added = call_with_progress(client, "add", PulledModelView, body, quiet=quiet)
     for note in added.notes:
-        typer.echo(clean(note), err=True)
+        typer.echo(sanitize(note), err=True)
     if not wait:
         return added
     status = progress.poll_until_done(
@@ -102,12 +102,12 @@ def rm(
         raise typer.Exit(1)
 
 
-def _remove(client: Client, name: str, *, as_json: bool) -> Removed:
-    text = f"removing {clean(name)} once its requests finish"
+def _remove(client: Client, name: str, *, as_json: bool) -> RemovedModel:
+    text = f"removing {sanitize(name)} once its requests finish"
     body = {"model": absolutize_if_path(name)}
     with progress.poll_in_background(client, lambda _: text, quiet=as_json):
-        result = client.control("models/remove", Removed, body, no_timeout=True)
-    print_result(result, "\n".join(removal_sentences(result)), as_json=as_json)
+        result = client.control("models/remove", RemovedModel, body, no_timeout=True)
+    print_result(result, "\n".join(describe_removal(result)), as_json=as_json)
     return result
 
 
@@ -135,7 +135,7 @@ def _pull_progress(status: ClusterStatus, name: str) -> Progress | None:
     """Return the progress of a download, or None once it is complete."""
     view = next((model for model in status.added if model.name == name), None)
     if view is None:
-        raise progress.CannotProceed(f"{clean(name)} was removed during the download")
+        raise progress.CannotProceed(f"{sanitize(name)} was removed during the download")
     if view.state == "failed":
-        raise progress.CannotProceed(f"cannot pull {clean(name)}: {clean(view.reason)}")
+        raise progress.CannotProceed(f"cannot pull {sanitize(name)}: {sanitize(view.reason)}")
     return None if view.state == "here" else status.progress.get(name, Progress())

@@ -5,9 +5,9 @@ from rich.console import RenderableType
 from pxd.cli.http_client import Client
 from pxd.cli.options import print_json
 from pxd.cli.output import screen_width, show
-from pxd.views.formats import gib, rough
+from pxd.views.formats import format_estimate, format_size
 from pxd.views.status_types import Recommendation
-from pxd.views.tables import Column, table
+from pxd.views.tables import Column, build_table
 
 NUM_SHOWN_BY_DEFAULT = 8
 
@@ -39,22 +39,24 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
 
 
 def _chat_table(models: list[Recommendation]) -> RenderableType:
-    return table(
+    return build_table(
         Column("model", [model.name for model in models]),
         Column("quantization", [_format_quantization(model) for model in models]),
-        Column("download", [gib(model.size) for model in models], right=True),
-        Column("context", [_format_context(model) for model in models], right=True),
+        Column("download", [format_size(model.size) for model in models], align_right=True),
+        Column("context", [_format_context(model) for model in models], align_right=True),
         Column("estimated speed", [_format_speed(model) for model in models]),
-        Column("good at", [_format_strengths(model) for model in models], rank=1, min_width=16),
+        Column("good at", [_format_strengths(model) for model in models], priority=1, min_width=16),
         width=screen_width(),
     )
 
 
 def _encoder_table(models: list[Recommendation]) -> RenderableType:
-    return table(
+    return build_table(
         Column("model", [model.name for model in models]),
         Column("for", [model.encoder for model in models]),
-        Column("memory", [gib(model.memory) for model in models], rank=1, right=True),
+        Column(
+            "memory", [format_size(model.memory) for model in models], priority=1, align_right=True
+        ),
         Column("on this cluster", [_format_speed(model) for model in models]),
         Column("good at", [model.good_at for model in models], min_width=8),
         width=screen_width(),
@@ -76,7 +78,10 @@ def _format_context(model: Recommendation) -> str:
 
 def _format_speed(model: Recommendation) -> str:
     if model.missing:
-        return f"needs {gib(model.missing)} more"
+        return f"needs {format_size(model.missing)} more"
     if model.encoder:
         return f"fits, {model.context:,} tokens"
-    return f"{rough(model.prompt_tokens_per_s):>6} in, {rough(model.tokens_per_s):>3} out"
+    return (
+        f"{format_estimate(model.prompt_tokens_per_s):>6} in, "
+        f"{format_estimate(model.tokens_per_s):>3} out"
+    )

@@ -10,8 +10,8 @@ from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.recommendations import recommend
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_json, print_wrapped
 from pxd.cli.output import show
-from pxd.views.formats import clean, gib
-from pxd.views.status_types import MAX_FOUND, FoundModel, SearchResult
+from pxd.views.formats import format_size, sanitize
+from pxd.views.status_types import MAX_SEARCH_RESULTS, FoundModel, SearchResult
 from pxd.views.tables import AMBER, GREEN, GREY, RED
 
 HELP = build_help(
@@ -27,7 +27,10 @@ def search(
         list[str] | None, typer.Argument(metavar="WORDS", help="Parts of a model's name.")
     ] = None,
     limit: Annotated[
-        int, typer.Option(metavar="N", min=1, max=MAX_FOUND, help="Max results from Hugging Face.")
+        int,
+        typer.Option(
+            metavar="N", min=1, max=MAX_SEARCH_RESULTS, help="Max results from Hugging Face."
+        ),
     ] = 10,
     show_all: Annotated[
         bool, typer.Option("--all", help="Without WORDS: list all models that pxd knows.")
@@ -49,14 +52,14 @@ def search(
         lines: list[Text] = []
         for model in result.models:
             # Each name gets its own line, because names are long and users copy them.
-            lines += [Text(clean(model.name)), _format_details(model)]
+            lines += [Text(sanitize(model.name)), _format_details(model)]
         show(*lines)
         print()
         print_wrapped("Chat with one: `pxd run MODEL`. Download only: `pxd pull MODEL`.")
     elif not result.error:
         print("No models found. Try fewer words.")
     if result.error:
-        message = clean(result.error)
+        message = sanitize(result.error)
         if result.models and not as_json:
             message += "; the results above are from pxd's built-in list"
         fail(f"{message}. Check the network, HF_ENDPOINT and HF_HUB_OFFLINE")
@@ -64,10 +67,10 @@ def search(
 
 def _format_details(model: FoundModel) -> Text:
     if model.runs == "no":
-        return Text(f"  not supported: {clean(model.reason)}", RED)
-    parts = [(gib(model.size) if model.size else "size unknown", GREY)]
+        return Text(f"  not supported: {sanitize(model.reason)}", RED)
+    parts = [(format_size(model.size) if model.size else "size unknown", GREY)]
     if model.missing:
-        parts.append((f"needs {gib(model.missing)} more memory", AMBER))
+        parts.append((f"needs {format_size(model.missing)} more memory", AMBER))
     elif model.missing == 0:
         context = f"{model.context // 1024}k" if model.context >= 1024 else model.context
         parts.append((f"fits, {context} context" if model.context else "weights fit", GREEN))

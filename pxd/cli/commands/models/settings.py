@@ -30,11 +30,15 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.cluster.model_settings import FIELDS, validate_settings
-from pxd.views.formats import clean, clean_output
-from pxd.views.model_settings import PRECEDENCE, setting_rows, unread_note
+from pxd.views.formats import sanitize, sanitize_multiline
+from pxd.views.model_settings import (
+    PRECEDENCE_NOTE,
+    build_setting_rows,
+    explain_unreadable_defaults,
+)
 from pxd.views.operation_types import SettingsChange, SettingsView
 from pxd.views.status_types import StoredModel
-from pxd.views.tables import Column, table
+from pxd.views.tables import Column, build_table
 from pxd.wire import ModelOptions
 
 SET_HELP = build_help(
@@ -192,29 +196,29 @@ def show_model(
     elif system:
         text = view.settings.system
         text = view.files.get("system", "") if text is None else text
-        print(clean_output(text) if sys.stdout.isatty() else text)
+        print(sanitize_multiline(text) if sys.stdout.isatty() else text)
     else:
         _print_overview(client, view)
 
 
 def _print_overview(client: Client, view: SettingsView) -> None:
-    rows = setting_rows(view)
+    rows = build_setting_rows(view)
     columns = (
         Column("setting", [_option_name(field) for field in rows]),
         Column("value", [_truncate(row.shown) for row in rows.values()], min_width=16),
         Column("from", [row.origin or "-" for row in rows.values()]),
     )
-    print_wrapped(clean(view.model) + _format_aliases(view.aliases, ", also called "))
+    print_wrapped(sanitize(view.model) + _format_aliases(view.aliases, ", also called "))
     if view.split_note:
-        print_wrapped(clean(view.split_note))
+        print_wrapped(sanitize(view.split_note))
     for model in client.status().stored:
         if model.name == view.model:
             print_wrapped(_format_details(model))
             if "completion" in model.capabilities:
-                tool_calls = clean(view.tool_calls) or "tested when the model loads"
+                tool_calls = sanitize(view.tool_calls) or "tested when the model loads"
                 print_wrapped(f"Tool calls: {tool_calls}")
-    show("", table(*columns, width=screen_width()), "")
-    print_wrapped(" ".join(filter(None, (PRECEDENCE, unread_note(view)))))
+    show("", build_table(*columns, width=screen_width()), "")
+    print_wrapped(" ".join(filter(None, (PRECEDENCE_NOTE, explain_unreadable_defaults(view)))))
 
 
 def _format_details(model: StoredModel) -> str:
@@ -230,13 +234,15 @@ def _format_details(model: StoredModel) -> str:
     facts.append(", ".join(model.capabilities))
     if model.source not in ("", model.name):
         facts.append(f"from {model.source}")
-    return clean(" · ".join(fact for fact in facts if fact))
+    return sanitize(" · ".join(fact for fact in facts if fact))
 
 
 def _format_change(change: SettingsChange, *, has_new_alias: bool) -> str:
-    lines = [f"Updated {clean(change.model)}. {format_confirmations(change.confirmations)}".strip()]
+    lines = [
+        f"Updated {sanitize(change.model)}. {format_confirmations(change.confirmations)}".strip()
+    ]
     lines += (
-        f"{clean(new)} no longer refers to {clean(old)}." for new, old in change.moved.items()
+        f"{sanitize(new)} no longer refers to {sanitize(old)}." for new, old in change.moved.items()
     )
     if has_new_alias:
         lines.append(f"{_format_aliases(change.aliases, 'Aliases: ')}.")
@@ -252,4 +258,4 @@ def _truncate(text: str) -> str:
 
 
 def _format_aliases(aliases: list[str], prefix: str) -> str:
-    return prefix + ", ".join(map(clean, aliases)) if aliases else ""
+    return prefix + ", ".join(map(sanitize, aliases)) if aliases else ""

@@ -20,8 +20,8 @@ from pxd.cli.options import DataDir, Json, UsageError, build_help, print_json
 from pxd.cli.output import show
 from pxd.settings import Option, Settings, data_dir_option, expand_home
 from pxd.units import parse_size
-from pxd.views.formats import clean
-from pxd.views.tables import GREY, PIPE_WIDTH, Column, table
+from pxd.views.formats import sanitize
+from pxd.views.tables import GREY, PIPE_WIDTH, Column, build_table
 
 HELP = build_help(
     "Show or save default options for `pxd start`. They are stored in config.toml in the data "
@@ -84,11 +84,11 @@ def _show_options(options: dict[str, ConfigOption], saved: dict[str, object]) ->
             origins.append("default")
     columns = (
         Column("option", list(options), style="bold"),
-        Column("value", [clean(value) for value in values], min_width=12),
+        Column("value", [sanitize(value) for value in values], min_width=12),
         Column("from", origins),
-        Column("", [entry.option.help for entry in options.values()], rank=1, style=GREY),
+        Column("", [entry.option.help for entry in options.values()], priority=1, style=GREY),
     )
-    show(table(*columns, width=Console().width if sys.stdout.isatty() else PIPE_WIDTH))
+    show(build_table(*columns, width=Console().width if sys.stdout.isatty() else PIPE_WIDTH))
 
 
 def _format_value(value: object, option: Option) -> str:

@@ -17,7 +17,7 @@ from pxd.cli.options import CommandError, build_help, fail, print_wrapped
 from pxd.install_advice import is_from_installer
 from pxd.models.store.disk_usage import freeable_bytes, walk_files
 from pxd.settings import SERVICE_DATA_DIR
-from pxd.views.formats import gib
+from pxd.views.formats import format_size
 
 UPDATE_HELP = build_help(
     "Update pxd from the source it was installed from, and restart this machine's node. Run it "
@@ -100,7 +100,7 @@ def _stop_if_running(path: Path, *, should_ask: bool) -> None:
 
 def _delete_data_dir(path: Path, *, delete: bool | None) -> None:
     size = freeable_bytes(walk_files(path.resolve()))
-    text = f"Also delete the keys and models in {path} ({gib(size)})?"
+    text = f"Also delete the keys and models in {path} ({format_size(size)})?"
     if _should_delete(text, delete=delete):
         shutil.rmtree(path.resolve())
         path.unlink(missing_ok=True)  # Under systemd, `path` is a symlink.
@@ -118,7 +118,7 @@ def _delete_downloads(*, delete: bool | None) -> None:
     if not (sources := hub_cache.list_downloaded_repositories()):
         return
     files = (file for source in sources for file in hub_cache.list_cached_files(source).downloaded)
-    what = f"{gib(freeable_bytes(files))} that pxd downloaded into {hub_cache.cache_root()}"
+    what = f"{format_size(freeable_bytes(files))} that pxd downloaded into {hub_cache.cache_root()}"
     if _should_delete(f"Also delete the {what}?", delete=delete):
         for source in sources:
             hub_cache.delete_downloads(source)

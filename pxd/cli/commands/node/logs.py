@@ -19,7 +19,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, build_help
 from pxd.process.log_file import CHUNK_BYTES, MAX_BYTES, MAX_LINES, LogChunk, LogQuery, read_log
 from pxd.settings import DataFiles, data_dir_option, default_name
-from pxd.views.formats import clean
+from pxd.views.formats import sanitize
 
 HELP = build_help(
     "Show the end of a node's log. This machine's log is available even when its node is "
@@ -117,7 +117,7 @@ def _show_chunk(chunk: LogChunk) -> tuple[LogQuery, bool]:
     """Print a chunk. Return the next query, and whether more lines are available already."""
     lines = chunk.text.removesuffix("\n").split("\n") if chunk.text else []
     for line in lines:
-        print(_shorten_line(clean(line)) if sys.stdout.isatty() else clean(line))
+        print(_shorten_line(sanitize(line)) if sys.stdout.isatty() else sanitize(line))
     sys.stdout.flush()
     return LogQuery(after=chunk.end), chunk.more
 
@@ -149,4 +149,4 @@ def _shorten_line(line: str) -> str:
 
 
 def _print_note(text: str) -> None:
-    print(f"pxd: {clean(text)}", file=sys.stderr)
+    print(f"pxd: {sanitize(text)}", file=sys.stderr)

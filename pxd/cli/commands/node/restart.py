@@ -19,7 +19,7 @@ from pxd.cli.find_daemon import (
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, build_help, print_wrapped
 from pxd.settings import data_dir_option
-from pxd.views.formats import clean, listed
+from pxd.views.formats import format_list, sanitize
 from pxd.views.operation_types import Restarting
 from pxd.views.status_types import NodeView
 
@@ -68,9 +68,11 @@ def restart(
                     f"{restarting.node.name} did not come back within {timeout_s:g} s; see {logs}"
                 )
             time.sleep(POLL_S)
-    print_wrapped(clean(f"{restarted.name} is back, running pxd {restarted.version}."))
+    print_wrapped(sanitize(f"{restarted.name} is back, running pxd {restarted.version}."))
     if restarting.overridden:
-        options = listed((f"--{clean(option)}" for option in restarting.overridden), limit=16)
+        options = format_list(
+            (f"--{sanitize(option)}" for option in restarting.overridden), limit=16
+        )
         print_wrapped(
             f"It was started with {options}, which overrides `pxd config`. To change that, stop "
             "it and start it without those options, or run `pxd service install` again."
@@ -81,7 +83,7 @@ def _poll_restart(
     client: Client, restarting: Restarting, show_progress: progress.ProgressCallback
 ) -> NodeView | None:
     """Return the node if its new process is up. Otherwise show its progress and return None."""
-    text = f"waiting for {clean(restarting.node.name)} to start"
+    text = f"waiting for {sanitize(restarting.node.name)} to start"
     with suppress(CommandError):  # This machine's node does not answer while it starts.
         status = client.status()
         for node in status.nodes:
@@ -89,7 +91,8 @@ def _poll_restart(
                 if node.started != restarting.started:
                     return node
                 text = (
-                    describe_shutdown_wait(status) or f"{clean(node.name)} is leaving the cluster"
+                    describe_shutdown_wait(status)
+                    or f"{sanitize(node.name)} is leaving the cluster"
                 )
     show_progress(text)
     return None

@@ -33,7 +33,7 @@ from pxd.settings import (
     ensure_usable_home,
     expand_home,
 )
-from pxd.views.status_types import Started
+from pxd.views.status_types import StartupInfo
 
 _JOIN_ENV = "PXD_JOIN"
 HELP = build_help(
@@ -94,7 +94,7 @@ def _check_restart(settings: Settings, overridden: Container[str]) -> None:
     print(*(name for name, entry in list_config_options().items() if entry.field in overridden))
 
 
-def _print_welcome(settings: Settings, started: Started) -> None:
+def _print_welcome(settings: Settings, started: StartupInfo) -> None:
     stop_hint = "Press Ctrl-C to stop, or twice to stop without waiting for other nodes."
     welcome.print_welcome(settings, started, stop_hint)
 

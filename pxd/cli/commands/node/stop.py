@@ -11,8 +11,8 @@ from pxd.cli.commands.models.pin import unload
 from pxd.cli.find_daemon import find_daemon_with_token, is_process_running
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, fail, print_result
-from pxd.views.formats import clean
-from pxd.views.status_types import ClusterStatus, Leaving
+from pxd.views.formats import sanitize
+from pxd.views.status_types import ClusterStatus, StopResult
 
 HELP = build_help(
     "Stop the node on this machine. It first waits for other nodes to take over and for running "
@@ -43,7 +43,7 @@ def stop(
         return
     daemon = find_daemon_with_token(node, data_dir)
     client = Client(node, data_dir)
-    timeout_s = client.control("stop", Leaving, {"now": now}).within + EXIT_GRACE_S
+    timeout_s = client.control("stop", StopResult, {"now": now}).within + EXIT_GRACE_S
     deadline = time.monotonic() + timeout_s
     with progress.open_spinner() as show_progress:
         while daemon.pid is not None and is_process_running(daemon.pid):
@@ -61,4 +61,4 @@ def describe_shutdown_wait(status: ClusterStatus) -> str | None:
     """Say what a node that is shutting down is waiting for, if anything."""
     if not status.waits_for:
         return None
-    return progress.append_loading_stages(f"waiting for {clean(status.waits_for)}", status)
+    return progress.append_loading_stages(f"waiting for {sanitize(status.waits_for)}", status)

@@ -5,11 +5,11 @@ import textwrap
 
 import pxd
 from pxd.settings import DEMO_MODEL, Settings, data_dir_option
-from pxd.views.formats import clean
-from pxd.views.status_types import Started
+from pxd.views.formats import sanitize
+from pxd.views.status_types import StartupInfo
 
 
-def print_welcome(settings: Settings, started: Started, stop_hint: str) -> None:
+def print_welcome(settings: Settings, started: StartupInfo, stop_hint: str) -> None:
     """Print the node's models, addresses and next commands and, on a terminal, `stop_hint`."""
     dir_option = data_dir_option(settings.data_dir)
     lines = [f"pxd {pxd.__version__}: node {settings.name} is up", ""]
@@ -21,7 +21,7 @@ def print_welcome(settings: Settings, started: Started, stop_hint: str) -> None:
             command = f"pxd run {started.better}{dir_option}"
             lines.append(f"  try     {command}  (`pxd search` recommends more)")
     elif started.serves:
-        lines.append(f"  models  {', '.join(map(clean, started.serves))}")
+        lines.append(f"  models  {', '.join(map(sanitize, started.serves))}")
     lines += [
         f"  chat    pxd run{dir_option}",
         f"  status  pxd status{dir_option}",
@@ -32,7 +32,7 @@ def print_welcome(settings: Settings, started: Started, stop_hint: str) -> None:
         lines.append(f"  shared  {started.shared}/v1")
     lines.append("")
     if started.warning:
-        text = clean(started.warning)
+        text = sanitize(started.warning)
         lines += [textwrap.fill(text, 79, initial_indent="! ", subsequent_indent="  "), ""]
     print("\n".join(lines), flush=True)
     if sys.stdout.isatty():

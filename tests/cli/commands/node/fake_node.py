@@ -4,7 +4,7 @@ import types
 from typing import Any
 
 from pxd.settings import Settings
-from pxd.views.status_types import Started
+from pxd.views.status_types import StartupInfo
 
 
 class FakeNode(types.ModuleType):
@@ -19,4 +19,4 @@ class FakeNode(types.ModuleType):
         self.settings = settings
         if self.failure:
             raise self.failure
-        started(Started("http://127.0.0.1:8470", ("demo",), "qwen3:8b"))
+        started(StartupInfo("http://127.0.0.1:8470", ("demo",), "qwen3:8b"))
