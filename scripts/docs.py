@@ -113,7 +113,7 @@ def _argument(argument: Any) -> str:
 
 
 def _commented(examples: str) -> str:
-    """Turn the two columns of `with_examples` into commands with comments."""
+    """Turn the two columns of `build_help` into commands with comments."""
     rows = [re.split(r"\s{2,}", each.strip()) for each in re.split(r"\n(?=  \S)", examples)]
     width = min(35, max(len(command) for command, *_ in rows))
     return "\n".join(

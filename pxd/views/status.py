@@ -61,7 +61,7 @@ class Overview:
     def __init__(self, status: ClusterStatus) -> None:
         self._status = status
         self._rows = StatusRows(status)
-        self.node_name = self._rows.name
+        self.node_name = self._rows.node_name
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         yield self._heading()
@@ -71,7 +71,7 @@ class Overview:
         yield self._node_table(options.max_width)
         for line in describe_downloads(self._status):
             yield Text(line, BLUE)
-        if problems := self._rows.problems():
+        if problems := self._rows.list_problems():
             grid = Table.grid(padding=(0, 1, 0, 0))
             grid.add_column(style=AMBER, no_wrap=True)
             for name, problem in problems:
@@ -100,12 +100,15 @@ class Overview:
             f"  {sanitize(status.http)}",
             (f"  up {format_duration(status.uptime)}  {sanitize(status.version)}\n", GREY),
             (headline.text, _HEALTH_COLORS[headline.health]),
-            (f"\n{self._rows.count()} · leader {self.node_name(status.leader)}", GREY),
+            (
+                f"\n{self._rows.format_machine_count()} · leader {self.node_name(status.leader)}",
+                GREY,
+            ),
         )
 
     def _draw_model(self, model: ModelView) -> list[RenderableType]:
         below: list[RenderableType] = []
-        for row in self._rows.pipelines(model):
+        for row in self._rows.build_pipeline_rows(model):
             below.append(
                 Text("retiring: " if row.is_retiring else "", GREY).append(_draw_pipeline(row))
             )
@@ -113,7 +116,7 @@ class Overview:
             if facts:
                 below.append(Padding.indent(Text("; ".join(facts), GREY), 2))
         styles = {"info": GREY, "warning": AMBER, "reason": _state_color(model.state)}
-        for note in self._rows.notes(model, model.reason):
+        for note in self._rows.list_notes(model, model.reason):
             prefix = "! " if note.kind == "warning" else ""
             below.append(Text(prefix + note.text, styles[note.kind]))
         return [_draw_model_heading(model), *(Padding.indent(line, 2) for line in below)]
@@ -122,7 +125,7 @@ class Overview:
         """Build a table with a row for each device. A node's own cells are in its first row."""
         rows = [
             _DeviceRow(node, device_index, view)
-            for node in self._rows.nodes()
+            for node in self._rows.sorted_nodes()
             for device_index, view in enumerate(node.shown_devices)
         ]
 
@@ -151,7 +154,7 @@ class Overview:
 
     def _format_roles(self, node: NodeView) -> str:
         # A drain is noted beside the layers, as a narrow screen has no room for this column.
-        return ", ".join(role for role in self._rows.roles(node) if role != "drained") or "-"
+        return ", ".join(role for role in self._rows.list_roles(node) if role != "drained") or "-"
 
     def _draw_layers(self, row: _DeviceRow, bar_width: int) -> Text:
         """Draw a line for each stage on a device. A node's first row also lists its limits."""
@@ -161,7 +164,7 @@ class Overview:
             for stage in row.node.stages
             if stage.device == row.device_index
         ]
-        notes = self._rows.limits(row.node)
+        notes = self._rows.list_limits(row.node)
         if row.node.drained:
             notes.insert(0, f"drained{format_until_suffix(row.node.drained_until)}")
         if row.device_index == 0 and notes:

@@ -122,7 +122,7 @@ def online_nodes(status: ClusterStatus) -> list[NodeView]:
 
 
 def format_disk_size(size: float) -> str:
-    """Format bytes as `gib` does, but use KiB below one MiB."""
+    """Format bytes as `format_size` does, but use KiB below one MiB."""
     return f"{size / 1024:.0f} KiB" if 0 < size < 1 << 20 else format_size(size)
 
 

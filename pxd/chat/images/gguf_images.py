@@ -47,7 +47,7 @@ class GgufImageProcessor:
             token=self._image_token_id,
             token_text=projector.kind.token,
             count=len(self._encode_image_span(text)),
-            # Only M-RoPE needs the grid of tokens. One token covers `side` x `side` pixels.
+            # Only M-RoPE needs the grid of tokens.
             rows=height // projector.token_size_px if projector.uses_mrope else 0,
             columns=width // projector.token_size_px if projector.uses_mrope else 0,
             bidirectional=projector.bidirectional,

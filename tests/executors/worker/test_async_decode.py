@@ -154,7 +154,7 @@ def test_it_is_off_on_a_cpu_and_if_it_fails_validation(
 ) -> None:
     assert FAST_PATH not in [each.name for each in Pipeline.load(path, LAYERS).infos[0].fast_paths]
     monkeypatch.setenv(FORCE_ENV_VAR, "on")
-    monkeypatch.setattr(runner, "undo_token", lambda _: lambda: None)
+    monkeypatch.setattr(runner, "prepare_token_rollback", lambda _: lambda: None)
     pipeline = Pipeline.load(path, LAYERS)
     *_, outcome = pipeline.infos[0].fast_paths
     assert "differ" in outcome.reason

@@ -191,7 +191,7 @@ async def test_a_later_stage_on_two_devices_with_a_collective_that_hangs(
         assert len(cluster.workers["a"]) == 1
         # Only the first may be a request's fault, and two such failures would end it.
         other = cluster.nodes["b"].stages._stages[cluster.pipeline.id, 1]
-        monkeypatch.setattr(other.reporter, "set", reported := Mock(wraps=other.reporter.update))
+        monkeypatch.setattr(other.reporter, "update", reported := Mock(wraps=other.reporter.update))
         await check_answer(cluster.nodes["a"], "cut", 30, lambda: other._break_link("it was cut"))
         assert (codes[0], codes[-1]) == ("executor-died", "session-closed")
         reported.assert_any_call(

@@ -76,7 +76,7 @@ def _render_result(result: LoadResult) -> Iterator[RenderableType]:
     if rows := wording.format_latency_rows(result):
         cells_by_column = zip(*rows, strict=True)
         columns = (
-            Column(header, cells, right=bool(header))
+            Column(header, cells, align_right=bool(header))
             for header, cells in zip(wording.HEADERS, cells_by_column, strict=True)
         )
         body.append(build_table(*columns))

@@ -73,7 +73,7 @@ def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generati
     dimensions = generation.dimensions
     if dimensions is None or dimensions == size:
         return
-    # Only Matryoshka embeddings (`shortens`) stay meaningful when they are truncated.
+    # Only Matryoshka embeddings stay meaningful when they are truncated.
     if not embedding.is_truncatable or size is None or dimensions > size:
         others = "longer ones" if embedding.is_truncatable else "others"
         raise InvalidRequest(
