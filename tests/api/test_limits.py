@@ -42,18 +42,20 @@ UNNOTICED = {
         "MAX_OFFLOADED_BLOCKS",
         "MAX_EVICTED",
     ),
-    *("MAX_WEIGHTS_BYTES", "MAX_CAUTION", "MAX_RANKS", "MAX_COUNT", "MAX_NAME"),
+    *("MAX_WEIGHTS_BYTES", "MAX_COUNTED_CRASHES", "MAX_RANKS", "MAX_COUNT", "MAX_NAME"),
     # They limit advice, and a setting.
     *("_MAX_SUGGESTIONS", "MAX_REPLICAS"),
     # They choose a pipeline, or when to try another.
     "MAX_CACHED_SLOWDOWN",
-    *("MAX_PREFIXES", "MAX_PREFIX_BLOCKS", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_REFUSING"),
-    "SUBMIT_TIMEOUT_S",
+    *("MAX_PREFIXES", "MAX_PREFIX_BLOCKS", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_FAILOVERS"),
+    *("SUBMIT_TIMEOUT_S", "REFUSAL_TIMEOUT_S"),
+    # They limit what a node does and remembers after requests have ended.
+    *("MAX_ORPHAN_CANCELLATIONS", "MAX_IDLE_DEMANDS"),
     # Another way gives the same result.
     *("_MAX_ENUMERATED", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
     *("MAX_SHORT_JOB_BYTES", "MAX_NOTICE", "_MAX_ERROR", "MAX_REASON", "MAX_RETAINED_BYTES"),
     # Nothing real comes near them.
-    *("MAX_EOS_TOKENS", "MAX_MARKER_LENGTH", "MAX_EXPIRES_S", "MAX_DEVICES"),
+    *("MAX_EOS_TOKENS", "MAX_MARKER_LENGTH", "MAX_EXPIRES_S", "MAX_DEVICES", "_MAX_CLOCK_SKEW_S"),
 }
 """Bounds that do not change what a client gets."""
 

@@ -25,7 +25,7 @@ from pxd.api.parsing.client_tools import (
     encode_custom_input,
     wrap_custom_tool,
 )
-from pxd.api.parsing.fields import Label, decode_body, first_not_none
+from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     Content,
@@ -259,7 +259,7 @@ def _reasoning_effort(request: ChatRequest) -> str | bool | None:
         request.enable_thinking,
         request.thinking.type != "disabled" if request.thinking else None,
     )
-    return first_not_none(*settings)
+    return next((setting for setting in settings if setting is not None), None)
 
 
 def _num_top_logprobs(request: ChatRequest) -> int | None:

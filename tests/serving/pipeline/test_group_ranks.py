@@ -28,6 +28,7 @@ from pxd.serving.pipeline import group_ranks
 from pxd.serving.requests import recovery
 from pxd.serving.requests.generation import Generation, GenerationFailed, Message, Sampling
 from pxd.serving.requests.recovery import RequestStream
+from pxd.serving.requests.retry_budget import RetryBudget
 from pxd.views.causes import explain_stages
 from pxd.wire import CollectiveKind, LinkEnd, Row, Tensor
 from tests.executors.toy.group_worker import BLOCKS, GREEDY, NAN, load_shard
@@ -178,7 +179,7 @@ async def test_a_later_stage_on_two_devices_with_a_collective_that_hangs(
 ) -> None:
     codes: list[str] = []
     monkeypatch.setattr(
-        RequestStream, "_count_failure", lambda _, __, code, ___: codes.append(code)
+        RetryBudget, "record_failure", lambda _, __, failure: codes.append(failure.code)
     )
     async with Groups("ab", tmp_path).running() as cluster:
         await cluster.serve(StagePlan("a", 0, 3), pair("bb", 3, kind="ring"))
