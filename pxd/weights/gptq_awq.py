@@ -67,7 +67,9 @@ def read(module: str, tensors: UnclaimedTensors, config: QuantConfig) -> StoredW
 
 
 def _unpack_awq(words: Array) -> Array:
-    """Turn int32 ``(n, words)`` into uint8 ``(n, words * 8)``. Even columns come first in a
-    word."""
+    """Turn int32 ``(n, words)`` into uint8 ``(n, words * 8)``.
+
+    From its lowest bits on, a word has the columns 0 2 4 6 1 3 5 7.
+    """
     halves = unpack_bits(as_bytes(words), 4).reshape(*words.shape, 2, 4)
     return halves.swapaxes(-1, -2).reshape(len(words), -1)

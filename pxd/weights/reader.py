@@ -55,10 +55,8 @@ def _read_if_quantized(
         return fp4_fp8.read_gpt_oss(name, tensors) if parameter.endswith("_blocks") else None
     if parameter == "qweight":
         return gptq_awq.read(module, tensors, config)
-    # This case must precede the next two, which match the same names and dtypes.
-    if (
-        parameter == "weight" and dtype in ("I8", "U8") and f"{module}.scale" in tensors
-    ):  # DeepSeek V4
+    # DeepSeek V4's format must precede the next two, which match the same names and dtypes.
+    if parameter == "weight" and dtype in ("I8", "U8") and f"{module}.scale" in tensors:
         return fp4_fp8.read_microscaled("mxfp4", (name, f"{module}.scale"), tensors)
     if parameter in ("weight", "weight_packed") and dtype in ("I8", "I32"):
         return compressed_tensors.read_integers(name, tensors)

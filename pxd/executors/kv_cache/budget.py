@@ -3,6 +3,8 @@
 The cache grows at once, as far as free memory allows. Shrinking takes two phases, because the
 scheduler may still be using the blocks: the stage first advertises the smaller capacity, and frees
 the memory only once a step shows that the scheduler has adopted it.
+
+A cache is *clipped* while it advertises less than its budget, for lack of free memory.
 """
 
 from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
@@ -48,7 +50,7 @@ class CacheBudget:
         current = self._current_limits()
         target = advertised
         if scheduler_limits and _exceeds(scheduler_limits, advertised):
-            # The head has not caught up yet, so nothing may shrink.
+            # The scheduler has not caught up yet, so nothing may shrink.
             target = CacheLimits(
                 max(advertised.num_blocks, current.num_blocks),
                 max(advertised.max_running, current.max_running),
@@ -81,9 +83,8 @@ class CacheBudget:
 
 
 def _exceeds(scheduler_limits: CacheLimits, advertised: CacheLimits) -> bool:
-    too_many_requests = (
-        0 < advertised.max_running < scheduler_limits.max_running
-    )  # 0 means no limit
+    # A `max_running` of 0 means no limit.
+    too_many_requests = 0 < advertised.max_running < scheduler_limits.max_running
     return scheduler_limits.num_blocks > advertised.num_blocks or too_many_requests
 
 

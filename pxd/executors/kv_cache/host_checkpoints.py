@@ -1,7 +1,8 @@
 """Keeps state checkpoints in the host's memory; see `Capabilities.host_checkpoints`.
 
 The head still names a checkpoint by blocks, and offloads it block by block. Here it is one buffer,
-which is freed as soon as any of its blocks is reused.
+which is freed as soon as any of its blocks is reused. Those blocks are only names: their ids lie
+beyond the KV cache's, and have no memory in it.
 
 A checkpoint is a saved copy of a request's recurrent state, and the head is the pipeline's
 scheduler. For offloading, `read` cuts the buffer into blocks of the form tag + payload + zero
@@ -49,6 +50,7 @@ class HostCheckpoints(StateCheckpoints):
 
     def open(self, step: Step) -> None:
         for restore in step.restores:
+            # Any of its blocks leads to the whole checkpoint.
             self._cache.write_state(restore.request, self._by_block[restore.blocks[0]].state)
             self._requests[restore.request].has_state = True
         self._forget(step.state_blocks)

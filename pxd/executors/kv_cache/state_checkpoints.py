@@ -152,7 +152,10 @@ class StateCheckpoints:
         return self._cache.read_blocks([block])[0]
 
     def is_intact(self, data: Sequence[Buffer]) -> bool:  # noqa: ARG002
-        """Whether blocks that `read` returned belong together. Any thread may ask."""
+        """Whether blocks that `read` returned belong together. Any thread may ask.
+
+        Only `HostCheckpoints` has to check, as two of its saves of one state may differ.
+        """
         return True
 
     def _forget(self, blocks: Sequence[int]) -> None:

@@ -10,6 +10,8 @@ Terms:
 - state: what layers overwrite with each token, that is, recurrent state or a sliding window.
 - snapshot: an earlier recurrent state within the context, for rolling back draft tokens.
 - checkpoint: a copy of a request's state in host memory, from which a cached prefix resumes.
+- spare sequence: one more than the requests need, for health checks and offloading.
+- planned sizes: what the cluster's planner has counted for this stage; see `LayerSizes`.
 - paged: requests can share blocks of KV. If not, a checkpoint also holds the request's whole KV.
 """
 
@@ -208,7 +210,8 @@ class ContextAllocator:
                 context_tokens // 2, MAX_EXTRA_KV_RAM // max(1, sum(self._sizes.kv_bytes_per_token))
             )
         if not self._state_bytes:
-            yield "requests", MIN_BATCH - 1  # They cost next to nothing.
+            # Requests then cost next to nothing. With the spare sequence, these fill a batch.
+            yield "requests", MIN_BATCH - 1
         for batch in (64, 128, 256, CPU_BATCH):
             yield "batch", batch
         yield "checkpoints", 2
@@ -241,17 +244,14 @@ class ContextAllocator:
                 return False  # One request runs at a time, and leaves nothing in the context.
             case "requests":
                 # The requests' sliding windows must not need more cells than the KV pool has.
-                is_within_state_limit = (
-                    is_within_state_limit and self._window_cells(layout) <= layout.tokens
-                )
-                return layout.requests < layout.batch and (
-                    layout.requests <= 4 or is_within_state_limit
-                )
+                is_cheap = is_within_state_limit and self._window_cells(layout) <= layout.tokens
+                fits_one_batch = layout.requests < layout.batch  # along with the spare sequence
+                return fits_one_batch and (layout.requests <= 4 or is_cheap)
             case "snapshots":
                 # llama.cpp aborts if they outnumber a batch.
                 is_possible = self._can_snapshot and layout.batch > MIN_BATCH
                 return is_possible and (layout.snapshots <= MAX_MTP_TOKENS or is_within_state_limit)
-        return True
+        return True  # More tokens always help a paged cache.
 
     def _checkpoints_fit_on_host(self, layout: CacheLayout) -> bool:
         """Whether the host's memory has room for the layout's checkpoints."""
@@ -287,7 +287,8 @@ class ContextAllocator:
     def _to_context_size(self, layout: CacheLayout) -> ContextSize:
         """Convert a layout to llama.cpp's sizes, with room for a health check's tokens."""
         # Logits are in the step's buffer, in llama.cpp's output, and in our copy of that.
-        # Each of the three gets an eighth of the compute budget.
+        # Each of the three gets an eighth of the compute budget, but at least room for a token and
+        # its draft tokens.
         logits_row_bytes = 4 * self._model.vocab_size  # float32
         outputs = max(self._compute_bytes // 8 // logits_row_bytes, MAX_DRAFT_TOKENS + 1)
         cells = layout.tokens

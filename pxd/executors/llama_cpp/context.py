@@ -134,7 +134,8 @@ class LlamaContext:
     @cached_property
     def paged_kv(self) -> int | None:
         """The part of `memory` that `share_kv` and `remove_kv` edit; see `find_paged_kv`."""
-        # Some files name a window that their architecture ignores.
+        # Some files name a window that their architecture ignores. So rather than trust
+        # `model.window`, see whether a saved state would have any content.
         state_bytes = llama.llama_state_seq_get_size_ext(self.pointer, 0, _STATE_ONLY)
         return find_paged_kv(self.memory, has_state=state_bytes > _STATE_HEADER_BYTES)
 
@@ -241,7 +242,9 @@ class LlamaContext:
         if is_embedded and (missing := self.model.input_size - inputs.shape[1]):
             inputs = np.pad(inputs, ((0, 0), (0, missing)))
         if is_embedded and self.model.has_mrope:
-            # M-RoPE takes four positions per embedding. The first also addresses the KV cell.
+            # M-RoPE takes four positions per embedding. The first also addresses the KV cell,
+            # so it is the token's index. A stage that takes images reads the time from the fourth
+            # (`stage_header`'s `grids`). Others get no `rope`, and use the first as the time.
             text_rope = np.zeros_like(positions), positions, positions
             time, rows, columns = text_rope if batch.rope is None else batch.rope
             positions = np.concatenate([positions, rows, columns, time])

@@ -29,7 +29,7 @@ from pxd.wire import Buffer, Step
 class _Sequence:
     id: int
     length: int = 0  # in tokens
-    has_snapshots: bool = False  # llama.cpp can roll back its state
+    has_draft_states: bool = False  # llama.cpp can roll back the state of its latest batch
 
 
 class LlamaKVCache(PagedKVCache):
@@ -120,7 +120,7 @@ class SharedPrefixCache(LlamaKVCache):
 
     def __init__(self, context: LlamaContext, spec: CacheSpec) -> None:
         super().__init__(context, spec)
-        self._cells = SharedCells(context)
+        self._cells = SharedCells(context)  # keeps full blocks alive after their request has ended
         self._keeps_draft_states = False  # the latest result of `keep_draft_states`
 
     def open(self, step: Step) -> None:
@@ -144,7 +144,7 @@ class SharedPrefixCache(LlamaKVCache):
         super().commit(request, start, end)
         sequence = self._running[request]
         sequence.length = end
-        sequence.has_snapshots = self._keeps_draft_states
+        sequence.has_draft_states = self._keeps_draft_states
         first_block = start // BLOCK_TOKENS
         full_blocks = self.block_table(request)[first_block : end // BLOCK_TOKENS]
         if full_blocks:
@@ -153,10 +153,11 @@ class SharedPrefixCache(LlamaKVCache):
     def keep_draft_states(self, count: int, *, is_one_call: bool) -> bool:
         """Return whether llama.cpp can roll back `count` draft tokens of the next batch.
 
-        Implements `RunnerConfig.keep_draft_states`.
+        Implements `RunnerConfig.keep_draft_states`. The answer is also remembered: `commit` notes
+        it for the batch's requests, and `truncate` then knows how to roll them back.
         """
         model = self.context.model
-        # What a window has passed stays until a later call overwrites it.
+        # KV that has left a sliding window survives only until the next `llama_decode` call.
         keeps_windows = is_one_call or not model.window
         keeps_recurrent = count <= self.context.size.snapshots or not model.is_recurrent
         self._keeps_draft_states = keeps_windows and keeps_recurrent
@@ -167,7 +168,7 @@ class SharedPrefixCache(LlamaKVCache):
         super().truncate(request, length)
         self._cells.remove(self.block_table(request)[length // BLOCK_TOKENS :])
         sequence = self._running[request]
-        if sequence.has_snapshots or length == 0:
+        if sequence.has_draft_states or length == 0:
             self.context.remove(sequence.id, length)
         else:
             # If there is any state, the engine restores its own snapshot next.

@@ -47,8 +47,8 @@ class _DecodeCall(NamedTuple):
 class _RowGroup:
     """Consecutive rows that can run together."""
 
-    is_shareable: bool
-    pooled_row: int | None
+    is_shareable: bool  # whether further rows may join
+    pooled_row: int | None  # as in `_DecodeCall`
     num_tokens: int = 0
     num_outputs: int = 0
     requests: set[int] = field(default_factory=set)
@@ -107,7 +107,7 @@ class LlamaRunner:
         self.config = RunnerConfig(
             first=first,
             last=last,
-            vocab_size=(embedding or model).vocab_size,
+            vocab_size=(embedding or model).vocab_size,  # With `embedding`, the model's may be 1.
             hidden_bytes=4 * output_width,  # per token, in float32
             takes_images=projector is not None,
             encode_image=encode_image,
@@ -186,6 +186,8 @@ class LlamaRunner:
         limits = self._context.size
         start = 0
         for group in self._group_rows(batch):
+            # Only a group of one row can exceed a limit. If it has too many outputs, assume that
+            # each token is one.
             max_tokens = limits.outputs if group.num_outputs > limits.outputs else limits.batch
             end = start + group.num_tokens
             while start < end:

@@ -30,7 +30,11 @@ MIN_BATCH = 32
 
 
 class LayerSizes(NamedTuple):
-    """The bytes of cache that a model needs. Each tuple has one entry per layer."""
+    """The bytes of cache that a model needs. Each tuple has one entry per layer.
+
+    The fields are measured. The `planned_*` properties are what the cluster's planner is told to
+    set aside: they add checkpoints and a context's fixed costs.
+    """
 
     kv_bytes_per_token: tuple[int, ...]
     state_bytes: tuple[int, ...]  # per sequence: recurrent state, or a full sliding window

@@ -11,6 +11,7 @@ Terms:
 - cut: the index of a layer at which a stage other than the first begins.
 - digest: a hash of a tensor's operation and all that feeds it. Equal digests mean equal values.
 - ports: the tensors at which a stage's hidden states are written and read.
+- lookup: the graph's node that turns token ids into embeddings.
 """
 
 import logging
@@ -59,8 +60,10 @@ class Splits(NamedTuple):
 
 
 class _Boundary(NamedTuple):
+    """The one tensor through which everything enters a layer."""
+
     digest: int
-    width: int
+    width: int  # values per token
 
 
 class _WholeModelTrace(NamedTuple):
@@ -87,8 +90,9 @@ class SplitProver:
         return run_forked(partial(_trace_whole_model, self._header), _WholeModelTrace)
 
     def find_splits(self) -> Splits:
-        """Return the cuts whose two halves pass the proof, as does the stage from the cut before.
+        """Return the cuts at which the model can be split.
 
+        For each, three stages pass the proof: [cut, end), [0, cut) and [previous cut, cut).
         Other stages between these cuts are likely to pass, but need their own proof.
         """
         try:
@@ -202,6 +206,7 @@ def _trace_whole_model(header: GgufHeader) -> _WholeModelTrace:
     entry_node_index = indexOf(iter_hidden_state_nodes(run.graph), layer_inputs.get(0, lookup))
     if run.model.input_size > run.model.hidden_size:
         entry_node_index = 0  # Later stages lack DeepStack's padding.
+    # At both ends, override what was found: a model begins at the lookup, and ends at the logits.
     tensors = {**layer_inputs, 0: lookup, num_layers: run.graph.logits}
     boundaries = {
         layer: _Boundary(digests[address], width)
@@ -231,6 +236,8 @@ def _check_stage(
     overrides = {}
     input_port = None
     if not reads_tokens:
+        # A first stage gets embeddings at the lookup, node 0. A later one enters after whatever
+        # the model does to its embeddings, such as scaling them.
         input_port = InputPort(whole.entry_node_index if layers.start else 0, incoming.width)
         entry = input_port.find(run.graph)
         if _values_per_token(entry) != incoming.width or tensor_at(entry).view_src:
@@ -241,7 +248,8 @@ def _check_stage(
     # be the logits themselves, whose path is empty.
     digests = run.compute_digests(overrides)
     path = run.find_path(lambda address: digests[address] == outgoing.digest)
-    is_last = layers.stop == len(whole.cache_accesses)
+    num_model_layers = len(whole.cache_accesses)
+    is_last = layers.stop == num_model_layers
     if path is None or (is_last and path) or run.model.window != whole.window:
         raise JobFailed("a stage would compute its layers differently from the whole model")
     cache_accesses = {digests[address] for address, _ in run.iter_cache_accesses()}
@@ -275,9 +283,8 @@ def _treats_embeddings_as_tokens(stage: GgufHeader) -> bool:
         return False
 
     def logits_digest(run: DryRun) -> int:
-        return run.compute_digests({run.find_tensor(entry_name): _PLACEHOLDER_DIGEST})[
-            run.graph.logits
-        ]
+        digests = run.compute_digests({run.find_tensor(entry_name): _PLACEHOLDER_DIGEST})
+        return digests[run.graph.logits]
 
     return logits_digest(with_tokens) == logits_digest(with_embeddings)
 
@@ -289,6 +296,7 @@ def _make_test_tokens(run: DryRun) -> NDArray[np.int32]:
 def _values_per_token(address: int) -> int:
     """Return a tensor's values for each token; 0 unless it is float32, one token after another."""
     tensor = tensor_at(address)
+    # ggml lists the innermost axis first, so the tokens must be the last.
     shape = [size for size in tensor.ne if size != 1]
     is_dense = tensor.type == llama.GGML_TYPE_F32 and ggml.ggml_is_contiguous(address)
     return math.prod(shape[:-1]) if is_dense and shape[-1:] == [NUM_TOKENS] else 0

@@ -74,9 +74,8 @@ def stage_header(
     blocks = range(start, end + 1 if mtp else end)
     vocab_size = _vocab_size(header) if is_last or reads_tokens else 1
 
-    settings = _slice_layer_settings(header, blocks) | _derive_implied_settings(
-        header, range(start, end)
-    )
+    settings = _slice_layer_settings(header, blocks)
+    settings.update(_derive_implied_settings(header, range(start, end)))
     settings["block_count"] = encode_value(UINT32, len(blocks))
     settings["nextn_predict_layers"] = encode_value(UINT32, 1 if mtp else 0)
     settings["vocab_size"] = encode_value(UINT32, vocab_size)
@@ -145,7 +144,7 @@ def _make_placeholder(header: GgufHeader, tensor: GgufTensor, vocab_size: int) -
         return GgufTensor(shape, _F32)
     for ggml_type in _SMALLEST_TYPES:
         # A row must be a whole number of the type's quantization blocks.
-        block_size = TYPES[ggml_type][1]
+        block_size = TYPES[ggml_type].block_values
         if shape[0] % block_size == 0:
             return GgufTensor(shape, ggml_type)
     return GgufTensor(shape, _F16)
@@ -175,6 +174,7 @@ def _slice_layer_settings(header: GgufHeader, blocks: range) -> dict[str, bytes]
         name = key.removeprefix(prefix)
         length = metadata.array_length(key) or 0
         if name in _LEADING_LAYER_COUNT_KEYS:
+            # Of 3 leading layers, blocks [2, 6) have 1, and blocks [4, 6) have none.
             count = min(_read_count(header, name), blocks.stop) - blocks.start
             settings[name] = encode_value(UINT32, max(0, count))
         elif name == _NGRAM_LAYERS_KEY and length:

@@ -147,6 +147,7 @@ def _to_dict_with_aliases(hf_config: Any) -> Config:
 
 def _merge_resolved(config: Config, resolved: Config) -> Config:
     """Return the file's settings as transformers reads them, plus the defaults that it fills in."""
+    # Drop the window settings that transformers ignores, so that mlx-lm ignores them too.
     merged = {
         key: value
         for key, value in config.items()
@@ -156,9 +157,9 @@ def _merge_resolved(config: Config, resolved: Config) -> Config:
         if name == "text_config" and isinstance(config.get(name), dict):
             merged[name] = _merge_resolved(config[name], value)
         elif name in config and name not in _VERBATIM_SETTINGS:
-            merged[name] = value
+            merged[name] = value  # transformers' reading wins over the file's.
         elif name not in _SETTINGS_WITHOUT_DEFAULT:
-            merged.setdefault(name, value)
+            merged.setdefault(name, value)  # It only fills a gap.
     return merged
 
 
@@ -175,9 +176,10 @@ def _add_mlx_lm_names(config: Config) -> Config:
         letters = {"sliding_attention": "L", "full_attention": "G"}  # local, global
         config["sliding_window_pattern"] = "".join(letters[kind] for kind in layer_types)
     if config.get("model_type") == "gemma4_text" and "per_layer_config" in config:
-        # It lists what differs in layers of full attention. Other layouts fail by their shapes.
+        # It lists what differs in layers of full attention, so the first entry stands for all.
+        # A model for which that is wrong is refused later, for the shapes of its weights.
         overrides = list((config["per_layer_config"] or {}).values())
-        full_attention = config | overrides[0] if overrides else config
+        full_attention = (config | overrides[0]) if overrides else config
         config["global_head_dim"] = full_attention["head_dim"]
         config["num_global_key_value_heads"] = full_attention["num_key_value_heads"]
     if config.get("model_type") == "granitemoehybrid":

@@ -70,9 +70,8 @@ class _LazyLoader:
         self.layer_range = layer_range
         self.rank = rank
         self.config = read_config(directory, tied=model_files.tied, yarn=model_files.yarn)
-        self.repack_format = get_repack_format(
-            self.config
-        )  # None if mlx-lm reads the weights itself
+        # None if mlx-lm reads the weights itself.
+        self.repack_format = get_repack_format(self.config)
         # `_load_weights` updates these two.
         self._dtype: mx.Dtype = getattr(mx, model_files.dtype)
         self._missing_tensors: Collection[str] = ()
@@ -206,7 +205,8 @@ class _LazyLoader:
             unused=[
                 name
                 for name in weights.keys() - expected.keys()
-                # Comparing a copy reads all of it, so that comes last.
+                # A copy of the embedding may stay unused, but recognizing one reads all of it.
+                # Ignorable tensors are spared that, since `check_tensors` accepts them anyway.
                 if self.model_files.is_ignorable(name) or not _duplicates_embedding(name, weights)
             ],
         )

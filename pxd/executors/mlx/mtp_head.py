@@ -128,6 +128,7 @@ class MlxMtpHead:
         self._num_cached_tokens = position + len(tokens)
         inputs = mx.array([tokens]), hidden[None].astype(self._dtype)
         output = drafter._forward_tokens(*inputs, mx.int32)
+        # A drafter that returns a single array uses it for both.
         return output if isinstance(output, tuple) else (output, output)
 
 
@@ -156,9 +157,8 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
     splitter = patches.import_drafters().get_mtp_splitter(source_config=config)
     text_config = splitter.read_text_config(config)
     # Any `mrope_section` will do as a default: text has the same position in all sections.
-    text_config["rope_parameters"] = {"mrope_section": [11, 11, 10]} | text_config[
-        "rope_parameters"
-    ]
+    rope_defaults = {"mrope_section": [11, 11, 10]}
+    text_config["rope_parameters"] = rope_defaults | text_config["rope_parameters"]
     package = import_module(f"mlx_vlm.speculative.drafters.{splitter.output_model_type}")
     drafter = package.Model(
         package.ModelConfig(text_config=model.args if needs_vlm(config) else text_config)

@@ -30,6 +30,11 @@ class RowChunk(NamedTuple):
     needs_logits: bool  # whether the logits of its last tokens are needed
 
     @property
+    def is_prefill(self) -> bool:
+        """Whether it only fills the caches. A prompt's sampled tokens are a chunk of their own."""
+        return not self.needs_logits
+
+    @property
     def num_tokens(self) -> int:
         return self.end - self.start
 
@@ -44,7 +49,8 @@ def split_batch(
 ) -> list[list[RowChunk]]:
     """Return the chunks of each forward pass, in the order in which to run them.
 
-    Only decodes share a pass. No chunk ends within an image whose tokens attend to each other.
+    Prefills come first, and decodes last. Only the last pass can have several chunks: all decodes
+    that may be batched. No chunk ends within an image whose tokens attend to each other.
 
     Args:
         max_qk_pairs: Chunks with more query-key pairs are split, down to `MIN_CHUNK_TOKENS`,

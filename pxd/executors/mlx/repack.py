@@ -95,6 +95,16 @@ def repack_weights(
         dense[name] = values.astype(dtype)
     if num_requantized:
         log.info("%d weights have no kernel in MLX and are requantized to 8 bits", num_requantized)
+    return _sanitize_packed(dense, packed, sanitize, quantizable)
+
+
+def _sanitize_packed(
+    dense: Weights,
+    packed: Mapping[str, PackedWeight],
+    sanitize: Callable[[Weights], Weights],
+    quantizable: Collection[str],
+) -> Weights:
+    """Sanitize `dense`, and replace each weight with its `packed` parts where those survive."""
     # Code that renames, stacks and cuts rows does the same to each part of a quantized weight.
     converted = sanitize(dict(dense))
     codes = sanitize(dense | {name: weight.codes for name, weight in packed.items()})
@@ -118,12 +128,12 @@ def _pack_losslessly(
     """Return the dequantized and the packed weight, if MLX has a kernel for its codes."""
     group_size = find_mlx_group_size(weight.group_size)
     # MLX computes code * scale + bias over consecutive columns. That rules out a lookup `table`,
-    # and GPTQ's reordered columns (`g_idx`).
+    # GPTQ's reordered columns (`g_idx`), and groups of unequal size (no `stored.group_size`).
     is_affine = weight.table is None and weight.g_idx is None and stored.group_size
     if group_size is None or not (is_affine or stored.format == "mxfp4"):
         return None
     codes = mx.contiguous(weight.codes).view(mx.uint32)
-    if not is_affine:
+    if not is_affine:  # Only MXFP4 is left.
         # MXFP4's scales are powers of two. Drop float32's 23 mantissa bits to get the exponents.
         exponents = (weight.scales.view(mx.uint32) >> 23).astype(mx.uint8)
         return mx.dequantize(codes, exponents, mode="mxfp4"), PackedWeight(

@@ -9,8 +9,9 @@ and rises as prefills show how much memory they really take.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import NamedTuple
 
 import mlx.core as mx
 import numpy as np
@@ -39,6 +40,15 @@ MAX_BORROWED_BYTES = 2 << 30
 """The max bytes that attention may borrow from the unused KV budget."""
 
 
+class _PassGraph(NamedTuple):
+    """A forward pass that is built, but not evaluated yet."""
+
+    chunks: list[RowChunk]  # in the order of the rows of `output`
+    caches: Caches
+    output: mx.array  # hidden states or logits, (tokens, width)
+    final_hidden: mx.array | None  # (tokens, hidden), if the batch needs it; see `_PassResults`
+
+
 class _PassResults:
     """Collects the results of a batch's forward passes, in the order in which they ran."""
 
@@ -47,6 +57,12 @@ class _PassResults:
         self.token_indices: list[int] = []  # for each row of `outputs`, its token in the batch
         # For embedding requests and the multi-token prediction (MTP) head.
         self.final_hidden_by_row: defaultdict[int, list[mx.array]] = defaultdict(list)
+
+    def add_output(self, chunks: list[RowChunk], output: mx.array) -> None:
+        """Add a pass's output ``(tokens, width)``, whose rows are in the order of `chunks`."""
+        self.outputs.append(output)
+        for chunk in chunks:
+            self.token_indices += range(chunk.start, chunk.end)
 
 
 class MlxRunner:
@@ -86,10 +102,8 @@ class MlxRunner:
         self._weight_bytes = _count_loaded_bytes(stage)
         self._num_steps = 0
         self._scratch_bytes = scratch_bytes
-        # Whether attention keeps its scores depends on the device and the model. Until passes show
-        # otherwise, assume that it does: 16 bytes for each query-key pair and head of 64 values.
-        # That makes hidden_size / 4 bytes per pair.
-        self._max_qk_pairs = 4 * scratch_bytes // max(1, stage.hidden_size)
+        # The query-key pairs that fit into `scratch_bytes`. Only `_calibrate_qk_pairs` changes it.
+        self._max_qk_pairs = _estimate_max_qk_pairs(scratch_bytes, stage.hidden_size)
 
     def input_width(self, dtype: DType) -> int:
         return self.stage.input_width(mlx_dtype(dtype))
@@ -133,7 +147,7 @@ class MlxRunner:
             is_last_pass = chunks is passes[-1]
             self._run_pass(batch, inputs, chunks, before_pass, results, is_last_pass=is_last_pass)
         self._num_steps += 1
-        had_prefill = not passes[0][0].needs_logits  # Prefills come first.
+        had_prefill = any(chunk.is_prefill for chunks in passes for chunk in chunks)
         if had_prefill or self._num_steps % CLEAR_CACHE_STEPS == 0:
             mx.clear_cache()
         return self._assemble_output(batch, results)
@@ -149,92 +163,63 @@ class MlxRunner:
         is_last_pass: bool,
     ) -> None:
         """Run one chunk, or several decodes as a batch, and add the output to `results`."""
-        first_chunk = chunks[0]
-        measures_memory = (
-            first_chunk.num_tokens >= MIN_CHUNK_TOKENS and not first_chunk.needs_logits
-        )
-        if measures_memory:
-            mx.reset_peak_memory()
-        num_encoded = self._encoder.num_finished if self._encoder is not None else 0
+        chunk = chunks[0]  # Several chunks are all decodes of one token, so one stands for all.
+        is_long_prefill = chunk.is_prefill and chunk.num_tokens >= MIN_CHUNK_TOKENS
+        with self._calibrate_qk_pairs(chunk) if is_long_prefill else nullcontext():
+            if len(chunks) > 1:
+                graph = self._build_decodes_graph(batch, inputs, chunks, before_pass)
+            else:
+                graph = self._build_chunk_graph(batch, inputs, chunk, before_pass)
 
-        final_hidden = None
-        if len(chunks) > 1:
-            chunks, caches = self._merge_into_batch(chunks)
-            before_pass(caches)
-            with self._install_image_hooks(batch, chunks):
-                output = self._run_decodes(inputs, chunks, caches)
-        else:
-            caches = self.kv_cache.unbatch_request(first_chunk.request)
-            before_pass(caches)
-            with self._install_image_hooks(batch, chunks):
-                output, final_hidden = self._run_single_chunk(inputs, first_chunk, caches, batch)
-            compact_state(caches)
+            to_evaluate = [cache.state for cache in graph.caches]
+            # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
+            if chunk.needs_logits or not self.stage.is_last:
+                to_evaluate.append(graph.output)
+                results.add_output(graph.chunks, graph.output)
+            if graph.final_hidden is not None:
+                to_evaluate.append(graph.final_hidden)
+                results.final_hidden_by_row[chunk.row].append(graph.final_hidden)
 
-        to_evaluate = [cache.state for cache in caches]
-        # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
-        if first_chunk.needs_logits or not self.stage.is_last:
-            to_evaluate.append(output)
-            results.outputs.append(output)
-            for chunk in chunks:
-                results.token_indices += range(chunk.start, chunk.end)
-        if final_hidden is not None:
-            to_evaluate.append(final_hidden)
-            results.final_hidden_by_row[first_chunk.row].append(final_hidden)
+            if self._must_wait_for(chunk, is_last_pass=is_last_pass):
+                mx.eval(to_evaluate)
+            else:  # The sampler or `to_wire` waits later.
+                mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
 
-        # Waiting frees the activations before the next pass. Decodes have few, unless they
-        # dequantize their KV, so waiting for them is left to the sampler or `to_wire`.
-        is_small = first_chunk.num_tokens == 1 and not self.stage.dequant_bytes_per_token
-        if first_chunk.needs_logits and (is_small or is_last_pass):
-            mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
-            return
-        mx.eval(to_evaluate)
-        # An image that another thread encoded meanwhile would distort the measured peak.
-        encoder_was_idle = self._encoder is None or self._encoder.num_started == num_encoded
-        if measures_memory and encoder_was_idle:
-            self._update_max_qk_pairs(first_chunk)
+    def _must_wait_for(self, chunk: RowChunk, *, is_last_pass: bool) -> bool:
+        """Whether to wait for a chunk's pass, which frees its activations before the next one."""
+        if chunk.is_prefill:
+            return True  # `_calibrate_qk_pairs` relies on this.
+        has_few_activations = chunk.num_tokens == 1 and not self.stage.dequant_bytes_per_token
+        return not (has_few_activations or is_last_pass)
 
-    def _assemble_output(self, batch: ForwardBatch, results: _PassResults) -> ForwardOutput:
-        values = _concat_in_token_order(results.outputs, results.token_indices)
-        if self.stage.is_last and values is not None and len(values) > len(batch.logits_indices):
-            # A sampled token lies within an image, so the whole image got logits. Drop the extras.
-            rows = np.searchsorted(sorted(results.token_indices), batch.logits_indices)
-            values = values[mx.array(rows)]
-        hidden_by_row = results.final_hidden_by_row
-        if batch.for_mtp:  # Such a batch has only row 0.
-            mtp_hidden = mx.concatenate(hidden_by_row[0]) if hidden_by_row else None
-            return ForwardOutput(values, mtp_hidden=mtp_hidden)
-        hidden_on_host = {
-            row: np.concatenate([np.array(part) for part in parts])
-            for row, parts in hidden_by_row.items()
-        }
-        return ForwardOutput(values, hidden_on_host)
+    def _build_decodes_graph(
+        self,
+        batch: ForwardBatch,
+        inputs: mx.array,
+        chunks: list[RowChunk],
+        before_pass: Callable[[Caches], None],
+    ) -> _PassGraph:
+        """Build the pass of several decodes, on their merged caches."""
+        chunks, caches = self._merge_into_batch(chunks)
+        before_pass(caches)
+        with self._install_image_hooks(batch, chunks):
+            output = self._forward_decodes(inputs, chunks, caches)
+        return _PassGraph(chunks, caches, output, final_hidden=None)
 
-    def _update_max_qk_pairs(self, chunk: RowChunk) -> None:
-        """Allow larger chunks, if the peak memory of the one that has just run leaves room."""
-        peak_bytes = mx.get_peak_memory() - mx.get_active_memory()
-        if peak_bytes > 0:
-            fitting_pairs = chunk.num_qk_pairs * self._scratch_bytes // peak_bytes
-            self._max_qk_pairs = max(self._max_qk_pairs, fitting_pairs)
-
-    def _compute_qk_pair_limit(self) -> int:
-        """Return the max query-key pairs of a pass, which may borrow half of the unused KV."""
-        spec = self.kv_cache.spec
-        unused_blocks = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
-        borrowed_bytes = (
-            min(unused_blocks * spec.sizes.block_bytes // 2, MAX_BORROWED_BYTES)
-            if spec.sizes
-            else 0
-        )
-        return self._max_qk_pairs + self._max_qk_pairs * borrowed_bytes // max(
-            self._scratch_bytes, 1
-        )
-
-    def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
-        passes = split_batch(batch, self._compute_qk_pair_limit(), batch_decodes=self.batch_decodes)
-        # Only the last pass can have several chunks: all decodes that may be batched.
-        if len(passes[-1]) > 1:
-            passes[-1:] = self._group_decodes(passes[-1])
-        return passes
+    def _build_chunk_graph(
+        self,
+        batch: ForwardBatch,
+        inputs: mx.array,
+        chunk: RowChunk,
+        before_pass: Callable[[Caches], None],
+    ) -> _PassGraph:
+        """Build the pass of a single chunk, on its request's own caches."""
+        caches = self.kv_cache.unbatch_request(chunk.request)
+        before_pass(caches)
+        with self._install_image_hooks(batch, [chunk]):
+            output, final_hidden = self._forward_chunk(inputs, chunk, caches, batch)
+        compact_state(caches)
+        return _PassGraph([chunk], caches, output, final_hidden)
 
     def _install_image_hooks(
         self, batch: ForwardBatch, chunks: list[RowChunk]
@@ -245,25 +230,7 @@ class MlxRunner:
             raise ValueError("this stage does not accept images")
         return self._image_hooks.install(batch.images, chunks)
 
-    def _group_decodes(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
-        """Divide decodes into passes of similar lengths, whose dequantized KV fits into scratch."""
-        by_request = {chunk.request: chunk for chunk in decodes}
-        lengths = {chunk.request: chunk.position for chunk in decodes}
-        groups = self.kv_cache.plan_decode_batches(lengths, self._weight_bytes)
-        passes = []
-        for group in groups:
-            # 0 unless the KV is quantized.
-            row_bytes = self.stage.dequant_bytes_per_token * max(
-                lengths[request] for request in group
-            )
-            max_rows = max(1, self._scratch_bytes // row_bytes) if row_bytes else len(group)
-            chunks = [by_request[request] for request in group]
-            passes += [
-                chunks[first : first + max_rows] for first in range(0, len(chunks), max_rows)
-            ]
-        return passes
-
-    def _run_single_chunk(
+    def _forward_chunk(
         self, inputs: mx.array, chunk: RowChunk, caches: Caches, batch: ForwardBatch
     ) -> tuple[mx.array, mx.array | None]:
         """Return the output ``(tokens, width)``, and float32 hidden states for pooling or MTP.
@@ -287,11 +254,87 @@ class MlxRunner:
         requests, caches = self.kv_cache.merge_into_batch(list(by_request))
         return [by_request[request] for request in requests], caches
 
-    def _run_decodes(self, inputs: mx.array, chunks: list[RowChunk], caches: Caches) -> mx.array:
+    def _forward_decodes(
+        self, inputs: mx.array, chunks: list[RowChunk], caches: Caches
+    ) -> mx.array:
         """Return the output ``(requests, width)``."""
         align_growth_to_blocks(caches, 1)
         pass_inputs = inputs[mx.array([chunk.start for chunk in chunks])][:, None]
         return self.stage.forward(pass_inputs, caches)[:, -1]
+
+    def _assemble_output(self, batch: ForwardBatch, results: _PassResults) -> ForwardOutput:
+        values = _concat_in_token_order(results.outputs, results.token_indices)
+        if self.stage.is_last and values is not None and len(values) > len(batch.logits_indices):
+            # A sampled token lies within an image, so the whole image got logits. Drop the extras.
+            rows = np.searchsorted(sorted(results.token_indices), batch.logits_indices)
+            values = values[mx.array(rows)]
+        hidden_by_row = results.final_hidden_by_row
+        if batch.for_mtp:  # Such a batch has only row 0.
+            mtp_hidden = mx.concatenate(hidden_by_row[0]) if hidden_by_row else None
+            return ForwardOutput(values, mtp_hidden=mtp_hidden)
+        hidden_on_host = {
+            row: np.concatenate([np.array(part) for part in parts])
+            for row, parts in hidden_by_row.items()
+        }
+        return ForwardOutput(values, hidden_on_host)
+
+    @contextmanager
+    def _calibrate_qk_pairs(self, chunk: RowChunk) -> Iterator[None]:
+        """Raise `_max_qk_pairs` if `chunk`, which the block must evaluate, leaves memory to spare.
+
+        For example, if it takes a quarter of the scratch memory, four times its pairs fit.
+        """
+        mx.reset_peak_memory()
+        # MLX's peak includes images that another thread encodes. It is the chunk's alone only if
+        # every image that has started by the end had already finished at the beginning.
+        images_finished_before = self._encoder.num_finished if self._encoder is not None else 0
+        yield
+        images_started_by_now = self._encoder.num_started if self._encoder is not None else 0
+        if images_started_by_now != images_finished_before:
+            return
+        peak_bytes = mx.get_peak_memory() - mx.get_active_memory()
+        if peak_bytes > 0:
+            fitting_pairs = chunk.num_qk_pairs * self._scratch_bytes // peak_bytes
+            self._max_qk_pairs = max(self._max_qk_pairs, fitting_pairs)
+
+    def _compute_qk_pair_limit(self) -> int:
+        """Return `_max_qk_pairs`, plus the pairs that fit into half of the unused KV budget."""
+        spec = self.kv_cache.spec
+        unused_blocks = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
+        borrowed_bytes = (
+            min(unused_blocks * spec.sizes.block_bytes // 2, MAX_BORROWED_BYTES)
+            if spec.sizes
+            else 0
+        )
+        borrowed_pairs = self._max_qk_pairs * borrowed_bytes // max(self._scratch_bytes, 1)
+        return self._max_qk_pairs + borrowed_pairs
+
+    def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
+        passes = split_batch(batch, self._compute_qk_pair_limit(), batch_decodes=self.batch_decodes)
+        # Only the last pass can have several chunks: all decodes that may be batched.
+        if len(passes[-1]) > 1:
+            decodes = passes.pop()
+            passes += self._group_decodes(decodes)
+        return passes
+
+    def _group_decodes(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
+        """Divide decodes into passes of similar lengths, whose dequantized KV fits into scratch.
+
+        The KV cache makes room for their padding, and dissolves the batches that this splits.
+        """
+        by_request = {chunk.request: chunk for chunk in decodes}
+        lengths = {chunk.request: chunk.position for chunk in decodes}
+        groups = self.kv_cache.plan_decode_batches(lengths, self._weight_bytes)
+        passes = []
+        for group in groups:
+            padded_length = max(lengths[request] for request in group)
+            row_bytes = self.stage.dequant_bytes_per_token * padded_length  # 0 for unquantized KV
+            max_rows = max(1, self._scratch_bytes // row_bytes) if row_bytes else len(group)
+            chunks = [by_request[request] for request in group]
+            passes += [
+                chunks[first : first + max_rows] for first in range(0, len(chunks), max_rows)
+            ]
+        return passes
 
     to_wire = staticmethod(to_wire)
 
@@ -300,6 +343,15 @@ class MlxRunner:
 
     def deterministic(self) -> AbstractContextManager[None]:
         return nullcontext()
+
+
+def _estimate_max_qk_pairs(scratch_bytes: int, hidden_size: int) -> int:
+    """Return how many query-key pairs fit into `scratch_bytes` if attention keeps its scores.
+
+    Whether it does depends on the device and the model. Scores take 16 bytes for each pair and
+    head. With hidden_size / 64 heads, that makes hidden_size / 4 bytes per pair.
+    """
+    return 4 * scratch_bytes // max(1, hidden_size)  # `hidden_size` is 0 if it is unknown.
 
 
 def _count_loaded_bytes(stage: MlxStage) -> int:

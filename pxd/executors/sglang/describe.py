@@ -96,10 +96,12 @@ def _describe_sharding(
     is_latent = bool(getattr(text_config, "kv_lora_rank", None))
     columns_per_scale = 1
     if quantization is not None and quantization.method != "mxfp4":  # SGLang pads MXFP4.
+        # The longer side of an FP8 block, or the group of GPTQ and AWQ; 1 if neither is known.
         columns_per_scale = max(quantization.block or (quantization.group_size, 1))
     # Latent KV (MLA) has no heads to divide. A count of 0 does not constrain the gcd below.
     kv_heads = 0 if is_latent else text_config.num_key_value_heads
     # With more ranks than KV heads, SGLang copies these. One number must divide the other.
+    # So 2 KV heads do not limit a group to 2 ranks: they count as `MAX_RANKS` heads.
     can_copy_kv_heads = kv_heads > 0 and MAX_RANKS % kv_heads == 0
     head_counts = [text_config.num_attention_heads, MAX_RANKS if can_copy_kv_heads else kv_heads]
     head_counts += [

@@ -177,9 +177,8 @@ class SglangRunner:
         def select(_processor: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
             input_ids, hidden, lm_head, *_ = args
             lm_head_inputs.append(hidden)
-            rows = (
-                sample_indices if len(sample_indices) else slice(1)
-            )  # Kernels may refuse an empty input.
+            # Kernels may refuse an empty input, so keep one row even if nothing is sampled.
+            rows = sample_indices if len(sample_indices) else slice(1)
             # In decode mode, SGLang computes logits for every row that it gets.
             return input_ids[rows], hidden[rows], lm_head, LogitsMetadata(ForwardMode.DECODE)
 

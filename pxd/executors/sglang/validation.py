@@ -153,6 +153,11 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
     if spec.vision is not None and runner.config.first:
         baseline.compare_image_with_tokens()
     progress(0.9)
+    _try_cuda_graphs(runner, spec, baseline)
+
+
+def _try_cuda_graphs(runner: SglangRunner, spec: SglangStageSpec, baseline: "_Baseline") -> None:
+    """Turn CUDA graphs on if they match `baseline`. A shard gets its graphs in `validate_group`."""
     check_graphs = partial(_check_graphs, runner, spec, baseline)
     may_use_graphs = (
         runtime.supports_cuda_graphs(runner.sglang)
@@ -300,5 +305,6 @@ class _Baseline:
         )
 
     def _forward(self, batch: ForwardBatch) -> ForwardOutput:
+        """Run a batch with the test image's positions in the first prompt, which is request 0."""
         spans = [[self._image] if row.request == 0 else [] for row in batch.rows]
         return self._runner.forward(replace(batch, images=BatchImages.from_rows(batch.rows, spans)))

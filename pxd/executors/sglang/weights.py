@@ -135,16 +135,17 @@ def _track_unused_tensors(model_files: ModelFiles, layers: range) -> Iterator[se
         tensors: Iterator[tuple[str, torch.Tensor]],
     ) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in tensors:
-            left_out = model_files.is_ignorable(name)
+            is_ignorable = model_files.is_ignorable(name)
             layer = model_files.layer_of(name)
             if layer is not None and layer not in layers:
                 continue
-            # Skip what text generation does not need (`left_out`), such as a vision encoder. But
+            # Skip what text generation does not need, such as a vision encoder. But
             # keep a layer's activation scales, for kernels that quantize their inputs.
-            if left_out and (layer is None or "scale" not in name):
+            is_layer_scale = layer is not None and "scale" in name
+            if is_ignorable and not is_layer_scale:
                 continue
             # A bias of zeros may stay unused: GPTQ writes those for layers that have none.
-            if not left_out and (not name.endswith(".bias") or tensor.any()):
+            if not is_ignorable and (not name.endswith(".bias") or tensor.any()):
                 unused.add(name)
             tracked_tensor = tensor.as_subclass(TrackedTensor)
             tracked_tensor.checkpoint_name = name

@@ -85,13 +85,12 @@ class GroupMembership:
         """Wait up to `seconds`; return whether the daemon or another rank has sent something."""
         if (link := self._link) is None:
             return self._daemon_socket.wait(seconds)
-        if link.rank == 0:
+        if link.rank == 0:  # Its steps come from the daemon; the link can only bring a failure.
             return self._daemon_socket.wait(seconds) or link.wait(seconds=0) is not None
         if self._daemon_socket.wait(0):
             return True
-        return link.wait(
-            (self._daemon_socket.fileno(),), seconds
-        ) is not None or self._daemon_socket.wait(0)
+        sender = link.wait((self._daemon_socket.fileno(),), seconds)  # The daemon also wakes it.
+        return sender is not None or self._daemon_socket.wait(0)
 
     def serve(self) -> bool:
         """Handle the link's next message, or wait until the daemon has a command.

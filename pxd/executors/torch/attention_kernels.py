@@ -45,7 +45,8 @@ def make_attention_mask(
         mask &= key_positions > positions[..., None] - params.window
     if params.topk_indices is not None:
         # Scatter the chosen positions into a mask with a spare column on either side. Those two
-        # catch the positions outside [start, end), and are then dropped.
+        # catch the positions outside [start, end), and are then dropped. For [10, 13),
+        # positions 4, 10, 12 and 20 go to columns 0, 1, 3 and 4.
         columns = (params.topk_indices.long() - (start - 1)).clamp_(0, end - start + 1)
         is_selected = mask.new_zeros(*mask.shape[:2], end - start + 2).scatter_(-1, columns, True)
         mask &= is_selected[..., 1:-1]
@@ -105,9 +106,11 @@ def _masked_attention(
     """Compute attention; `mask` ``(rows, n, m)`` says which keys each query may attend to."""
     if params.softcap is None and params.sinks is None:
         return _sdpa(queries, keys, values, params, mask[:, None])
-    only_sinks = params.sinks if params.softcap is None else None
-    if only_sinks is not None and keys.device.type == "cpu" and keys.shape == values.shape:
-        return _sink_attention_on_cpu(queries, keys, values, mask, only_sinks, params.scale)
+    fits_cpu_kernel = (
+        params.softcap is None and keys.device.type == "cpu" and keys.shape == values.shape
+    )
+    if params.sinks is not None and fits_cpu_kernel:
+        return _sink_attention_on_cpu(queries, keys, values, mask, params.sinks, params.scale)
     # No fused kernel fits, so compute the scores. A sink joins the softmax as one more column.
     rows, heads, num_queries = queries.shape[:3]
     grouped_shape = rows, keys.shape[1], heads // keys.shape[1] * num_queries, -1

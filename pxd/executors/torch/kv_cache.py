@@ -3,9 +3,16 @@
 A *block* has the KV of `BLOCK_TOKENS` tokens, and a *slot* that of one token. *State* is the
 fixed-size data that recurrent layers and small sliding windows keep instead of KV.
 
-The base class tracks which request has which blocks; this module owns the memory. It keeps three
-counts of blocks: `num_blocks` is the capacity, `num_allocated` the present size of the tensors, and
-`_num_touched_blocks` the part of them that may have been written.
+The base class tracks which request has which blocks; this module owns the memory. It takes memory
+only as blocks are used, so it counts them in three ways, each at most the one before:
+
+    num_blocks            the capacity that the scheduler may use
+    num_allocated         the size of the tensors. On a GPU, it doubles as needed. On a CPU, it
+                          is the capacity, since pages take memory only once they are written.
+    _num_touched_blocks   1 + the highest block id in use so far; only these may hold data
+
+With a capacity of 100, using blocks 0 to 19 gives 100, 32, 20 on a GPU, and 100, 100, 20 on a CPU.
+Each tensor ends with one more block for health checks, which none of these counts includes.
 """
 
 import math
@@ -49,8 +56,7 @@ class TorchKVCache(PagedKVCache):
     """The paged KV of one stage.
 
     `keys` and `values` hold one tensor ``(slots, kv_heads, head_dim)`` per layer. A token has the
-    same slot in all of them. On a GPU, the tensors double whenever a block beyond their end is
-    needed. On a CPU they start at full size, but a slot takes memory only once it is written.
+    same slot in all of them.
     """
 
     def __init__(
@@ -98,7 +104,7 @@ class TorchKVCache(PagedKVCache):
         )
 
     def _reallocate(self, num_blocks: int) -> None:
-        """Move the KV to tensors of a new size, one tensor at a time to limit peak memory."""
+        """Set `num_allocated`, and move the KV one tensor at a time, to limit peak memory."""
         used_slots = self._num_touched_blocks * BLOCK_TOKENS
         for tensors in (self.keys, self.values):
             for layer in tensors:
@@ -243,7 +249,11 @@ class StatefulTorchKVCache(TorchKVCache):
                 data = data[template.nbytes :]
 
     def snapshot(self, request: int) -> object:
-        # A shallow copy is enough: draft tokens replace a layer's tensors, never modify them.
+        """Save a request's state before a pass with draft tokens, to undo just that pass.
+
+        A shallow copy is enough, because such a pass replaces the state's tensors. A plain decode
+        would write into the saved sliding windows.
+        """
         return dict(self.states[request])
 
     def restore(self, request: int, snapshot: object) -> None:

@@ -84,7 +84,8 @@ class _DecodeAttention:
         self, seq_len: int, window: int | None, dtype: torch.dtype
     ) -> torch.Tensor | None:
         """Return the additive mask ``(rows, 1, 1, seq_len)``, or None if nothing is masked."""
-        if len(self._positions) == 1 and (window is None or window >= seq_len):
+        is_unpadded = len(self._positions) == 1  # A single row is itself the longest.
+        if is_unpadded and (window is None or window >= seq_len):
             return None
         positions = torch.arange(seq_len, device=self._positions.device)
         masked = positions > self._positions
@@ -133,9 +134,8 @@ class PagedAttention(TransformersCacheShim):
         self._window_kv: WindowKV | None = None
         self._prefill_rows = np.flatnonzero(query_lens > 1).tolist()
         self._decode_rows = np.flatnonzero(query_lens == 1)
-        self._decode_groups_by_limit: dict[
-            int, list[_DecodeGroup]
-        ] = {}  # computed once for all layers
+        # By the max keys of a group, so that layers with the same limit share them.
+        self._decode_groups_by_limit: dict[int, list[_DecodeGroup]] = {}
         arrays: list[NDArray[Any]] = [as_bytes(batch.body), batch.logits_indices, batch.positions]
         arrays += [batch.slot_mapping, batch.block_tables, seq_lens]
         (
@@ -198,6 +198,7 @@ class PagedAttention(TransformersCacheShim):
     ) -> Iterator[_PartialOutput]:
         """Attend with the decodes in groups, then with prefills and very long rows one by one."""
         separate_rows = [*self._prefill_rows]
+        # The max keys of a group, padding included. In a decode, each key meets one query.
         key_limit = estimate_max_keys(
             self._scratch_bytes, queries[:1], self._count_kv_elements(layer), params
         )
@@ -216,13 +217,14 @@ class PagedAttention(TransformersCacheShim):
             row_params = self._add_image_lookahead(tokens, params)
             yield tokens, self._attend_single_row(layer, queries[tokens], row, row_params)
 
-    def _group_decodes(self, max_slots: int) -> list[_DecodeGroup]:
-        """Divide the decodes, longest first, into groups of at most `max_slots` or of one row."""
+    def _group_decodes(self, max_keys: int) -> list[_DecodeGroup]:
+        """Divide the decodes, longest first, into groups of at most `max_keys` or of one row."""
         seq_lens = self.batch.seq_lens
         remaining = self._decode_rows[np.argsort(-seq_lens[self._decode_rows], kind="stable")]
         groups = []
         while len(remaining):
-            num_rows = max(1, max_slots // int(seq_lens[remaining[0]]))
+            padded_len = int(seq_lens[remaining[0]])
+            num_rows = max(1, max_keys // padded_len)
             rows = np.sort(remaining[:num_rows])
             remaining = remaining[num_rows:]
             decodes = _DecodeAttention(self.positions, self.batch.query_start_loc[rows])
@@ -260,9 +262,8 @@ class PagedAttention(TransformersCacheShim):
         first_position = seq_len - len(queries)
         # The causal kernel needs neither mask nor scores, so it is exempt from the limit. It only
         # fits a row that begins its sequence.
-        if seq_len > key_limit and (
-            first_position > 0 or not params.can_use_causal_kernel(seq_len)
-        ):
+        uses_causal_kernel = first_position == 0 and params.can_use_causal_kernel(seq_len)
+        if seq_len > key_limit and not uses_causal_kernel:
             output = split_attention(head_queries, read_kv, params, first_position, key_limit)
         elif first_position > 0:
             positions = torch.arange(first_position, seq_len, device=head_queries.device)
@@ -342,7 +343,8 @@ class PagedAttention(TransformersCacheShim):
             )
             for start in range(tokens.start, tokens.stop, max_tokens):
                 end = min(start + max_tokens, tokens.stop)
-                chunks.append((slice(start, end), slots[0, : row.position + end - tokens.start]))
+                seq_len = row.position + end - tokens.start
+                chunks.append((slice(start, end), slots[0, :seq_len]))
         return chunks
 
     def run_indexer(self, layer: int, indexer: Indexer, _num_tokens: int) -> torch.Tensor:

@@ -1,11 +1,11 @@
 """Runs the recurrent layers of a batch with transformers' code, each request with its own state.
 
-A batch has its rows one after the other, as one sequence. That suits every part of a layer but its
-mixer: the gated delta rule, Mamba or a short convolution. So a mixer is called for each row of
-several tokens, and once for all decodes.
+A *row* is a run of one request's tokens, and a batch joins its rows into one sequence. That suits
+every part of a layer but its *mixer*, which carries state from token to token: the gated delta
+rule, Mamba or a short convolution. So prefills call the mixer row by row, and decodes in groups.
 
 `route_mixers` replaces each mixer's `forward`, so that its call reaches `RecurrentBatch`. That
-calls the original with a `MixerCache`, which has just the states of that call's requests.
+calls the original with a `MixerCache`, which has a copy of the states of that call's requests.
 """
 
 import inspect
@@ -32,8 +32,12 @@ LayerState = dict[str, torch.Tensor]
 """The state of one mixer: float tensors ``(requests, ...)`` by name."""
 
 State = dict[int, LayerState]
-"""A request's state by layer; empty before its first token. A pass replaces a layer's entry and
-never writes into it, so a shallow copy is a snapshot."""
+"""A request's fixed-size data by cache id; empty before its first token.
+
+It has the state of mixers, whose cache id is their layer, and the rings of sliding windows
+(`windows.py`). A pass replaces entries and leaves the old tensors as they were, with one exception:
+a plain decode (`is_plain_decode`) writes into its rings in place.
+"""
 
 Mixer = Callable[[torch.Tensor, "MixerCache"], torch.Tensor]
 """Takes float ``(requests, tokens, hidden)``, and returns the same."""
@@ -43,8 +47,16 @@ def state_bytes(state: State) -> int:
     return sum(tensor.nbytes for tensors in state.values() for tensor in tensors.values())
 
 
+def is_plain_decode(row: Row, rows_per_request: Mapping[int, int]) -> bool:
+    """Whether a row is its request's only token in the batch, and continues an existing state."""
+    return row.count == 1 and row.position > 0 and rows_per_request[row.request] == 1
+
+
 class MixerCache:
-    """The methods of transformers' `Cache` that a mixer calls. A decode writes into `state`."""
+    """The methods of transformers' `Cache` that a mixer calls.
+
+    The mixer may overwrite the tensors of `state`, so pass a copy, never a request's own.
+    """
 
     def __init__(self, state: LayerState) -> None:
         self.state = state
@@ -109,13 +121,12 @@ class RecurrentBatch:
     def __init__(self, rows: Sequence[Row], states: Mapping[int, State]) -> None:
         self._calls: list[_MixerCall] = []
         decodes: dict[int, State] = {}  # by the token's index in the batch
-        num_rows = Counter(row.request for row in rows)
+        rows_per_request = Counter(row.request for row in rows)
         start = 0
         for row in rows:
             state = states[row.request]
             end = start + row.count
-            # To share a call, a decode needs an existing state that no other row advances.
-            if row.count == 1 and row.position > 0 and num_rows[row.request] == 1:
+            if is_plain_decode(row, rows_per_request):
                 decodes[start] = state
             else:
                 self._calls += [
@@ -123,16 +134,20 @@ class RecurrentBatch:
                     for first in range(start, end, MAX_TOKENS)
                 ]
             start = end
+        self._add_decode_calls(decodes)
+
+    def _add_decode_calls(self, decodes: Mapping[int, State]) -> None:
+        """Add a call for every `MAX_DECODES` decodes, which are keyed by ascending token index."""
         tokens = list(decodes)
         for first in range(0, len(tokens), MAX_DECODES):
             group = tokens[first : first + MAX_DECODES]
             # Prefer a slice: a list of indices makes every layer wait for a copy to the GPU.
-            is_consecutive = group[-1] - group[0] < len(group)
+            is_consecutive = group[-1] - group[0] + 1 == len(group)
             run = slice(group[0], group[-1] + 1) if is_consecutive else group
             self._calls.append(_MixerCall([decodes[token] for token in group], run))
 
     def run_mixer(self, layer: int, mixer: Mixer, hidden: torch.Tensor) -> torch.Tensor:
-        """See `AttentionBackend.run_mixer` for shapes and dtypes."""
+        """Run a layer's mixer on float ``(1, tokens, hidden)``, and replace its states."""
         output = torch.empty_like(hidden)
         for states, tokens in self._calls:
             cache = MixerCache(_stack_states([state.get(layer, {}) for state in states]))
@@ -147,7 +162,7 @@ class RecurrentBatch:
 
 
 def _stack_states(states: Sequence[LayerState]) -> LayerState:
-    """Concatenate the states of several requests along the batch axis."""
+    """Concatenate the states of requests along the batch axis. Even a single one is copied."""
     return {name: torch.cat([state[name] for state in states]) for name in states[0]}
 
 

@@ -1,11 +1,13 @@
 """Keeps the KV of sliding-window layers in one ring buffer per request and layer.
 
 Position p lies at index p % size, so positions that have left the window take no memory. The rings
-are part of the request's `State`, a dictionary of fixed-size data by layer.
+are part of the request's `State`, a dictionary of fixed-size data by cache id.
 
-A *row* is a run of a request's tokens in a batch. A row that is its request's only token in the
-batch writes into the ring in place. Any other row replaces the ring with a new tensor. So a shallow
-copy of the state is enough to roll back draft tokens.
+A *row* is a run of a request's tokens in a batch. There are two ways to append one:
+
+- A plain decode, which is its request's only token in the batch, writes into the ring in place.
+- Any other row makes a new ring, and leaves the old tensor as it was. Draft tokens go this way,
+  so a shallow copy of the state from before their pass can undo them.
 """
 
 from collections import Counter
@@ -15,11 +17,14 @@ from typing import NamedTuple
 import torch
 
 from pxd.executors.torch.cache_ids import window_cache_id
-from pxd.executors.torch.recurrent import State
+from pxd.executors.torch.recurrent import State, is_plain_decode
 from pxd.wire import Row
 
 RING_BUFFER = "window"
-"""The name of a ring in its `LayerState`: float ``(size, ...)``, or shorter until it is full."""
+"""The name of a ring in its `LayerState`: float ``(size, kv_heads, key_dim + value_dim)``.
+
+Until the request has `size` tokens, the tensor may be shorter, and may end in unused zeros.
+"""
 
 
 def _append_to_ring(
@@ -29,16 +34,25 @@ def _append_to_ring(
 
     `template` has the shape and dtype of a full ring. Returns the old contents, oldest first,
     followed by `values`: ``(min(start, size) + n, ...)``.
+
+    For example, with a size of 4, appending positions 6 to 8:
+
+        old ring   [4 5 2 3]
+        returned   [2 3 4 5 6 7 8]
+        new ring   [8 5 6 7]
     """
     size = len(template)
     end = start + len(values)
     ring = state[cache_id][RING_BUFFER] if start else values[:0]  # A new request has no ring yet.
-    oldest = start % size if start > size else 0
-    joined = torch.cat([ring[oldest : min(start, size)], ring[:oldest], values]).to(template.dtype)
-    newest = joined[-size:]
-    # Restore ring order: the last `end % size` positions go to the front.
-    rotation = min(size, end) - end % size
-    state[cache_id] = {RING_BUFFER: torch.cat([newest[rotation:], newest[:rotation]])}
+    num_stored = min(start, size)
+    has_wrapped = start > size
+    oldest = start % size if has_wrapped else 0  # its index in the ring
+    joined = torch.cat([ring[oldest:num_stored], ring[:oldest], values]).to(template.dtype)
+    kept = joined[-size:]
+    # Restore ring order: the positions from the latest multiple of `size` on go to the front.
+    num_at_front = end % size
+    num_at_back = min(size, end) - num_at_front
+    state[cache_id] = {RING_BUFFER: torch.cat([kept[num_at_back:], kept[:num_at_back]])}
     return joined
 
 
@@ -59,19 +73,19 @@ class WindowBatch:
 
     def __init__(self, rows: Sequence[Row], states: Mapping[int, State], layout: State) -> None:
         self._states = states
-        self._layout = layout
+        self._layout = layout  # a state without data, which has the shape and dtype of full rings
         # Both are keyed by the index in the batch of the row's first token.
         self.decode_rows: dict[int, Row] = {}  # These write into their ring in place.
         self.prefill_rows: dict[int, Row] = {}  # all others, including draft tokens
-        num_rows = Counter(row.request for row in rows)
+        rows_per_request = Counter(row.request for row in rows)
         first_token = 0
         for row in rows:
-            is_decode = row.count == 1 and row.position > 0 and num_rows[row.request] == 1
-            if is_decode:
+            if is_plain_decode(row, rows_per_request):
                 self.decode_rows[first_token] = row
             else:
                 self.prefill_rows[first_token] = row
             first_token += row.count
+        # The tokens of the longest decoding request, including its new one.
         self._max_decode_len = 1 + max(
             (row.position for row in self.decode_rows.values()), default=0
         )
@@ -93,12 +107,13 @@ class WindowBatch:
 
     def _append_decodes(self, cache_id: int, window: int, kv: torch.Tensor) -> torch.Tensor:
         """Write one token into each decode row's ring, and return the rings stacked."""
+        stacked_len = min(self._max_decode_len, window)
         rings = []
         for token, row in self.decode_rows.items():
             state = self._states[row.request]
             ring = state[cache_id][RING_BUFFER]
-            # To be stacked, all rings need the same length. Double it, so that they seldom grow.
-            if len(ring) < min(self._max_decode_len, window):
+            # Pad a ring that is too short to twice the needed length, so that it seldom grows.
+            if len(ring) < stacked_len:
                 num_missing = min(2 * self._max_decode_len, window) - len(ring)
                 ring = torch.cat([ring, ring.new_zeros(num_missing, *ring.shape[1:])])
                 state[cache_id] = {RING_BUFFER: ring}

@@ -6,6 +6,16 @@ segment. If a request is given blocks [5, 9], then block 9 is at index 1 of its 
 
 A block is live in a segment until the scheduler evicts it or gives it to another request. After
 its request ends, a segment stays for the prefix cache as long as it has a live block.
+
+Segments share nothing, so a block is live in at most one. A new request's *prefix hits* are the
+blocks whose KV is copied to the start of its segment. The blocks that it is assigned also start at
+index 0, and so cover that copy. Say A has blocks [5, 9], and B arrives with the hits [5]:
+
+    A is running   B is assigned, say, [7, 8]. Block 5 stays in A's segment, and 7 is its copy.
+    A has ended    B is assigned [5, 8]. Block 5 moves to B's segment; only 9 stays live in A's.
+
+Methods that take blocks or end requests return the *emptied* segments: those that are left with
+neither a running request nor a live block. The mirror has forgotten them.
 """
 
 from collections.abc import Iterable, Mapping
@@ -67,6 +77,7 @@ class BlockMirror:
     """Tracks the segment of each block. A request gets a new segment each time it is opened.
 
     For each step, call `release`, then `check`, `open` for each new request, and `assign`.
+    `open` must locate the hits before `assign` or `unassign` takes them from their segments.
     """
 
     def __init__(self) -> None:
@@ -107,18 +118,21 @@ class BlockMirror:
                     f"{len(new_request.hits)} blocks for {new_request.cached} positions"
                 )
             for index, block in enumerate(new_request.hits):
-                location = self._locations.get(block)
-                # KV depends on its position, so a hit must be at the same index, and fully
-                # computed.
-                if (
-                    location is None
-                    or location.block_index != index
-                    or lengths.get(location.segment, 0) < (index + 1) * BLOCK_TOKENS
-                ):
+                if not self._is_valid_hit(block, index, lengths):
                     raise MirrorError(f"block {block} does not hold block {index} of a prefix")
 
+    def _is_valid_hit(self, block: int, index: int, lengths: Mapping[int, int]) -> bool:
+        """Whether `block` is live, fully computed, and at `index`: KV depends on its position."""
+        location = self._locations.get(block)
+        if location is None or location.block_index != index:
+            return False
+        return lengths.get(location.segment, 0) >= (index + 1) * BLOCK_TOKENS
+
     def open(self, new_request: NewRequest) -> list[BlockRun]:
-        """Start a request's segment; returns the runs to copy to its beginning."""
+        """Start a request's segment, without blocks. Return where its prefix hits are, in order.
+
+        The caller copies the KV of those runs to the new segment.
+        """
         runs = _merge_runs(self._locations[block] for block in new_request.hits)
         self._segments[self._next_segment_id] = _Segment()
         self._segment_ids[new_request.request] = self._next_segment_id
@@ -126,12 +140,12 @@ class BlockMirror:
         return runs
 
     def assign(self, new_blocks: Iterable[NewBlocks]) -> list[int]:
-        """Assign blocks to their requests' segments; returns segments that are now empty."""
+        """Assign blocks to their requests' segments; returns the emptied segments."""
         emptied = []
         for allocation in new_blocks:
             segment_id = self._segment_ids.get(allocation.request)
             if segment_id is None:
-                continue
+                continue  # The request is not open here.
             segment = self._segments[segment_id]
             for block in allocation.blocks:
                 emptied += self._unassign(block)
@@ -141,11 +155,11 @@ class BlockMirror:
         return emptied
 
     def unassign(self, blocks: Iterable[int]) -> list[int]:
-        """Take blocks from their segments; returns segments that are now empty."""
+        """Take blocks from their segments; returns the emptied segments."""
         return [segment for block in blocks for segment in self._unassign(block)]
 
     def move(self, moves: Mapping[int, int]) -> list[int]:
-        """Renumber blocks {old id: new id}, all at once; returns segments that are now empty."""
+        """Renumber blocks {old id: new id}, all at once; returns the emptied segments."""
         # Take all sources out first, since one move's target may be another's source.
         locations = {
             moves[block]: self._locations.pop(block) for block in moves if block in self._locations
@@ -157,11 +171,11 @@ class BlockMirror:
         return emptied
 
     def unassign_from(self, first: int) -> list[int]:
-        """`unassign` all blocks from `first` on."""
+        """`unassign` all blocks with an id of `first` or more."""
         return self.unassign([block for block in self._locations if block >= first])
 
     def release(self, requests: Iterable[int]) -> list[int]:
-        """End requests; returns segments that are now empty. Unknown requests are ignored."""
+        """End requests; returns the emptied segments. Unknown requests are ignored."""
         emptied = []
         for request in requests:
             segment_id = self._segment_ids.pop(request, None)

@@ -56,7 +56,10 @@ class _Span(NamedTuple):
 
 
 class PrefixCache:
-    """Keeps KV for later requests. `requests` is `MlxKVCache`'s table, which this only reads.
+    """Keeps KV for later requests.
+
+    `requests` is `MlxKVCache`'s table. This class adds and removes no entry, but it fills the
+    caches of new requests, and takes those that end out of their batches.
 
     For each step, call `check`, `assign` and `copy_hits_and_compact`.
     """
@@ -76,7 +79,7 @@ class PrefixCache:
 
     @property
     def num_retained_blocks(self) -> int:
-        """The number of blocks retained from requests that have ended."""
+        """The number of blocks retained from requests that have ended, live or garbage."""
         chunks = (chunk for chunks in self._retained.values() for chunk in chunks)
         return sum(blocks_for(chunk.end - chunk.start) for chunk in chunks)
 
@@ -84,6 +87,7 @@ class PrefixCache:
         """Raise `StepRejected`, before any change, if a prefix hit is missing."""
         if not any(new_request.hits for new_request in step.new_requests):
             return
+        # A segment's chunks are in the order of their positions.
         lengths = {segment: chunks[-1].end for segment, chunks in self._retained.items()}
         lengths |= {
             segment: entry.seq_len for segment, entry in self._get_running_by_segment().items()
@@ -96,6 +100,8 @@ class PrefixCache:
 
     def assign(self, step: Step) -> dict[int, list[BlockRun]]:
         """Give blocks to their new owners. Returns the prefix hits of the new requests."""
+        # Locate the hits first: this step may evict or reassign their blocks. Their KV stays in
+        # place until `copy_hits_and_compact`.
         hits = {new.request: self._mirror.open(new) for new in step.new_requests}
         self._mirror.unassign((*step.evicted, *step.state_blocks))
         self._mirror.assign(step.new_blocks)
@@ -272,6 +278,7 @@ def _copy_spans(
     Each array of the `to_free` chunks is freed as soon as it has been read.
     """
     copies: list[list[mx.array]] = [[] for _ in targets]
+    # All chunks have the same number of arrays, so any of them tells it.
     num_arrays = len(targets[0][0].chunk.arrays) if targets else 0
     for index in range(num_arrays):
         for spans, arrays in zip(targets, copies, strict=True):

@@ -79,7 +79,10 @@ class DecodeBatch:
         self.members = members
 
     def remove(self, to_remove: Iterable[RequestCaches], *, keep_caches: bool) -> None:
-        """Take requests out; with `keep_caches`, each keeps its row as its own caches."""
+        """Take requests out; with `keep_caches`, each keeps its row as its own caches.
+
+        If no member of the greatest length stays, the others leave too, each with its caches.
+        """
         removed = set(to_remove)
         staying = [member for member in self.members if member not in removed]
         leaving = [member for member in self.members if member in removed]
@@ -165,6 +168,7 @@ def count_padding_tokens(lengths: Mapping[RequestCaches, int]) -> int:
 
     `lengths` has each request's tokens before the one that it decodes next.
     """
+    # All rows are as wide as the longest, and a batch's caches grow by up to a block beyond that.
     width = max(lengths.values()) + BLOCK_TOKENS
     return sum(max(0, width - request.num_blocks * BLOCK_TOKENS) for request in lengths)
 
@@ -182,7 +186,7 @@ def group_by_length(
     while pass_cost:
         groups = [[ordered[0]]]
         for index, request in enumerate(ordered[1:], 1):
-            longest = lengths[groups[-1][0]]
+            longest = lengths[groups[-1][0]]  # of the group that is being filled
             # A new batch from here on would spare this request and all shorter ones the difference.
             saved_padding = (longest - lengths[request]) * (len(ordered) - index)
             if saved_padding > pass_cost:

@@ -81,9 +81,8 @@ def _configured_windows(text_config: Config, num_layers: int) -> list[int | None
     """Return the window of each layer; None if it attends to all positions."""
     window = text_config.get("sliding_window")
     types = text_config.get("layer_types")
-    max_positions = (
-        text_config.get("max_position_embeddings") or 1 << 40
-    )  # else practically unlimited
+    unlimited = 1 << 40
+    max_positions = text_config.get("max_position_embeddings") or unlimited
     if not isinstance(window, int) or window >= max_positions:
         return [None] * num_layers
     if not types:

@@ -50,6 +50,7 @@ def get_kv_caches(caches: Caches) -> Caches:
 
 
 def get_state_caches(caches: Caches) -> Caches:
+    """Return the other caches of a single request. A batch's KV would be mistaken for state."""
     return [cache for cache in flatten_caches(caches) if type(cache) is not KVCache]
 
 

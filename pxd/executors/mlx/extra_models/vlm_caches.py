@@ -83,6 +83,9 @@ class PoolingView(vlm.PoolingCache):
 
         Returns the `kv` and `gate` that complete entries, each ``(1, entries * ratio, width)``,
         and their first position.
+
+        With a ratio of 4, adding positions 6 to 8 returns 4 to 7, and 8 waits for a later pass.
+        With `overlap`, it returns 0 to 7.
         """
         ratio = self.ratio
         self._num_tokens = kv.shape[1]
@@ -103,7 +106,15 @@ class PoolingView(vlm.PoolingCache):
         return ready_kv, ready_gate, offset - lookback
 
     def update_and_fetch(self, entries: mx.array) -> mx.array:
-        """Append float ``(1, entries, width)``. Returns all entries, in the inputs' dtype."""
+        """Append float ``(1, entries, width)``. Returns all entries, in the inputs' dtype.
+
+        Call `accumulate_windows` first. With a ratio of 4 and 10 positions, `kv` then holds:
+
+            positions   0 to 3   4 to 7    8 and 9
+            content     zeros    entry 0   half of entry 1
+
+        The latest entry is never complete in `kv`, so it comes from `state`.
+        """
         ratio = self.ratio
         width = entries.shape[2]
         new = entries[:, self._num_repeated :].astype(self._state[_KV_INPUTS].dtype)

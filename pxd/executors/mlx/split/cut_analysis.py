@@ -7,6 +7,11 @@ The input is the lazy graph of one traced forward pass. It is reduced to three k
 - a value: any other array in a layer's arguments, such as a mask or per-layer embeddings.
 
 A cut is possible if the later stage can compute or receive every node that its layers read.
+
+A node's *sources* are the nearest nodes from which it is computed. A value's *dependencies* are
+the layers whose inputs or outputs are among its sources, directly or through other values. So
+per-layer embeddings, made from the token ids, depend on layer 0 and must be sent (*carried*). A
+mask depends on no layer, and each stage computes its own.
 """
 
 import io
@@ -91,7 +96,9 @@ class CutAnalysis:
             consumers = {use.layer for use in uses}
             passed_on = cut - 1 in self._returned_by[value_id] and cut in consumers
             if passed_on and not self._find_dependencies(value_id):
-                return None  # It would not be carried, but the next layer needs it.
+                # A value without dependencies, such as a mask, is never sent. But layer `cut` gets
+                # this one from the layer before it, which the later stage skips.
+                return None
         carried: set[int] = set()
         for layer in range(cut, self._num_layers + 1):
             for source in self._sources[_Node("output", layer)]:

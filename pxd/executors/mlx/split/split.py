@@ -108,11 +108,8 @@ def plan_split(model: nn.Module, num_layers: int) -> MlxSplitPlan:
         carried = _find_carried(model, layer_list, calls, CutAnalysis(calls, tokens, logits))
     else:
         carried = dict.fromkeys(declared_splits, ())
-    # Layers that share a cache must stay in one stage.
-    for index in set(cache_index_by_layer.values()):
-        users = [layer for layer, used in cache_index_by_layer.items() if used == index]
-        for cut in range(min(users) + 1, max(users) + 1):
-            carried.pop(cut, None)
+    for cut in _find_cuts_within_shared_caches(cache_index_by_layer):
+        carried.pop(cut, None)
     return MlxSplitPlan(
         num_layers=num_layers,
         hidden_size=math.prod(shape[2:]),
@@ -128,6 +125,15 @@ def plan_split(model: nn.Module, num_layers: int) -> MlxSplitPlan:
         if any(carried.values())
         else {},
     )
+
+
+def _find_cuts_within_shared_caches(cache_index_by_layer: dict[int, int]) -> set[int]:
+    """Return the cuts that would separate layers with one cache: 3 and 4, for layers 2 and 4."""
+    cuts: set[int] = set()
+    for index in set(cache_index_by_layer.values()):
+        users = [layer for layer, used in cache_index_by_layer.items() if used == index]
+        cuts.update(range(min(users) + 1, max(users) + 1))
+    return cuts
 
 
 def _find_cache_indices(calls: list[LayerCall], caches: list[Any]) -> dict[int, int]:
@@ -243,7 +249,7 @@ def _describe_values(
         model.update(parameters)
     specs = {}
     for value_id in value_ids:
-        layer, path = analysis.uses[value_id][0]
+        layer, path = analysis.uses[value_id][0]  # All uses have the same array.
         array = probe_calls[layer].argument_arrays[path]
         axis_order = infer_axis_order(calls[layer].argument_arrays[path].shape, array.shape)
         if axis_order is not None:

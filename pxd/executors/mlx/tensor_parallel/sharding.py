@@ -71,9 +71,10 @@ def _call_uncompiled(call: Callable[[mx.array], mx.array], x: mx.array) -> mx.ar
 
 def describe_sharding(skeleton: nn.Module, model_files: ModelFiles, config: Config) -> Sharding:
     """Return how the model can be divided among ranks. This leaves `skeleton` unusable."""
-    group = ShardGroup()
+    group = ShardGroup()  # of a single rank, so that every division succeeds
     group_sizes = _get_quant_group_sizes(config)
-    # This list grows during `_call_shard`: the size records every count that is divided by it.
+    # This list grows during `_call_shard`: `group.size()` is a special number, which records
+    # every count that `shard()` divides by it.
     counts = group.size().dividends
 
     def record_slice(array: mx.array, axis: int) -> mx.array:
@@ -151,7 +152,8 @@ def _call_shard(
 
     def split(original: Any, array: mx.array, parts: Any, axis: int = 0) -> Any:
         if parts is group.size():
-            # `shard()` takes `split(array, size)[rank]`. A dictionary allows a fractional rank.
+            # `shard()` takes `split(array, size)[rank]`. For unequal shares, the rank is a
+            # fraction (`shard_group.py`), which can index a dictionary but not a list.
             return {group.rank(): slice_weight(array, axis)}
         return original(array, parts, axis)
 

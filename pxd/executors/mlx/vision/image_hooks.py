@@ -132,7 +132,9 @@ class ImageHooks:
         hook: Call
         # `shifts` is (3 axes, rows, n). In text after images, each row has one shift for all axes
         # and tokens, so the plain rope only needs another offset.
-        if (shifts == shifts[:1, :, :1]).all():
+        has_one_shift_per_row = (shifts == shifts[:1, :, :1]).all()
+        if has_one_shift_per_row:
+            # The rotary position of each row's first token.
             starts = (
                 mx.array(rope_positions[0, :, 0])
                 if len(indices) > 1
@@ -177,6 +179,7 @@ def _assign_mrope_axes(
     """Return the axis by which each column rotates, ``(2 * pairs,)``: 0 time, 1 row, 2 column.
 
     Qwen2-VL gives each axis a section of the frequencies, and its successors interleave them.
+    The sections [3, 2, 2] give the pairs 0 0 0 1 1 2 2, or interleaved 0 1 2 0 1 2 0.
     """
     sections = sections or traits.mrope_section
     if not traits.interleaves_mrope:
