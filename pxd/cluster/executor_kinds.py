@@ -25,15 +25,12 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     device, and runs what this one cannot. See `pxd/executors/client/fallbacks.py`."""
     uses_cpu_beside_gpus: bool = False  # whether a node with GPUs offers its CPU by default
     needs_torch: bool = True
-    needs_process_per_model: bool = (
-        False  # whether a process that has described a model can run no other
-    )
+    needs_process_per_model: bool = False
+    """Whether a process that has described a model can run no other."""
     can_skip_layers: bool = True  # whether a loaded stage can skip its first layers
     gpu_overhead: int = 0  # bytes that it takes on a GPU beyond what `measure` finds with PyTorch
     dequantizes_weights: bool = False  # whether quantized weights take as much memory as plain ones
-    can_offload_experts: bool = (
-        False  # whether routed experts can stay in the memory of a GPU's host
-    )
+    can_offload_experts: bool = False  # whether routed experts can stay in the RAM of a GPU's host
     vision_dependency: str = ""  # a distribution without which it takes no images
     encoders: tuple[str, ...] = ()
     """The `model_type`s that `encoder.check_encoder` and `load_encoder` of its package take."""

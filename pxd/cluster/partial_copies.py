@@ -1,7 +1,7 @@
 """Checks whether the nodes' partial copies of a model add up to the whole model.
 
-A node may store only some of a model's layers. Copies with equal fingerprints are the same
-revision.
+A node may store only some of a model's layers. A copy's `fingerprint` is the `files_digest` of its
+revision, so copies with equal fingerprints can be combined.
 """
 
 from collections.abc import Iterable, Sequence

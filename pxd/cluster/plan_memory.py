@@ -4,6 +4,8 @@ A stage reserves its weights, its overheads, and KV cache for the context that i
 Its cache may grow into free memory, but shrinks back when another stage needs that.
 
 Sizes are computed from the planner's inputs, which each model's plan carries in `model.basis`.
+That is None for a model that never reached the planner. A *rank* is one device of a stage, which
+has several only with tensor parallelism.
 """
 
 import math
@@ -43,6 +45,7 @@ def split_into_ranks(
         return [(stage, sizes)]
     devices = {rank.device_id for rank in stage.ranks}
     offers = model.basis.inputs.offers if model.basis else ()
+    # All ranks of a group have the same executor.
     executor = next((offer.executor for offer in offers if offer.id in devices), "")
     return [
         (stage.on_rank(rank), sizes.for_shard(stage.shard(rank), executor) if sizes else None)
@@ -105,7 +108,8 @@ def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
     if not sizes.block_bytes:
         return MAX_CONTEXT
     if cost.gguf:
-        # A request for any more tokens would make the planner move weights to the host.
+        # Invert the planner's own formula. `num_blocks` may give more, and a request that long
+        # would make the planner move weights to the host.
         return sizes.tokens_for(stage.kv_bytes)
     return sizes.num_blocks(stage.kv_bytes) * BLOCK_TOKENS
 
@@ -122,6 +126,7 @@ def reserved_kv_bytes(sizes: StageSizes | None, stage: StagePlan) -> int:
     """Return the bytes of its KV cache that a stage or rank does not give back."""
     if sizes is None or not _has_valid_layers(sizes, stage):
         return stage.kv_bytes
+    # It keeps enough for the context that it was planned for, but never more than it has.
     return min(stage.kv_bytes, sizes.min_kv_bytes(stage.start, stage.end))
 
 

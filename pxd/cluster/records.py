@@ -103,6 +103,7 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
 
     def can_run_format(self, gguf: bool) -> bool:
         """Return whether the device runs GGUF models or, with `gguf=False`, safetensors models."""
+        # Safetensors are ruled out only if llama.cpp is the device's sole executor.
         return LLAMA_CPP in self.executors if gguf else self.executors != (LLAMA_CPP,)
 
     def overhead_for_format(self, gguf: bool) -> int:
@@ -290,7 +291,7 @@ class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     name: Name
     fingerprint: Annotated[str, msgspec.Meta(max_length=128)] = ""
-    """Tells apart revisions with the same name."""
+    """Tells apart revisions with the same name. Compare it with `Revision.files_digest`."""
     is_original: bool = False
     """Whether it is a directory that people keep here. Otherwise the files came from the hub, from
     other nodes or with pxd."""

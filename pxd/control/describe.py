@@ -4,6 +4,9 @@ Nodes with the same `software` (installed executors and versions) give the same 
 leader sends one `SpecQuery` per software. This module only lists the queries, and their answers
 arrive in a later snapshot. The merged spec says which software runs the model, and at which layer
 boundaries ("cuts") all of them can split it.
+
+An answer is itself a `ModelSpec`, whose `support` has one entry: that of the software that was
+asked. It `is_known` unless that software refused the model or failed to describe it.
 """
 
 from collections.abc import Mapping
@@ -82,7 +85,8 @@ def _describe_from_answers(name: str, snapshot: Snapshot) -> Description:
     not_refused = [
         software for software in queries if software not in answers or answers[software].is_known
     ]
-    if queries and not not_refused:
+    all_refused = bool(queries) and not not_refused
+    if all_refused:
         support = tuple(answer.support[0] for answer in answers.values())
         cause = Cause("unsupported", support=support[:MAX_SOFTWARE])
         return Description(options, list(queries.values()), cause=cause)
@@ -137,7 +141,7 @@ def _merge_specs(
     """Add the `answers` of other software to `spec`, and keep only the cuts that all who run the
     model allow. The cuts of the `current` pipelines stay."""
     if not spec.support:
-        return spec
+        return spec  # An empty list means that every node runs the model.
     cost = spec.cost
     with_vision = spec.cost_with_vision
     cluster_software = {member.record.software for member in members.values()}
@@ -165,10 +169,11 @@ def _merge_specs(
         else:
             # Keep the cuts, and do without the nodes that have this software.
             support[software] = Support(software, "other-cuts", answer.why_unsplit)
-    # Until they have answered a new leader, those that did not run it keep their reasons.
-    support = {
-        entry.software: entry for entry in spec.support if entry.software in cluster_software
-    } | support
+    # Software that has not answered this leader yet keeps its old reason for not running the model.
+    old_support = {entry.software: entry for entry in spec.support}
+    for software, entry in old_support.items():
+        if software in cluster_software:
+            support.setdefault(software, entry)
     # If the list is too long, drop the software that no node has any more.
     ranked = sorted(
         support.values(), key=lambda entry: (entry.software not in cluster_software, entry)
@@ -210,6 +215,7 @@ def _merge_costs(cost: ModelCost, other: ModelCost) -> ModelCost:
     common = {*cost.splits} & {*other.splits} if same_shape else set()
     if cost.layers == other.layers:
         cost = with_larger_sizes(cost, other)
+    # Where both have an entry for one executor, that of `cost` wins.
     refused = {refusal.executor: refusal for refusal in (*other.refusals, *cost.refusals)}
     shardings = dict((*other.shardings, *cost.shardings))
     return replace(

@@ -122,6 +122,7 @@ def _is_recovering_from_loss(inputs: PlanInputs, current: ModelPlan, members: Me
     statuses = [pipeline_status(pipeline, members) for pipeline in current.all_pipelines]
     if any(status.is_loaded for status in statuses):
         return False
+    # `basis.loaded` is what `find_surviving_stages` returned when the current plan was made.
     was_built_from_survivors = current.basis is not None and bool(current.basis.loaded)
     return was_built_from_survivors or any(status.is_lost for status in statuses)
 
@@ -135,7 +136,7 @@ def placements_to_keep(current: ModelPlan) -> tuple[Placement, ...]:
                 pipeline.placement for pipeline in current.pipelines or current.retiring
             )
         )
-    # A missing node without which nothing could be served may also come back.
+    # The model has no pipeline left. Carry its earlier ones forward, in case a lost node returns.
     return current.basis.previous if current.basis is not None else ()
 
 
@@ -232,7 +233,8 @@ def _usable_device_indices(record: NodeRecord, cost: ModelCost) -> list[int]:
     devices = [
         index for index, device in enumerate(record.devices) if device.can_run_format(cost.gguf)
     ]
-    # The CPU beside a GPU lacks the preferred executor, which may alone run the model.
+    # Leave out devices whose executors all refuse the model, unless that leaves none. For example,
+    # a model that only SGLang runs cannot use the CPU beside the GPU.
     return [index for index in devices if usable_executors(record.devices[index], cost)] or devices
 
 
@@ -240,8 +242,10 @@ def _build_offer(record: NodeRecord, index: int, model: str, cost: ModelCost) ->
     """Build the offer of the node's device number `index` for a model."""
     device = record.devices[index]
     report = _find_timed_stage(record, index, model)
-    # Speeds that a stage measured since the node became slow already include the slowness.
+    # `slow` is a factor, or 0 at normal speed. Prefer the stage's own: timings that it took after
+    # the node became slow already include the node's factor.
     slowdown = max(1.0, record.slow if report is None else report.slow)
+    # The executors that the stage may end up on, from the preferred one to the last resort.
     executors = usable_executors(device, cost) or device.executors_for_format(cost.gguf)
     kinds = [EXECUTOR_KINDS[name] for name in executors if name in EXECUTOR_KINDS]
     executor = planned_executor(record, index, model, cost)

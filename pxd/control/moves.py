@@ -61,6 +61,7 @@ def build_replan_inputs(
     on_disk = _machines_with_files(wanted, current, snapshot)
     if current is None:
         _note_full_replan(name, inputs, snapshot, state)
+        # An on-demand model returns to the nodes where it last ran, since they have its files.
         previous = () if is_pinned else state.placements.get(name, ())
         return ReplanInputs(
             inputs=inputs,
@@ -102,7 +103,7 @@ def _choose_num_replicas(
     wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
 ) -> _ReplicaTarget:
     """Follow `--replicas`, or else autoscale: one more while crowded, and back to one when idle."""
-    if wanted.options.replicas == MAX_REPLICAS:
+    if wanted.options.replicas == MAX_REPLICAS:  # `--replicas all`
         return _ReplicaTarget(None)
     if wanted.options.replicas:
         return _ReplicaTarget(wanted.options.replicas)
@@ -122,7 +123,7 @@ def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:
     if not snapshot.usage_of(model.name).running or len(heads) < len(model.pipelines):
         return 0
     if any(head.testing for head in heads):
-        return 0
+        return 0  # The requests of a self-test are no real load.
     loads = [
         dict(members[pipeline.head].record.loads).get(pipeline.stages[0].device, 0)
         for pipeline in model.pipelines

@@ -135,7 +135,8 @@ def _choose_variants(
 
     pinned_first = sorted(variants, key=lambda name: name not in pinned)
     for name in pinned_first:
-        if len(variants[name]) == 1:
+        has_choice = len(variants[name]) > 1
+        if not has_choice:
             continue
         with_vision, text_only = variants[name]
         if not _may_switch_variant(chosen[name], is_text_only=chosen[name] is text_only):
@@ -151,10 +152,13 @@ def _choose_variants(
 
 def _may_switch_variant(request: PlanRequest, *, is_text_only: bool) -> bool:
     """Whether a model may be reloaded with or without its vision encoder now."""
+    # A text-only model may gain its encoder when it may move anyway, or when the reason for leaving
+    # the encoder out has changed, as after its download.
     current = request.current_plan
     reason_changed = current is None or current.why_no_images != request.model.why_no_images
     if is_text_only and (request.basis.rebalance or reason_changed):
         return True
+    # Otherwise, switch only if no pipeline can stay as it is.
     return keep_existing_pipelines(request, BytesByDevice()) is None
 
 

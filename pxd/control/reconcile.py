@@ -97,15 +97,13 @@ def _list_wanted_models(snapshot: Snapshot) -> list[str]:
 def _place_residents(
     residents: Residents, planner: FitPlanner, snapshot: Snapshot
 ) -> dict[str, ModelPlan]:
-    """Plan the residents beside the models that have yet to end."""
+    """Place the models that are to be loaded, in the memory that unloading models leave free."""
     needs = dict(residents.contexts) | dict.fromkeys(residents.waiting_for_node, SHORTEST_CONTEXT)
     # If there is room, idle models keep the context that caches their last conversation.
-    recent = {
-        name: max(
-            tokens, min(snapshot.usage_of(name).context_needed, planner.current_context(name))
-        )
-        for name, tokens in needs.items()
-    }
+    recent = {}
+    for name, tokens in needs.items():
+        cached_tokens = min(snapshot.usage_of(name).context_needed, planner.current_context(name))
+        recent[name] = max(tokens, cached_tokens)
     with_headroom = {
         name: round_up_context(snapshot.model(name), tokens) for name, tokens in recent.items()
     }
@@ -148,6 +146,7 @@ def _finalize(
     disk_sources = {
         entry.name: entry.source for record in records for entry in record.models if entry.source
     }
+    # The path or hub id with which a model was pinned overrides what nodes report.
     sources = disk_sources | dict(snapshot.choice.sources)
     return [
         replace(
@@ -215,9 +214,10 @@ def _build_plan_if_changed(
 def _strip_volatile_fields(model: ModelPlan) -> ModelPlan:
     """Strip the fields whose change does not justify a new plan.
 
-    That includes the cause if a node did not answer, as its wording may differ on every attempt.
+    The planner's inputs (`basis`) change with every speed measurement. If a node did not answer,
+    the wording of the cause may differ on every attempt.
     """
-    has_failed = model.cause and any(
+    is_unanswered = model.cause and any(
         support.problem == "no-answer" for support in model.cause.support
     )
-    return replace(model, basis=None, resumes=False, cause=None if has_failed else model.cause)
+    return replace(model, basis=None, resumes=False, cause=None if is_unanswered else model.cause)

@@ -1,10 +1,9 @@
 """Decides which models are loaded on demand alongside the pinned ones, and how much context each
 gets.
 
-These are rules 3 to 5 of README.md. Models that do not fit together take turns. A model serves
-every request that waited for it; while requests keep coming, it then stays for a multiple of the
-time that it took to load. This is a polling system with setup times and time-limited service:
-loading takes a bounded share of the time, and no model starves.
+Models that do not fit together take turns. A model serves every request that waited for it. While
+requests keep coming, it then stays for a multiple of the time that it took to load. So loading
+takes a bounded share of the time, and no model starves. Rule numbers refer to README.md.
 
 A pinned model is one that the owner chose to keep loaded. Each call first grants memory to the
 loaded models that are still wanted, and then goes through those that requests wait for. A model is
@@ -106,6 +105,7 @@ class _Residency:
                 continue
             if cause := self._admit(name):
                 self._pending[name] = cause
+        # Granted and pinned models have entries in the plan, which carry their own causes.
         pending = {
             name: cause
             for name, cause in self._pending.items()
@@ -225,12 +225,15 @@ class _Residency:
 
         # Pinned models and earlier waiters cannot be evicted for this model.
         pinned = {other: granted[other] for other in self._pinned}
+        # `need` comes last, to replace the model's old context if it is pinned itself.
         required = pinned | promised | need
         if not planner.fits(required):
             busy_pinned = [other for other, tokens in pinned.items() if tokens > SHORTEST_CONTEXT]
             return _waiting_cause(list(promised) if promised else busy_pinned)
         evictable = [other for other in granted if other not in required]
         victims = self._choose_victims(evictable, required)
+        # Without `keep_others`, `fits` counts the memory of models that are still unloading as
+        # free. A grant needs memory that is free now.
         if not victims and planner.fits(granted | promised | need, keep_others=True):
             granted.update(need)
             return None
@@ -242,6 +245,7 @@ class _Residency:
                 del granted[other]
         if victims:
             return _waiting_cause(victims)
+        # Nothing more has to be evicted, but earlier evictions have yet to finish.
         unloading = [model.name for model in self._snapshot.models if model.name not in granted]
         return _waiting_cause([other for other in (*unloading, *promised) if other != name])
 
@@ -287,6 +291,8 @@ class _Residency:
         return name in self._statuses and self._statuses[name].state == "stopping"
 
     def _most_wanted_first(self, names: Iterable[str]) -> list[str]:
+        """Sort models: not stopping first, then busy, then serving, then most recently used."""
+
         def rank(name: str) -> tuple[bool, bool, bool, float, str]:
             use = self._snapshot.usage_of(name)
             serves = self._loads.get(name) is not None

@@ -9,6 +9,10 @@ After a brief outage, a node therefore finds its neighbors' layers still loaded.
 
 A model that is no longer wanted is "outgoing" while it still takes requests until its successor
 serves, and "stopped" once it takes no new ones.
+
+Throughout, `model` is a model's entry in the new plan, and `old` its entry in the current one. A
+*variant* is a way to load it, such as with or without its vision encoder. `timers.has_lasted`
+starts a timer on first use, and the timer resets unless every call of `roll_out` polls it.
 """
 
 import math
@@ -129,7 +133,8 @@ def _pipelines_to_retire(
         if is_replaced(model, members) or (has_other_ready_pipeline and is_leaving):
             report = head_report(pipeline, members)
             grace_s = LEAVE_GRACE_S if is_leaving else GRACE_S
-            if (report and report.requests == 0) or timers.has_lasted(pipeline.id, grace_s):
+            has_drained = report is not None and report.requests == 0
+            if has_drained or timers.has_lasted(pipeline.id, grace_s):
                 continue
         yield pipeline
 
@@ -137,7 +142,7 @@ def _pipelines_to_retire(
 def _can_unload(
     old: ModelPlan, snapshot: Snapshot, timers: Timers, *, is_pinned_waiting: bool
 ) -> bool:
-    """Return whether a model that takes no new requests can be unloaded now (rule 4).
+    """Return whether a model that takes no new requests can be unloaded now.
 
     The model stays until its running requests have ended and its KV cache is offloaded, or until
     its grace period is over.
@@ -211,6 +216,8 @@ def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
         return model
     if old.variant.vision == model.variant.vision:
         return msgspec.structs.replace(model, variant=old.variant)
+    # The variants differ in the vision encoder. Keep the old one only if it has stages loaded,
+    # together with the matching reason for refusing images.
     if not (old.all_pipelines or old.spares):
         return model
     return msgspec.structs.replace(model, variant=old.variant, why_no_images=old.why_no_images)
@@ -285,7 +292,11 @@ def _retirement_candidates(
 
 
 def _find_reused_stages(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int, int]]:
-    """Return the new pipelines' stages if the `old` plan has them all, else an empty set."""
+    """Return the new pipelines' stages if the `old` plan has them all, else an empty set.
+
+    The new pipelines then have nothing to load, so an old one hands such stages over at once
+    instead of retiring.
+    """
     stages = [stage for pipeline in old.pipelines for stage in pipeline.stages]
     loaded = {
         (stage.device_or_group_id, stage.start, stage.end) for stage in (*stages, *old.spares)
@@ -303,10 +314,11 @@ def _find_reused_stages(model: ModelPlan, old: ModelPlan) -> set[tuple[str, int,
 def add_ending_models(
     wanted: Sequence[ModelPlan], pending: Iterable[Cause], snapshot: Snapshot
 ) -> list[ModelPlan]:
-    """Return the models that still have to end, and those that are `wanted`.
+    """Return the loaded models that are no longer wanted, followed by the `wanted` ones.
 
-    A pinned model that is being replaced goes on until the others serve, unless they need its
-    memory. If they fail, it goes on until a `pending` model needs that.
+    The former are "stopped", except for a pinned model that other pinned models are replacing. It
+    stays "outgoing" until its successors serve or need its memory. If they fail, it stays until a
+    model that requests wait for needs that memory. `pending` says why each such model waits.
     """
     choice = snapshot.choice
     names = {model.name for model in wanted}
@@ -325,6 +337,7 @@ def add_ending_models(
         is_outgoing = old.name in choice.outgoing and old.state != "stopped" and not old.on_demand
         must_stop = are_successors_serving or is_memory_needed or old.name in in_the_way
         keeps_serving = is_outgoing and not must_stop
+        # `roll_out` brings its pipelines back as retiring ones, for as long as they are needed.
         ending.append(
             msgspec.structs.replace(
                 old,

@@ -5,6 +5,8 @@ possible. Then it plans each model in full, with the memory that is neither plan
 guaranteed to the others. So every model gets its first pipeline before any gets a second one.
 
 If memory is short, all models aim at the same context, unless a user or a request asked for more.
+A request's settings allow a range of contexts, from `min_kv_tokens` to `max_kv_tokens`. In the
+`basis` of a finished plan, both are the chosen context.
 """
 
 import math
@@ -51,16 +53,17 @@ NOTICEABLE_RATIO = 1.3
 
 
 class PlanRequest(msgspec.Struct, frozen=True):
-    """A model to plan. `basis` holds the planner's inputs as if it had all nodes to itself.
-
-    `current_plan` is the same variant in the plan in force.
-    """
+    """A model to plan."""
 
     model: ModelPlan
+    """The model's plan, still without pipelines."""
     basis: ReplanInputs
+    """The planner's inputs, as if the model had all nodes to itself. `basis.previous` lists the
+    pipelines that it had before."""
     current_plan: ModelPlan | None = None
+    """Its entry in the cluster's current plan, unless that is for other weights or options."""
     grouping: TpConstraints | None = None
-    """None unless a node has `--tp`."""
+    """The limits on tensor-parallel (TP) groups. None unless a node has `--tp`."""
 
 
 def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> list[ModelPlan]:
@@ -73,8 +76,8 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
     if len(requests) > 1:
         requests = _with_common_context(requests, reserved)
         guaranteed = _guarantee_pipelines(requests, reserved)
-    # A model that lacks an absent node keeps its stages loaded, unless other models need the memory
-    # for their first pipeline.
+    # A model without a guaranteed pipeline may be waiting for a lost node to return. Its other
+    # stages stay loaded, unless another model needs their memory for its first pipeline.
     loaded = [
         request.current_plan for request, kept in zip(requests, guaranteed, strict=True) if not kept
     ]
@@ -84,6 +87,7 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
         later_plans = filter(None, guaranteed[index + 1 :])
         taken = reserved + bytes_reserved_by_models(plans) + bytes_reserved_by_models(later_plans)
         plan = None
+        # A model that has run before first tries to do without the memory of those stages.
         if kept_for_recovery and request.basis.previous and guaranteed[index] is not None:
             plan = _plan_model(request, taken + kept_for_recovery, guaranteed[index])
         if plan is None or not plan.pipelines:
@@ -114,7 +118,8 @@ def plan_with_min_context(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
 def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     """Return a model's longest context in tokens, without the memory that is `taken`.
 
-    Both its current pipelines and a new one count. Returns 0 if the model does not fit.
+    Both its current pipelines and a new one count, except that with `--tp`, a new one counts only
+    if no current one can stay. Returns 0 if the model does not fit.
     """
     contexts = [0]
     max_tokens = request.basis.inputs.settings.max_kv_tokens
@@ -125,7 +130,9 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
             max_context_without_offloading(inputs, pipeline.placement, max_tokens)
             for pipeline in kept.pipelines
         ]
-    if not (kept and request.grouping):
+    # This estimate for a new pipeline ignores TP groups.
+    keeps_tp_pipelines = kept is not None and request.grouping is not None
+    if not keeps_tp_pipelines:
         inputs = choose_context(with_memory_taken(request.basis.inputs, taken))
         contexts.append(inputs.settings.min_kv_tokens if can_hold_model(inputs) else 0)
     return max(contexts)
@@ -148,6 +155,7 @@ def _with_common_context(
     memory = sum(
         max(0, offer.memory - offer.reserved - reserved[offer.id]) for offer in offers.values()
     )
+    # Find the models that fit together with their minimum contexts. Earlier ones go first.
     fitting: list[PlanRequest] = []
     for request in requests:
         if sum(_min_bytes(candidate, 0) for candidate in (*fitting, request)) <= memory:
@@ -279,6 +287,7 @@ def _plan_model_cached(
     """Plan a model. This is cached because most calls of `reconcile` repeat the last one."""
     taken = BytesByDevice(dict(reserved))
     previous = request.basis.previous
+    # The planner keeps previous pipelines in order, so pass the guaranteed ones as the first.
     if guaranteed is not None:
         previous = tuple(
             dict.fromkeys((*(pipeline.placement for pipeline in guaranteed.pipelines), *previous))
@@ -336,7 +345,7 @@ def _with_pipelines(
     spares = tuple(
         _build_stage(problem, spare.node, spare.start, spare.end, host_layers)
         for spare in cluster_plan.spares
-        if spare.start < spare.end
+        if spare.start < spare.end  # A node that can back up no stage has an empty range.
     )
     return replace(plan, pipelines=tuple(pipelines), spares=spares)
 
@@ -359,6 +368,7 @@ def _build_stage(
         return replace(
             stage, share=ranks[0].share, other_ranks=tuple(ranks[1:]), collective=group.collective
         )
+    # "Host layers" keep their experts in RAM. Keep as many as the stage has now, to avoid a reload.
     max_host_layers = problem.sizes.max_host_layers(problem.budgets[node_id], start, end)
     kept_host_layers = min(current_host_layers.get((node_id, start, end), 0), max_host_layers)
     stage = StagePlan.from_device_id(node_id, start, end, allocated.kv_bytes)

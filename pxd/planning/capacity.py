@@ -115,6 +115,7 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
         return {}
     sizes = StageSizes(model, inputs.settings.min_kv_tokens)
     expert_bytes = sizes.expert_bytes(0, model.layers)
+    # What must stay on GPUs even if all experts are offloaded: the other weights, and the KV.
     gpu_only_bytes = max(
         1, sum(model.layer_bytes) - expert_bytes + sizes.min_kv_bytes(0, model.layers)
     )
@@ -124,11 +125,11 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
             continue
         # The host also holds the GPU's checkpoints of recurrent state.
         overhead = host.overhead + sum(model.state_bytes)
-        ram_per_gpu = (host.memory - host.taken - host.reserved) // len(
-            gpus_by_host[host.id]
-        ) - overhead
+        free_ram = host.memory - host.taken - host.reserved
+        ram_per_gpu = free_ram // len(gpus_by_host[host.id]) - overhead
         taken = host.taken
         for gpu in gpus_by_host[host.id]:
+            # A GPU that holds half of `gpu_only_bytes` can use at most half of the experts.
             useful_bytes = min(
                 expert_bytes, expert_bytes * budgets[gpu].total_bytes // gpu_only_bytes
             )
@@ -160,7 +161,7 @@ def max_replicas(offers: Iterable[DeviceOffer], model: ModelCost, settings: Plan
 
 
 def layer_capacity(weights: int, model: ModelCost, *, embedding: bool, lm_head: bool) -> int:
-    """Count the layers of mean size that fit into `weight_bytes` bytes beside the given parts."""
+    """Count the layers of mean size that fit into `weights` bytes beside the given parts."""
     budget = weights - model.non_layer_bytes(embedding=embedding, lm_head=lm_head)
     if embedding:
         budget -= model.vision_bytes
@@ -242,10 +243,12 @@ class StageSizes:
         if not budget.host_expert_bytes:
             return 0
         limit = self._experts[start] + budget.host_expert_bytes
-        return bisect_right(self._experts, limit, start, end + 1) - 1 - start
+        end_layer = bisect_right(self._experts, limit, start, end + 1) - 1
+        return end_layer - start
 
     def min_host_layers(self, budget: Budget, start: int, end: int) -> int:
         """Return the fewest layers whose routed experts must be in RAM for the stage to fit."""
+        # If no smaller count fits, the search returns `len(counts)`, which is the maximum.
         counts = range(self.max_host_layers(budget, start, end))
         return bisect_left(counts, True, key=lambda count: self._fits(budget, start, end, count))
 
@@ -263,10 +266,11 @@ class StageSizes:
 
     def _fits(self, budget: Budget, start: int, end: int, host_layers: int) -> bool:
         weights = self.weight_bytes(start, end, host_layers)
+        # The vision encoder is not dequantized, so cancel the `expansion` that budgets apply.
         weights += math.ceil(self.vision_bytes(start) / budget.expansion)
-        return weights <= budget.weight_bytes and self.min_kv_bytes(
-            start, end
-        ) <= budget.kv_bytes_left(weights)
+        if weights > budget.weight_bytes:
+            return False
+        return self.min_kv_bytes(start, end) <= budget.kv_bytes_left(weights)
 
     def farthest_cut(self, budget: Budget, start_cut: int) -> int:
         """Index of the farthest cut that a stage from the cut at index `start_cut` can get to."""

@@ -53,13 +53,15 @@ def choose_context(inputs: PlanInputs) -> PlanInputs:
     high = target_context(inputs.settings)
     if low == high:
         return with_exact_context(inputs, low)
-    # Layers on the CPU beside a GPU are so slow that they do not go there for context alone.
-    offers = tuple(
+    # Layers on the CPU beside a GPU (a "fallback") are so slow that they do not go there for
+    # context alone. Those CPUs count only if the model does not fit without them.
+    without_fallbacks = tuple(
         replace(offer, max_layers=0) if offer.fallback else offer for offer in inputs.offers
     )
-    tokens = find_max_context(replace(inputs, offers=offers), low, high)
-    if not tokens and offers != inputs.offers:
+    tokens = find_max_context(replace(inputs, offers=without_fallbacks), low, high)
+    if not tokens and without_fallbacks != inputs.offers:
         tokens = find_max_context(inputs, low, high)
+    # If nothing fits, the planner reports the shortage for the shortest context.
     return with_exact_context(inputs, tokens or low)
 
 
@@ -105,6 +107,7 @@ def max_context_without_offloading(inputs: PlanInputs, placement: Placement, hig
     """Like `max_context_of_placement`, but without moving any more experts to RAM."""
     sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
     budgets = compute_budgets(inputs)
+    # Cap each stage's RAM for experts at what it already needs for `min_kv_tokens`.
     for node, start, end in placement:
         offloaded = sizes.expert_bytes(start, sizes.min_host_layers(budgets[node], start, end))
         budgets[node] = replace(budgets[node], host_expert_bytes=offloaded)

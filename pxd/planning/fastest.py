@@ -7,6 +7,7 @@ not depend on the machines outside the set, so another machine can never lengthe
 In a large cluster, only the most promising machines are tried.
 
 A node is a device or tensor-parallel group, given as an index into `Problem.node_ids`.
+`TimedPipeline`s compare by their seconds, which are infinite for `NO_PIPELINE`.
 """
 
 import math
@@ -32,7 +33,7 @@ MAX_CPU_SLOWDOWN = 10.0
 """A CPU that is this many times slower than every GPU is tried only if its memory is needed."""
 
 Machine = tuple[int, ...]
-"""The nodes of a problem that are on one machine, its CPU last."""
+"""The nodes of a problem that are on one machine: the largest GPU first, and its CPU last."""
 
 
 def group_by_machine(problem: Problem, nodes: Iterable[int]) -> list[Machine]:
@@ -90,6 +91,7 @@ class SessionSearch:
         best = NO_PIPELINE
         if self._has_memory_for_weights(machines):
             if len(machines) <= MAX_EXACT_MACHINES:
+                # Leave out one machine at a time. The recursion covers all smaller subsets.
                 subsets = combinations(machines, len(machines) - 1)
                 best = min(self._search_subsets(subset, minimize_machines) for subset in subsets)
             if not (minimize_machines and best.is_found):
@@ -108,7 +110,8 @@ class SessionSearch:
         gpus = [
             tuple(node for node in machine if node not in cpus) or machine for machine in machines
         ]
-        if gpus == list(machines) or not self._find_fitting_order(gpus):
+        has_fallback_cpus = gpus != list(machines)
+        if not has_fallback_cpus or not self._find_fitting_order(gpus):
             yield machines
             return
         yield gpus
@@ -140,13 +143,15 @@ class SessionSearch:
         if len(machines) <= MAX_PERMUTED_MACHINES and len(nodes) <= MAX_PERMUTED_DEVICES:
             return self._graph.search_any_order(nodes, limit_s)
         best = NO_PIPELINE
-        # The order matters most for which devices get the model's two ends.
+        # The order matters most for which devices get the model's two ends, so try only three
+        # rotations: ABCD, BCDA and DABC.
         for first in sorted({0, 1, len(machines) - 1}):
             order = list(chain(*machines[first:], *machines[:first]))
             best = min(
                 best, self._graph.search_fixed_order(order, min(limit_s, best.seconds * ALMOST_ONE))
             )
-        if not best.is_found and limit_s == math.inf:
+        has_alternative = limit_s != math.inf  # A finite limit comes from a pipeline found earlier.
+        if not best.is_found and not has_alternative:
             return self._search_tight_fit(machines)
         return best
 
@@ -193,6 +198,7 @@ class SessionSearch:
         """Yield four sets of machines to search in a large cluster: the fastest, the largest, and
         the best neighbors of the very fastest and of the very largest."""
         fastest = sorted(machines, key=lambda machine: self._solo_session_s[machine[0]])
+        # Machines that hold all weights count as equally large, so speed decides among them.
         largest = sorted(fastest, key=lambda machine: -min(1.0, self._weight_share(machine)))
         near_fastest = self._rank_partners(fastest[0], machines)
         near_largest = self._rank_partners(largest[0], machines)

@@ -74,23 +74,28 @@ def place_range_on_devices(
         return ()
     first_cut = sizes.cuts.index(start)
     last_cut = sizes.cuts.index(end)
+    num_pieces = last_cut - first_cut
     with_offloading = {device: budgets[device] for device in devices}
     gpus = [device for device in devices if not budgets[device].is_fallback]
     for count in range(1, len(gpus) + 1):
         gpu_only = {
             device: replace(budgets[device], host_expert_bytes=0) for device in gpus[:count]
         }
-        for max_pieces in (math.ceil((last_cut - first_cut) / count), last_cut - first_cut):
+        even_share = math.ceil(num_pieces / count)
+        # Try an even split first, and then let each GPU take all that it can.
+        for max_pieces in (even_share, num_pieces):
             if stages := _fill_devices(gpu_only, sizes, first_cut, last_cut, max_pieces):
                 return stages
-    return _fill_devices(with_offloading, sizes, first_cut, last_cut, last_cut - first_cut)
+    return _fill_devices(with_offloading, sizes, first_cut, last_cut, num_pieces)
 
 
 def _fill_devices(
     budgets: Mapping[str, Budget], sizes: StageSizes, first_cut: int, last_cut: int, max_pieces: int
 ) -> Placement:
-    """Fill devices in turn from the cut `first_cut` on; empty if they do not get to the cut
-    `last_cut`."""
+    """Fill the devices in turn, each with at most `max_pieces`; empty if the layers do not fit.
+
+    `first_cut` and `last_cut` are indices into `sizes.cuts`.
+    """
     stages = []
     start = first_cut
     for device, budget in budgets.items():
@@ -144,6 +149,7 @@ def _chain_segments(segments: Sequence[_Segment], num_layers: int) -> Placement 
         for layer, chain in sorted(chain_by_end_layer.items()):
             if not can_follow(layer, segment.start, first_stage_end):
                 continue
+            # A segment that overlaps the chain must skip the layers that have already run.
             if layer == segment.start or segment.can_skip_layers:
                 chain_by_end_layer.setdefault(segment.end, chain + segment.stages)
     return chain_by_end_layer.get(num_layers)

@@ -1,10 +1,17 @@
-"""Plans a model as a leader would if the cluster served nothing else."""
+"""Predicts the placement and context length that a model would get on an otherwise empty cluster.
+
+`pxd plan`, `pxd search` and the model recommendations use this. It follows the leader's two steps:
+
+1. Split the layers so that a target context fits, by default at most 65,536 tokens.
+2. Give the remaining memory to the KV cache, which may allow a longer context.
+"""
 
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from pxd.planning.context import MAX_RAM_CONTEXT, SYSTEM_RAM_DEVICES, max_context_without_offloading
+from pxd.planning.model import Placement
 from pxd.planning.replan import replan
 from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs
 from pxd.planning.tensor_parallel.goal import GroupingChoice, TpConstraints
@@ -14,23 +21,39 @@ from pxd.planning.tensor_parallel.requested import choose_groups
 
 class Forecast(NamedTuple):
     plan: ClusterPlan
-    """Its context is what the model would list, with the memory that its pipeline has left over."""
+    """Its `context` is that of the first pipeline after step 2."""
     grouping: GroupingChoice
+    """The tensor-parallel groups that `--tp` forms, or why it forms none."""
 
 
 def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
-    """Plan a model with at most this many `pipelines`; None asks for all that fit."""
-    choice = choose_groups(ReplanInputs(inputs=inputs, max_pipelines=pipelines), TpConstraints())
-    plan = replan(choice.basis)
+    """Plan up to `pipelines` replicas of a model; None asks for all that fit.
+
+    If the model does not fit, the plan has no pipelines, and its `shortage` says why.
+    """
+    # Besides forming any groups, `choose_groups` picks the target context. It returns a copy of
+    # the planner's inputs with both filled in.
+    grouping = choose_groups(ReplanInputs(inputs=inputs, max_pipelines=pipelines), TpConstraints())
+    resolved = grouping.basis
+    plan = replan(resolved)
     if not plan.pipelines:
-        return Forecast(plan, choice)
+        return Forecast(plan, grouping)
+
+    # The first pipeline is the main one. Any others are extra replicas.
     placement = plan.pipelines[0].placement
-    in_ram = {offer.id for offer in inputs.offers if offer.kind in SYSTEM_RAM_DEVICES}
-    limit = inputs.settings.max_kv_tokens
-    if inputs.model.gguf and in_ram & devices_of(placement):
-        # llama.cpp allocates its whole context at once, so it gets a limited one in system RAM.
-        limit = min(limit, MAX_RAM_CONTEXT)
-    context = max_context_without_offloading(
-        choice.basis.inputs, placement, max(limit, plan.context)
-    )
-    return Forecast(replace(plan, context=context), choice)
+    # The context only grows here. With `--context`, the target may be above the limit already.
+    max_tokens = max(_growth_limit(inputs, placement), plan.context)
+    # Use only free memory: do not offload more MoE experts to RAM to make room.
+    context = max_context_without_offloading(resolved.inputs, placement, max_tokens)
+    return Forecast(replace(plan, context=context), grouping)
+
+
+def _growth_limit(inputs: PlanInputs, placement: Placement) -> int:
+    """Return the tokens up to which a pipeline's context may grow, however much memory is free."""
+    limit = inputs.settings.max_kv_tokens  # `--context`, or else the model's own context
+    ram_devices = {offer.id for offer in inputs.offers if offer.kind in SYSTEM_RAM_DEVICES}
+    runs_on_llama_cpp = inputs.model.gguf
+    if runs_on_llama_cpp and ram_devices & devices_of(placement):
+        # llama.cpp allocates its whole KV cache up front, here in RAM that other programs need.
+        return min(limit, MAX_RAM_CONTEXT)
+    return limit

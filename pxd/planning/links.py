@@ -42,9 +42,13 @@ class GroupPath(msgspec.Struct, frozen=True, array_like=True, order=True):
     rdma: bool = False
     """Whether it is trusted, and both ends have RDMA on it."""
 
+    @property
+    def is_measured(self) -> bool:
+        return self.p90 != 0
+
     def merge_pessimistically(self, other: "GroupPath") -> "GroupPath":
         """Combine what both ends say. A measurement by one of them counts for both."""
-        timed = [path for path in (self, other) if path.p90] or [self]
+        timed = [path for path in (self, other) if path.is_measured] or [self]
         return GroupPath(
             self.direct and other.direct,
             self.wireless or other.wireless,
@@ -76,6 +80,7 @@ class Links:
     def __init__(self, links: Iterable[Link] = (), offers: Iterable[DeviceOffer] = ()) -> None:
         """All `offers` of one node share its links."""
         links = sorted(links)
+        # Device 0 needs no entry, since its id is that of its node.
         self._node_by_device = {offer.id: offer.node for offer in offers if offer.device}
         self._rtt = _both_ways({(link.a, link.b): link.rtt for link in links if link.rtt})
         self._bandwidth = _both_ways(
@@ -85,7 +90,7 @@ class Links:
         self._unmeasured_rtt = max([DEFAULT_RTT_S, *self._rtt.values()])
         self._unmeasured_bandwidth = min([DEFAULT_BANDWIDTH, *self._bandwidth.values()])
         self.is_uniform = not (self._rtt or self._bandwidth or self._node_by_device)
-        """Whether nothing has been measured, so that all pairs are alike."""
+        """Whether all pairs are alike: nothing is measured, and no node has a second device."""
 
     def rtt(self, a: str, b: str) -> float:
         """Seconds between two nodes, there and back."""
@@ -109,7 +114,9 @@ class Links:
         path = self.group_path(a, b)
         seconds = self.rtt(a, b) / 2 + ALL_REDUCE_S
         bandwidth = self._bandwidth.get(self._machines_of(a, b), self._unmeasured_bandwidth)
-        return path if path.p90 else msgspec.structs.replace(path, p90=seconds, bandwidth=bandwidth)
+        if path.is_measured:
+            return path
+        return msgspec.structs.replace(path, p90=seconds, bandwidth=bandwidth)
 
     def group_path(self, a: str, b: str) -> GroupPath:
         """What two nodes know about the path between them; nothing for two devices of one node."""
@@ -123,4 +130,5 @@ class Links:
 
 
 def _both_ways(table: dict[tuple[str, str], float]) -> dict[tuple[str, str], float]:
+    """Add the reverse of each pair, unless it has a value of its own."""
     return {(b, a): value for (a, b), value in table.items()} | table

@@ -1,11 +1,11 @@
 """Divides nodes into pipelines for throughput. `replan.py` takes further pipelines from here.
 
-`auto` maximizes the sum over pipelines of their peak tokens/s, where a pipeline slower than the
-workload's latency bound counts for less; but it takes two pipelines or more rather than one where
-that costs no more than `auto.redundancy.MAX_REDUNDANCY_COST` of the sum. Few nodes, or few kinds of
-nodes, are divided exactly; otherwise the classic allocators and groups of near nodes give starting
-points for a local search. The classic allocators' own plans are always among the candidates, so
-`auto` is never worse than those, except for what a second pipeline may cost.
+The `auto` strategy maximizes the pipelines' total peak tokens/s. A pipeline that exceeds the
+workload's latency bound counts for less. To survive the loss of a machine, it gives up as much as
+`auto.redundancy.MAX_REDUNDANCY_COST` of that total.
+
+Small or uniform clusters are searched exactly. Others get a local search, which starts from the
+classic allocators' plans and from groups of nearby nodes. The classic plans always compete too.
 
 The classic allocators are Parallax's `greedy` and `dp`, in `strategies/`. A node is a device or
 tensor-parallel group, given by its id or as an index into `Problem.node_ids`.
@@ -102,6 +102,7 @@ def partition_for_throughput(
     Reaching the `wanted` number of pipelines matters more than their throughput.
     """
     candidates = _find_candidate_plans(problem, nodes)
+    # Consider only the plans with `wanted` pipelines or, failing that, with the most.
     count = min(wanted, max(map(len, candidates)))
     best = choose_best_plan([pipelines for pipelines in candidates if len(pipelines) >= count])
     return _best_first(best or _find_tight_fit(problem, nodes))
@@ -156,8 +157,10 @@ def build_cluster_plan(
 ) -> ClusterPlan:
     """Turn `pipelines` into a plan with memory sizes, estimates and spares.
 
-    `loaded_ranges` has the layers that nodes have already loaded. A `ScoredPipeline` has only the
-    layers that its stages run, but those that are in `kept` also keep the layers that they skip.
+    `loaded_ranges` has the layers that nodes have already loaded.
+
+    `kept` has the placements of pipelines that stay as they are. Their stages may overlap, which a
+    `ScoredPipeline` cannot express: A[0, 20) -> B[16, 32) would become A[0, 20) -> B[20, 32).
     """
     offers = problem.inputs.offers
     sizes = problem.sizes
@@ -182,7 +185,10 @@ def build_cluster_plan(
 
 
 def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAllocation:
-    """The memory of a stage that fits its node."""
+    """Return the weight and KV bytes of layers [start, end) on `node`, which must hold them.
+
+    Weights count as stored in the files (`expansion=1`), even if the node dequantizes them.
+    """
     sizes = problem.sizes
     budget = problem.budgets[node]
     if group := problem.groups.get(node):
@@ -196,6 +202,7 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
         kv = sum(rank.kv_bytes for rank in ranks)
         return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks))
     on_host = sizes.min_host_layers(budget, start, end)
+    # Parallax's fixed ratios give KV a share of the memory, rather than what the context needs.
     kv = budget.kv_bytes if problem.inputs.settings.has_ratios else sizes.min_kv_bytes(start, end)
     return StageAllocation(
         node,

@@ -10,6 +10,7 @@ conversation (`fastest.py`). Further ones are made of the nodes that are left, f
 (`planner.py`). After the loss of a node, serving again soon comes first.
 
 Terms:
+- `basis` is always the `ReplanInputs`. Its `rebalance` flag allows moving pipelines that work.
 - A node is a device or a tensor-parallel (TP) group; a machine may have several. `node` is always
   its index in `Problem.node_ids`, and `node_id` its string id.
 - A fallback is the CPU of a machine that also has a GPU.
@@ -83,6 +84,7 @@ def choose_replan_context(basis: ReplanInputs) -> ReplanInputs:
     ]
     if not kept_tokens:
         kept_tokens = [best_tokens]
+    # Growing must beat even the best kept pipeline. Otherwise use a context that all of them hold.
     min_gain = 0.0 if best_tokens == target_context(settings) else CONTEXT_GAIN
     should_grow = basis.rebalance and best_tokens > max(kept_tokens) * (1 + min_gain)
     return replace(
@@ -193,16 +195,18 @@ class _Replanner:
         pipelines = self._add_replicas([first])
         if len(pipelines) < self._num_wanted and len(first.order) > 1:
             # The first pipeline may have taken machines that could serve by themselves.
-            extra_pipelines = pipelines[1:]
-            num_missing = self._num_wanted - len(extra_pipelines)
-            nodes = [
-                node
-                for node in self._free_nodes(extra_pipelines)
-                if node not in self._problem.fallback_cpus
-            ]
-            replicas = self._divide_into_replicas(nodes, num_missing)[:num_missing]
-            return max(pipelines, replicas + extra_pipelines, key=len)
+            return self._try_splitting_first(pipelines)
         return pipelines
+
+    def _try_splitting_first(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
+        """Redivide the first pipeline's nodes and the free ones, if that gives more pipelines."""
+        others = pipelines[1:]
+        num_missing = self._num_wanted - len(others)
+        nodes = [
+            node for node in self._free_nodes(others) if node not in self._problem.fallback_cpus
+        ]
+        redivided = self._divide_into_replicas(nodes, num_missing)[:num_missing] + others
+        return redivided if len(redivided) > len(pipelines) else pipelines
 
     def _find_fastest_pipeline(
         self, fetch_gain: float, *, minimize_machines: bool = False
@@ -254,15 +258,18 @@ class _Replanner:
         # Look for an alternative only if there is at most one repair, and it has yet to load.
         if kept or len(pipelines) > 1 or any(map(self._is_loaded, pipelines)):
             return pipelines
+        return self._choose_repair_or_new(pipelines)
+
+    def _choose_repair_or_new(self, repaired: list[ScoredPipeline]) -> list[ScoredPipeline]:
+        """Return a new pipeline if nothing was `repaired`, or if it clearly beats the repair."""
         new = self._find_fastest_pipeline(FETCH_GAIN, minimize_machines=True)
         if new is None:
-            return pipelines
-        if (
-            pipelines
-            and self._penalized_seconds(pipelines[0]) <= self._penalized_seconds(new) * MOVE_GAIN
-        ):
-            return pipelines
-        return [new]
+            return repaired
+        if not repaired:
+            return [new]
+        [repair] = repaired
+        is_good_enough = self._penalized_seconds(repair) <= self._penalized_seconds(new) * MOVE_GAIN
+        return repaired if is_good_enough else [new]
 
     def _penalized_seconds(self, pipeline: ScoredPipeline) -> float:
         """The seconds of a session, with a penalty if files must be fetched first."""
@@ -328,7 +335,7 @@ class _Replanner:
         extra_pipelines = self._divide_into_replicas(self._free_nodes(pipelines), num_missing)
         # `load` is the number of requests per pipeline if crowding calls for the replica, else 0.
         if self._basis.load:
-            # A slower pipeline would answer hardly sooner than the crowded ones.
+            # A crowded pipeline counts as `load` times slower. A replica must clearly beat that.
             limit_s = self._basis.load / REPLICA_GAIN * min(map(self._session_seconds, pipelines))
             extra_pipelines = [
                 pipeline

@@ -43,6 +43,7 @@ def with_vision_saving(shortage: Shortage, inputs: PlanInputs, text: ModelCost) 
         return shortage
     fits = can_hold_model(replace(inputs, model=text))
     helps = fits or shortage.code in ("memory", "division")
+    # Saving memory is of no use while `--max-layers` allows too few layers.
     is_limited = _allowed_layers(inputs) < text.layers
     saved = inputs.model.vision_bytes if helps and not is_limited else 0
     return replace(shortage, vision_bytes=saved, fits_without_vision=fits)
@@ -65,11 +66,11 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
         return replace(_memory_shortage(replace(inputs, offers=(largest,)), sizes), one_node=True)
     num_placed_layers = find_farthest_chain(sizes, compute_budgets(inputs)).end_layer
     free = [_free_bytes(offer) for offer in offers]
-    # Some nodes hold weights in a wider dtype than the files have.
+    # Some nodes hold weights in a wider dtype than the files have. Average that factor by memory.
     stored = sum(size / offer.expansion for size, offer in zip(free, offers, strict=True))
     expansion = sum(free) / stored if stored else 1.0
     needed = _bytes_needed_from_layer(sizes, settings, 0, expansion)
-    missing = _bytes_needed_from_layer(sizes, settings, num_placed_layers, expansion)
+    unplaced_bytes = _bytes_needed_from_layer(sizes, settings, num_placed_layers, expansion)
     overheads = [overhead_bytes(offer, settings) for offer in offers]
     # Each node loses its fixed overhead, or all its free memory if that is less.
     needed += sum(map(min, free, overheads))
@@ -91,7 +92,7 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
         layers=layers,
         missing_layers=layers - num_placed_layers,
         allowed_layers=allowed,
-        missing_bytes=needed - sum(free) if is_short else missing,
+        missing_bytes=needed - sum(free) if is_short else unplaced_bytes,
         needed_bytes=needed,
         offered_bytes=sum(offer.memory for offer in offers),
         free_bytes=sum(free),
@@ -173,4 +174,5 @@ def _bytes_needed_from_layer(
     end = sizes.model.layers
     weights = sizes.resident_bytes(start, end, expansion) / settings.weight_share
     kv = sizes.min_kv_bytes(start, end) / settings.kv_share
+    # With fixed ratios, weights and KV must each fit their own share. Otherwise both shares are 1.
     return math.ceil(max(weights, kv) if settings.has_ratios else weights + kv)

@@ -48,7 +48,11 @@ NO_PIPELINE = TimedPipeline(math.inf)
 
 @dataclass(eq=False)
 class _Vertex:
-    """A stage on `node`, in the pipelines that begin on the machine of the node `head_node`."""
+    """A stage on `node`. It is a first stage if it has no `predecessors`.
+
+    All paths to it begin on the machine of `head_node`, to which the last stage returns the token.
+    Lists of vertices are in topological order.
+    """
 
     node: int
     head_node: int
@@ -110,6 +114,7 @@ class StageGraph:
         """Return the path with the shortest session below `limit_s` seconds, or `NO_PIPELINE`."""
         timer = self._timer
         num_later_chunks = timer.num_chunks - 1
+        # No pipeline's slowest chunk cost is below `min_chunk_s`. Cut -1 is the end of the model.
         min_costs = self._compute_min_costs(vertices, self._chunk, np.maximum)
         min_chunk_s = min(float(seconds[-1]) for seconds in min_costs.values())
         best = NO_PIPELINE
@@ -121,7 +126,7 @@ class StageGraph:
                 vertices, self._serial_costs_with_chunk_limit(chunk_limits.pop())
             )
             if serial_s + num_later_chunks * min_chunk_s >= limit_s:
-                continue
+                continue  # Even perfectly balanced, no path under this limit could win.
             seconds = timer.session_seconds(order, ends)
             if seconds < limit_s:
                 best = TimedPipeline(seconds, order, ends)
@@ -167,7 +172,7 @@ class StageGraph:
                 arrived = _arrival_costs(vertex, min_costs, costs, combine).min(axis=0)
                 min_costs[vertex] = combine(arrived[:, None], stages).min(axis=0)
             else:
-                min_costs[vertex] = stages[0]
+                min_costs[vertex] = stages[0]  # A first stage starts at cut 0.
         return min_costs
 
     def _find_shortest_path(self, vertices: Sequence[_Vertex], costs: _Costs) -> TimedPipeline:
@@ -180,6 +185,7 @@ class StageGraph:
         total = min(totals.values())
         if total == math.inf:
             return NO_PIPELINE
+        # Among totals that differ only by rounding, the earliest vertex wins.
         vertex = next(vertex for vertex in vertices if totals[vertex] * ALMOST_ONE <= total)
         order = [vertex.node]
         ends = [self._problem.last_cut_index]

@@ -4,6 +4,8 @@ On each stage, a step takes `seconds_per_token * (overhead_tokens + tokens)`. La
 fixed overhead less often, and on GPUs it is most of a small step. But large chunks also mean large
 pipeline bubbles: the other stages idle while the first and the last chunk pass, as in GPipe
 (https://arxiv.org/abs/1811.06965).
+
+*Work* counts tokens weighted by position (`token_work_at`), since later ones cost more.
 """
 
 import math
@@ -48,13 +50,9 @@ class ChunkSizer:
     def record_step(self, tokens: int, work: int, seconds: float, *, was_idle: bool) -> None:
         """Note that a step came back `seconds` after the one before, or after it was sent if the
         pipeline `was_idle`. `work` is in the unit of `batch.total_work`."""
-        # A step that is longer than the one before falls behind it at every stage.
-        overlap = 0.0 if was_idle else (self._num_stages - 1) * self._last_stage_s
-        stage_s = min(seconds, (seconds + overlap) / self._num_stages)
-        sizes_differ = max(tokens, self._last_tokens) >= MIN_SIZE_RATIO * min(
-            tokens, self._last_tokens
-        )
-        if self._last_tokens and sizes_differ:
+        stage_s = self._estimate_stage_seconds(seconds, was_idle=was_idle)
+        smaller, larger = sorted((tokens, self._last_tokens))
+        if self._last_tokens and larger >= MIN_SIZE_RATIO * smaller:
             # Fit a line through both steps. If the larger took no longer, all cost is fixed.
             token_s = (stage_s - self._last_stage_s) / (tokens - self._last_tokens)
             overhead_tokens = max(stage_s / token_s - tokens, 0.0) if token_s > 0 else math.inf
@@ -63,13 +61,24 @@ class ChunkSizer:
         self._last_work = work
         self._last_stage_s = stage_s
 
+    def _estimate_stage_seconds(self, seconds: float, *, was_idle: bool) -> float:
+        """Infer a step's time on one stage from `record_step`'s arguments, assuming equal stages.
+
+        With n stages, a step that takes t on each comes back:
+        - after n * t, if the pipeline was idle;
+        - t after the previous step, if it is no slower, since it queues right behind that one;
+        - n * t - (n - 1) * previous t after it, if it is slower, since it falls behind.
+        """
+        overlap = 0.0 if was_idle else (self._num_stages - 1) * self._last_stage_s
+        return min(seconds, (seconds + overlap) / self._num_stages)
+
     def choose_chunk_size(
         self, total_tokens: int, position: int = 0, decode_s: float = 0.0
     ) -> float:
         """Return the best number of tokens for the next step.
 
         Args:
-            total: The tokens of all prompts in prefill.
+            total_tokens: The tokens of all prompts in prefill.
             position: The furthest position that prefill has reached.
             decode_s: The time of a decode step, a lower bound for any step; 0 if unknown.
         """
@@ -93,5 +102,5 @@ class ChunkSizer:
         limit = min(limit, overhead_tokens / MIN_OVERHEAD_SHARE)
         if not bubbles:
             return limit
-        # The square root minimizes (total / chunk + bubbles) * (fixed_tokens + chunk).
+        # The square root minimizes (total_tokens / chunk + bubbles) * (overhead_tokens + chunk).
         return min(limit, ROUNDING_MARGIN * math.sqrt(total_tokens * overhead_tokens / bubbles))

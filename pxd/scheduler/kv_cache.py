@@ -145,6 +145,7 @@ class KVCacheManager:
             if start and not checkpoint:
                 # The checkpoint is only on disk, so it needs blocks to be loaded into.
                 num_to_load = self.checkpoints.num_blocks_at(start)
+        # A whole checkpoint includes all KV before it, so no cached KV blocks are needed with it.
         hits = [] if self._capabilities.whole_checkpoints else matched[:start]
 
         # Stages that cannot share blocks copy the hits that are in use into fresh blocks.
@@ -158,6 +159,7 @@ class KVCacheManager:
             return False
 
         fresh = pool.allocate(num_fresh)
+        # With hits [a, b], of which b is copied, and fresh [x, y, z], the table is [a, z, y, x].
         sequence.blocks = [block if block in in_place else fresh.pop() for block in hits]
         sequence.blocks += reversed(fresh)
         sequence.prefix_hit_blocks = tuple(hits)
@@ -231,6 +233,7 @@ class KVCacheManager:
         of its prefix has been cached since `allocate`, the sequence is first allocated again.
         Should that fail, it waits without blocks until a later call succeeds.
         """
+        # Once the stages know its block table, or a load is due to fill it, the table must stay.
         if sequence.is_announced or sequence.is_loading_kv:
             return False
         hashes = self._prefix_hashes(sequence)
@@ -280,7 +283,8 @@ class KVCacheManager:
         This also queues the stores that will make that room.
         """
         pool = self.checkpoint_pool
-        if pool is self.pool or not sequence.save_positions:
+        has_host_pool = pool is not self.pool
+        if not has_host_pool or not sequence.save_positions:
             return False
         position = sequence.save_positions[0]
         size = self.checkpoints.num_blocks_at(position)
@@ -482,11 +486,13 @@ class KVCacheManager:
                 broken.append(sequence)
                 continue
             # A part is either the whole checkpoint, or a run of KV blocks.
-            if list(part.blocks) == sequence.restore_blocks:
+            is_checkpoint = list(part.blocks) == sequence.restore_blocks
+            if is_checkpoint:
                 sequence.must_load_checkpoint = False
             else:
                 _skip_cached(sequence, part.first + len(part.blocks))
                 self.commit(sequence, sequence.num_computed)
+            # `start_loads` loads its next part, or lets it run if there is none.
             self._queue_load(sequence)
         return broken
 

@@ -57,9 +57,8 @@ class _InFlightCopy:
     ) -> None:
         self.copy = copy
         self.parts = parts  # only for a load
-        self.is_before_eviction = (
-            is_before_eviction  # whether a store's blocks are about to be evicted
-        )
+        # Whether a store's blocks are about to be evicted.
+        self.is_before_eviction = is_before_eviction
         self.pending_stages: set[int] = set()  # the stages that have yet to report
         self.failed: set[int] = set()  # the slots that some stage could not copy
 
@@ -199,7 +198,7 @@ class OffloadManager:
     def plan_idle_store(self, limit: int) -> BlockCopy | None:
         """Choose up to `limit` blocks to store with a step that computes nothing.
 
-        Once all candidates are stored, this returns refreshes instead.
+        Once all candidates are stored, this returns the copies of `_plan_refresh` instead.
         """
         if self._in_flight or self.is_awaiting_slot_reports:
             return None
@@ -316,6 +315,7 @@ class OffloadManager:
         if entry is None:
             return []
         parts = entry.parts
+        # The caller ends or restarts these requests, so the repeated load is for none of them.
         entry.parts = ()
         self._lost.append(entry)
         return list(parts)
@@ -330,6 +330,7 @@ class OffloadManager:
         return None
 
     def _pool_of(self, block: int) -> BlockPool:
+        # Host blocks are numbered above all device blocks. Without a host pool, both are the same.
         return self._host_pool if block >= self._host_pool.first_block else self._device_pool
 
     def _block_of(self, block_hash: BlockHash) -> int | None:

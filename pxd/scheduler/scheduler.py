@@ -32,7 +32,15 @@ from pxd.scheduler.requests import EngineRequest, Generated, Sequence
 from pxd.scheduler.scheduler_config import SchedulerConfig, StepLimits
 from pxd.scheduler.speculation import Proposer, Speculator
 from pxd.scheduler.waiting_queue import WaitingQueue
-from pxd.wire import MAX_DRAFT_TOKENS, MAX_SCORED, CacheLimits, EncoderPass, Generate, SampledToken
+from pxd.wire import (
+    MAX_DRAFT_TOKENS,
+    MAX_SCORED,
+    CacheLimits,
+    EncoderPass,
+    Generate,
+    Row,
+    SampledToken,
+)
 
 NO_LIMITS = StepLimits()
 MIN_ENCODER_TOKENS = 512
@@ -72,7 +80,7 @@ class Scheduler:
         self._stale_steps: set[int] = set()  # steps in flight that still include those requests
         self._is_draining = False  # whether to send nothing until all steps in flight are back
         self._force_step = False  # whether to send the next step even if it is empty
-        # Sent with every step. After `resize`, the limits drop only once the requests are in them.
+        # Sent with every step: the most blocks and running requests that the stages must hold.
         self._cache_limits = CacheLimits(self.kv_cache.pool.capacity, config.max_running)
         self._is_resize_pending = False  # whether `_preempt_excess` has work left
         self._num_steps = self._num_admitted = 0
@@ -169,6 +177,7 @@ class Scheduler:
         max_running = self.config.max_running
         self.kv_cache.resize(kv_tokens // BLOCK_TOKENS, self._running.values())
         self.pressure.configure(max_running)
+        # The stages may grow at once, but shrink only after `_preempt_excess` has made room.
         self._cache_limits = CacheLimits(
             max(self._cache_limits.num_blocks, self.kv_cache.pool.capacity),
             max(self._cache_limits.max_running, max_running),
@@ -194,6 +203,7 @@ class Scheduler:
         victims = [seq for seq in victims if not seq.is_loading_kv]
         if victims and self._in_flight:
             return False
+        # The last one to be preempted is the first to be readmitted.
         for victim in reversed(victims):
             self._preempt(victim)
         pool = self.kv_cache.pool
@@ -418,7 +428,8 @@ class Scheduler:
     def _fill_step(self, step: PlannedStep, limits: StepLimits, max_in_flight: int) -> None:
         """Add decodes to a step, and then prefill chunks."""
         sequences = list(self._running.values())
-        if any(isinstance(seq.request.task, EncoderPass) for seq in sequences):
+        is_encoder_model = any(isinstance(seq.request.task, EncoderPass) for seq in sequences)
+        if is_encoder_model:
             self._add_whole_prompts(step, sequences, limits)
             return
         token_budget, max_decodes = self._compute_decode_budget(sequences, max_in_flight)
@@ -468,7 +479,7 @@ class Scheduler:
         eligible = []
         for sequence in sequences:
             if self.kv_cache.claim_or_await_prefix(sequence):
-                continue
+                continue  # It waits for blocks, or for a prefix that another sequence computes.
             if sequence.num_prompt_left and sequence.request.source in sources_in_debt:
                 continue
             eligible.append(sequence)
@@ -507,6 +518,7 @@ class Scheduler:
 
     def _can_snapshot(self, sequence: Sequence) -> bool:
         """Whether the stages can snapshot a sequence's state without blocking a waiting request."""
+        # Recurrent state cannot be truncated, so rejecting a draft needs a copy from before it.
         if not self.config.capabilities.has_state:
             return True
         num_free = self._num_free_request_slots
@@ -554,13 +566,21 @@ class Scheduler:
                 # Prompt tokens that need logprobs run like draft tokens that are always accepted.
                 self._add_row(step, sequence, 1, sequence.tokens_to_score[: num_scored - 1])
         if limits.shared and step.rows:
-            spent: defaultdict[str, float] = defaultdict(float)
-            for row in step.rows[num_decodes:]:
-                spent[self._running[row.request].request.source] += total_work([row])
-            self._prefill_credit.charge(spent, limits.work_budget)
+            self._charge_for_prefill(step.rows[num_decodes:], limits.work_budget)
+
+    def _charge_for_prefill(self, rows: Items[Row], work_budget: float) -> None:
+        """Charge each source for its prefill rows. One that overspends sits out later steps."""
+        spent: defaultdict[str, float] = defaultdict(float)
+        for row in rows:
+            spent[self._running[row.request].request.source] += total_work([row])
+        self._prefill_credit.charge(spent, work_budget)
 
     def _size_solo_chunk(self, sequence: Sequence, count: int) -> int:
-        """Return the size of a chunk that runs alone. It may include the prompt's last token."""
+        """Return the size of a chunk that runs alone.
+
+        A prompt's last token normally runs as a decode. If the engine `samples_with_prefill`, the
+        final chunk takes it along, unless the row must end at a checkpoint or the step is full.
+        """
         end = sequence.num_sent + count
         ends_at_checkpoint = (
             end % BLOCK_TOKENS == 0 and end // BLOCK_TOKENS in sequence.save_positions

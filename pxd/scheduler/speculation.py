@@ -45,6 +45,7 @@ class Speculator:
         self._proposers: dict[int, Proposer] = {}
         self._mtp_rates = [AcceptanceRate(INITIAL_MTP_RATE) for _ in range(MAX_MTP_TOKENS)]
         # The expected cost of an output token with the proposer's latest draft, in plain steps.
+        # `propose` sets it, so that `plan_mtp` can tell whether MTP drafts would do better.
         self._last_lookup_cost = 1.0
 
     def propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
@@ -52,6 +53,7 @@ class Speculator:
         number = sequence.number
         policy = limits.speculation
         self._last_lookup_cost = 1.0
+        # A step yields one more token than it has drafts.
         until_max_length = sequence.max_length - len(sequence.tokens) - 1
         budget = min(budget, limits.max_draft_tokens, until_max_length)
         if budget <= 0 or (policy is not None and not policy.has_baseline(number)):
@@ -67,6 +69,7 @@ class Speculator:
         lookup_count, self._last_lookup_cost = policy.choose_draft_length(
             proposer.acceptance_rates(len(lookup))
         )
+        # No `from_mtp` here: the previous step has already paid for drafting these tokens.
         mtp_count, mtp_cost = policy.choose_draft_length(
             [rate.value for rate in self._mtp_rates[: len(mtp)]]
         )
@@ -81,7 +84,8 @@ class Speculator:
         is_outside_mtp_context = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
         if is_outside_mtp_context or not isinstance(sequence.request.task, Generate):
             return
-        count = min(MAX_MTP_TOKENS, limits.max_draft_tokens) if row.num_samples else 0
+        is_mid_prefill = not row.num_samples
+        count = 0 if is_mid_prefill else min(MAX_MTP_TOKENS, limits.max_draft_tokens)
         if policy is not None:
             rates = [rate.value for rate in self._mtp_rates[:count]]
             count, cost = policy.choose_draft_length(rates, from_mtp=True)
@@ -151,6 +155,7 @@ def _append_accepted_tokens(
     """Append samples to `sequence` until one differs from its draft token or ends the request.
 
     For example, with drafts [A, B, C] and samples [A, B, X, Y], this appends A, B and X.
+    Clears `sequence.is_awaiting_token` if any sample has the expected position.
     """
     output: list[SampledToken] = []
     num_accepted = 0

@@ -25,7 +25,7 @@ MIN_SPEEDUP = 1.1
 RETRY_CREDIT_PER_TOKEN = 0.01
 """Each output token adds this to the balance, so that speculation is retried now and then."""
 INITIAL_BALANCE = 2.0
-"""The initial balance. The allowance raises the balance no further than this."""
+"""In plain steps. The retry credit raises the balance no further than this."""
 MAX_INHERITED_BALANCE = 4.0
 """The max balance that a request inherits from earlier ones."""
 
@@ -131,8 +131,9 @@ class SpeculationPolicy:
                 if token_cost < best_cost:
                     best_count = count
                     best_cost = token_cost
-        credit = OVERDRAFT_TOKENS * max(1 - best_cost - OVERDRAFT_MIN_SAVING, 0.0)
-        if best_count and self._balance + credit > 0:
+        expected_saving = 1 - best_cost
+        overdraft = OVERDRAFT_TOKENS * max(expected_saving - OVERDRAFT_MIN_SAVING, 0.0)
+        if best_count and self._balance + overdraft > 0:
             return DraftChoice(best_count, best_cost)
         return NO_SPECULATION
 
@@ -170,6 +171,7 @@ class SpeculationPolicy:
             self._switch_request(request)
         plain_s = median_low(self._plain_times or [0.0])
         mtp_tokens, mtp_s = mtp
+        # Drafting with the MTP head is charged separately, below.
         seconds = max(seconds - mtp_s, 0.0)
         is_untimed = not plain_s
         is_purely_plain = not draft_tokens and self._was_last_step_plain
@@ -187,7 +189,7 @@ class SpeculationPolicy:
         if draft_tokens and plain_s:
             self._record_verify_cost(draft_tokens, seconds, plain_s)
         self._was_last_step_plain = not draft_tokens
-        # Add the allowance up to `INITIAL_BALANCE`, without lowering a balance that is above it.
+        # Add the retry credit up to `INITIAL_BALANCE`, without lowering a balance above that.
         self._balance = max(
             self._balance, min(self._balance + RETRY_CREDIT_PER_TOKEN * tokens, INITIAL_BALANCE)
         )
@@ -210,7 +212,9 @@ class SpeculationPolicy:
             <= self._usual_plain_s * COST_RESET_SPEED_RATIO
         )
         is_stale = not is_speed_stable or self._tokens_since_reset >= COST_RESET_TOKENS
-        if is_stale and len(self._plain_times) == NUM_BASELINE_STEPS:
+        # True once at the start of each request, and once after each `BASELINE_INTERVAL_STEPS`.
+        is_baseline_new = len(self._plain_times) == NUM_BASELINE_STEPS
+        if is_stale and is_baseline_new:
             self._verify_costs = {}
             self._tokens_since_reset = 0
             self._usual_plain_s = plain_s

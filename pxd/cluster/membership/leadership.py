@@ -129,8 +129,7 @@ class Leadership:
     ) -> list[LeadershipEvent]:
         """Update the leader from a view; `synced` means that a member has sent all it knows.
 
-        Ignores terms above `max_term`, see `max_count`: one absurd record must not use up all
-        terms, nor make this node count up to them.
+        Ignores terms above `max_term`, so that a malicious record cannot use up all terms.
         """
         for member in members.values():
             for term in _terms(member.record):
@@ -185,6 +184,7 @@ class Leadership:
         self, now: float, leader: Member | None, members: Mapping[str, Member]
     ) -> bool:
         """Return whether a leader that went silent still has time to answer."""
+        # Wait only for a leader that was in office, and was declared dead for its silence alone.
         if leader is None or leader.state != "dead" or leader.vanished or not leader.record.leads:
             return False
         if self._silent_since is None:

@@ -102,6 +102,7 @@ class Membership:
         self._prober = Prober(self._rng)
         self._update_limiter = LocalUpdateLimiter()
         self._filter = GossipFilter(self._table, signer)
+        # Has an entry for every member whose state is "suspect".
         self._suspicions: dict[str, Suspicion] = {}
         # Members that have not answered since their connection was lost, with the evidence so far.
         self._death_evidence: dict[str, set[_Evidence]] = {}
@@ -380,15 +381,17 @@ class Membership:
             is_new_incarnation = stored is None or signed.incarnation > stored.incarnation
             if is_new_incarnation:
                 self._death_evidence.pop(node, None)
-            # A large cluster does not gossip the replies to a sync: the others synchronize too,
-            # and what is new to a newcomer is old to them.
-            if (
-                not is_reply
-                or self._num_live <= SMALL_CLUSTER_SIZE
-                or (self.synced and is_new_incarnation)
-            ):
+            if self._should_forward(is_reply=is_reply, is_new_incarnation=is_new_incarnation):
                 self._queue.push_record(signed, peer)
         return None
+
+    def _should_forward(self, *, is_reply: bool, is_new_incarnation: bool) -> bool:
+        """Whether to gossip a record that was new to this node. `is_reply`: a sync brought it."""
+        if not is_reply or self._num_live <= SMALL_CLUSTER_SIZE:
+            return True
+        # In a large cluster, leave mere changes to the others' own syncs. Forward nothing from the
+        # first sync: what is new to a newcomer is old to them.
+        return self.synced and is_new_incarnation
 
     def _apply_claim(self, now: float, peer: str, claim: Claim) -> None:
         if claim.node == self.id:

@@ -96,10 +96,13 @@ def find_best_pipelines(
     """
     orders = [order for choice in choices for order in choice]
     choice_indices = [index for index, choice in enumerate(choices) for _ in choice]
+    # Every stage ends at a different cut, so a pipeline has at most `last_cut_index` stages.
     if not orders or len(orders[0]) > problem.last_cut_index:
         return [None] * len(choices)
     orders_per_batch = max(1, _MAX_ELEMENTS // len(problem.cuts) ** 2)
     relaxations = _RELAXATIONS if thorough else ()
+    # First estimate all orders in vectorized batches, keeping each one's best load. Then score only
+    # the best few exactly.
     estimates_by_choice: list[dict[Order, _RoughEstimate]] = [{} for _ in choices]
     for offset in range(0, len(orders), orders_per_batch):
         batch_orders = orders[offset : offset + orders_per_batch]
@@ -120,7 +123,9 @@ def _refine_best_orders(
     """Score the orders with the best estimates exactly, and return the best pipeline."""
     best: ScoredPipeline | None = None
     ranked = sorted(estimates, key=lambda order: -estimates[order].score)
-    for index, order in enumerate(ranked[: _NUM_REFINED_THOROUGH if relaxations else _NUM_REFINED]):
+    is_thorough = bool(relaxations)
+    max_refined = _NUM_REFINED_THOROUGH if is_thorough else _NUM_REFINED
+    for index, order in enumerate(ranked[:max_refined]):
         # The estimates rank orders well enough, unless the latency bound is broken.
         if index >= _NUM_REFINED and best and best.token_s <= problem.workload.token_limit_s:
             break
@@ -150,6 +155,8 @@ def _estimate_orders(
         min_bottleneck_s = stage_times.min_bottleneck_seconds()
         single_share = _single_request_share(problem, orders, batch_size)
         scores = np.zeros(len(orders))
+        # Start with balanced stages, and allow a slower bottleneck while any order breaks the
+        # latency bound. The formula is that of `score_pipeline`.
         for factor in (_TOLERANCE, *relaxations):
             bottleneck_s = min_bottleneck_s * factor
             total_s = stage_times.min_total_seconds(bottleneck_s)
@@ -230,7 +237,7 @@ class _StageTimes:
                     [problem.max_requests(node_class) < requests for node_class in distinct]
                 )
                 stage_s[lacks_kv] = np.inf
-            # If all orders have the same kind of node here, one table is broadcast to all.
+            # If all orders have the same class of node here, one table is broadcast to all.
             self._seconds.append(stage_s if len(distinct) == 1 else stage_s[inverse])
 
     def min_bottleneck_seconds(self) -> Floats:
@@ -264,6 +271,7 @@ class _StageTimes:
             backpointers.append(total_s.argmin(axis=0))
             best_s_by_cut = total_s.min(axis=0)
         ends = [self._num_cuts - 1]
+        # Each stage starts where the previous one ends. The first starts at cut 0, so skip it.
         for came_from in reversed(backpointers[1:]):
             ends.insert(0, int(came_from[ends[0]]))
         return float(best_s_by_cut[-1]), tuple(ends)

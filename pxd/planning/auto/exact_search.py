@@ -55,7 +55,8 @@ def estimate_search_cost(problem: Problem, nodes: Sequence[int], *, quick: bool 
     # n equal nodes can be split into a part, a rest and unused ones in (n + 1)(n + 2) / 2 ways.
     if prod((count + 1) * (count + 2) // 2 for count in all_counts) > MAX_PARTITIONS:
         return float("inf")
-    # The number of sets of each size: a product of polynomials.
+    # Count the subsets of each size by multiplying polynomials. Groups of 2 and 1 nodes give
+    # (1 + x + x²)(1 + x) = 1 + 2x + 2x² + x³, so there are 1, 2, 2 and 1 subsets of size 0 to 3.
     num_subsets_by_size = reduce(
         np.convolve, (np.ones(count + 1) for count in all_counts), np.ones(1)
     )
@@ -139,9 +140,11 @@ def _candidate_partitions(
     counts: Counts, pipeline_by_subset: dict[Counts, ScoredPipeline], best: dict[Counts, Partition]
 ) -> Iterator[Partition]:
     """Yield the partitions of `counts` that follow from the `best` ones of its subsets."""
+    # Either leave one node unused,
     for index, count in enumerate(counts):
         if count:
             yield best[(*counts[:index], count - 1, *counts[index + 1 :])]
+    # or make one pipeline of `part`, and partition the rest.
     for part in _subsets(counts):
         if part in pipeline_by_subset:
             remaining = tuple(count - used for count, used in zip(counts, part, strict=True))
@@ -160,6 +163,7 @@ def _solve_all_subsets(
         ]
         for counts in _subsets(all_counts)
     }
+    # Every stage ends at a different cut, so a pipeline has at most `last_cut_index` stages.
     for num_stages in range(1, min(MAX_STAGES, problem.last_cut_index) + 1):
         orders_of = (
             promising_orders

@@ -43,6 +43,7 @@ class LocalSearch:
     def improve(self, pipelines: Sequence[ScoredPipeline], effort: int) -> list[ScoredPipeline]:
         """Return pipelines at least as good as `pipelines`, spending about `effort` (see
         `estimate_search_cost`)."""
+        # First reorder and recut each pipeline on its own nodes. This is not charged to `effort`.
         solved = [self._solve(pipeline.order) or pipeline for pipeline in pipelines]
         pipelines = [
             max(pair, key=lambda pipeline: pipeline.score)
@@ -104,6 +105,7 @@ class LocalSearch:
     def _find_nearby_spares(self, order: Nodes, pipelines: list[ScoredPipeline]) -> list[int]:
         """Return a few unused nodes, nearest first, of which no two are interchangeable."""
         used = {node for pipeline in pipelines for node in pipeline.order}
+        # Reversed, so that the dict below keeps the first node of each label.
         spares = [node for node in reversed(self._nodes) if node not in used]
         distinct = sorted({self._problem.equivalence_label[node]: node for node in spares}.values())
         if not self._problem.links.is_uniform:
@@ -129,7 +131,8 @@ class LocalSearch:
 
     def _redivide_pair(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline] | None:
         """The plan with the nodes of two pipelines, and of spares near them, divided anew."""
-        # Pairs alike in value, then the worst with the best.
+        # `pipelines` are sorted by score. Pair neighbors, then the worst with the best: A, B, C, D
+        # give AB, BC, CD, AD and BC again, which is skipped.
         pairs = [
             *pairwise(pipelines),
             *zip(pipelines[: len(pipelines) // 2], reversed(pipelines), strict=False),
@@ -163,6 +166,7 @@ class LocalSearch:
                 [first, second], _move_or_swap_one_node(first.order, second.order)
             )
         self._effort_left -= int(effort) + SOLVE_EFFORT
+        # The partition with the highest score comes first, and perhaps a redundant one after it.
         divisions = find_best_partitions(self._problem, nodes, quick=True)
         pipelines = choose_best_plan(divisions) if is_only_pair else divisions[0]
         return (

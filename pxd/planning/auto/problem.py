@@ -83,7 +83,8 @@ class NodeClass(msgspec.Struct, frozen=True, order=True):
     speed: DeviceSpeed
     measured: MeasuredSpeed
     group: str = ""
-    """The id of a group. Its speeds are those at which it gets through whole layers."""
+    """The id of a TP group, or empty for a device. A group's `speed` is that of all its ranks
+    together, without the all-reduces."""
 
 
 class Problem:
@@ -140,13 +141,14 @@ class Problem:
         self.node_classes = sorted(set(classes), reverse=True)
         row_of = {node_class: index for index, node_class in enumerate(self.node_classes)}
         self.class_index = tuple(row_of[node_class] for node_class in classes)
+        """Each node's row: the index of its class in `node_classes`."""
 
         self.links = Links(inputs.links, inputs.offers)
         self.equivalence_label = (
             self.class_index if self.links.is_uniform else tuple(range(len(usable)))
         )
         """A label for each node. Nodes with the same label are interchangeable."""
-        multi_device = {offer.node for offer in inputs.offers if offer.device}
+        multi_device = {offer.node for offer in inputs.offers if offer.device != 0}
         machines = enumerate(self.offers[node_id].node for node_id in usable)
         self._machines = {index: machine for index, machine in machines if machine in multi_device}
 
@@ -277,11 +279,13 @@ class Problem:
     def _offloaded_bytes(self, budget: Budget) -> Floats:
         """The experts that every stage keeps in RAM, (from cut, to cut). Whole layers' experts go
         there, from the stage's first layer on."""
+        # For example, a stage that lacks 5 GB, with 2 GB of experts per layer, offloads 6 GB.
         missing = np.maximum(0.0, self._stage_kv - self._free_bytes(budget)) / budget.expansion
-        experts = np.cumsum(floats([0, *self.model.expert_bytes]))
-        before = experts[list(self.cuts), None]
-        layers = np.minimum(np.searchsorted(experts, before + missing), self.model.layers)
-        return floats(experts[layers] - before)
+        cumulative_bytes = np.cumsum(floats([0, *self.model.expert_bytes]))
+        before_stage = cumulative_bytes[list(self.cuts), None]
+        needed_end = np.searchsorted(cumulative_bytes, before_stage + missing)
+        end_layer = np.minimum(needed_end, self.model.layers)
+        return floats(cumulative_bytes[end_layer] - before_stage)
 
     def stage_table(self, times: StepTimes, row: int) -> Floats:
         """The seconds of every stage on a class of node, (from cut, to cut); infinite for those
@@ -384,7 +388,7 @@ class Problem:
         return self._fill_in_scales(scales)
 
     def _expected_seconds(self, node_class: NodeClass, times: LayerTimes) -> float:
-        """What the speed model says of the stage that a node has measured."""
+        """Estimate the stage that a node has measured. `times` has a single row, for that node."""
         start = node_class.measured.start
         end = node_class.measured.end
         seconds = STAGE_OVERHEAD_S + times.layers[0, start:end].sum()
@@ -406,7 +410,7 @@ class Problem:
         for row, node_class in enumerate(self.node_classes):
             first_rank = self.offers.get(node_class.group)
             if first_rank:
-                # Rank 0 runs `lm_head` alone.
+                # This is a TP group. Its rank 0 runs `lm_head` alone, at its own bandwidth.
                 lm_head[row] *= node_class.speed.bandwidth / self._speeds[first_rank.id].bandwidth
         sums = self._prefix_sums(times.layers)
         sums[:, -1] += lm_head
@@ -428,6 +432,7 @@ def with_rated_speeds(inputs: PlanInputs) -> PlanInputs:
 
     Unknown speeds are filled in now, so that they stay the same for any subset of the offers.
     """
+    # `fill_in_speeds` divides the bandwidth by `expansion`. Offers hold the undivided value.
     offers = tuple(
         replace(offer, tflops=tflops, bandwidth=bandwidth * offer.expansion, measured=None)
         for offer, (tflops, bandwidth) in zip(

@@ -41,8 +41,8 @@ def vision_cost(
     """Estimate the memory of the vision encoder in a config.json, for the largest possible image.
 
     `processor` has the image processor's settings. `stored` is the size of the encoder's
-    unquantized tensors in bytes, or 0 if unknown. `deepstack` is its number of DeepStack
-    embeddings. Raises ValueError for an invalid config.
+    unquantized tensors in bytes, or 0 if unknown. `deepstack` is the number of extra embeddings
+    per token, which Qwen3-VL takes from inner layers. Raises ValueError for an invalid config.
     """
     fields = ConfigFields(config)
     encoder = config["vision_config"]
@@ -55,6 +55,7 @@ def vision_cost(
     tiles, patches, tokens = _largest_image(config, processor, patch_size)
     if tiles > 1:
         pixels += 2 * patch_size**2  # a mask of int64
+    # The pixels of all tiles are held at once, but only one tile is encoded at a time.
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
     activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * intermediate) * element_bytes
     if config.get("model_type") in ("mistral3", "gemma4"):

@@ -135,11 +135,13 @@ def split_near_targets(
     for stage in reversed(range(len(budgets))):
         budget = budgets[stage]
         end = earliest_starts[0]
+        # Each earlier stage needs a piece, so stage number n starts no earlier than cut n.
         fitting = (cut for cut in range(stage, end) if sizes.fits(budget, cuts[cut], cuts[end]))
         earliest = next(fitting, None)
         if earliest is None:
             return None
         earliest_starts.insert(0, earliest)
+    # Going forward, clamp each target between what later stages need and what this one holds.
     ranges = []
     start = 0
     for stage, budget in enumerate(budgets):

@@ -4,8 +4,8 @@ With three differences: the node that a pipeline starts and ends with pays for b
 that has no memory for `lm_head` still counts in full as a stage before the last; a pipeline is cut
 by exact sizes, and gets one more node if the estimate was too optimistic.
 
-Nodes are indices into `SortedNodes`. Capacities count pieces, the runs of layers that cannot be
-split. In most models, a piece is one layer.
+Nodes are indices into `SortedNodes`, so lists of them go from large to small. Capacities count
+pieces, the runs of layers that cannot be split. In most models, a piece is one layer.
 """
 
 from collections.abc import Sequence
@@ -43,6 +43,7 @@ def _build_next_pipeline(
         and (placement := sorted_nodes.place_layers([standalone])) is not None
     ):
         return {standalone}, placement
+    # Add nodes, the largest first, until one can hold all that is missing.
     members: list[int] = []
     missing_pieces = sorted_nodes.num_pieces
     for node in unused:
@@ -54,11 +55,13 @@ def _build_next_pipeline(
         still_missing = max(
             1, missing_pieces - (capacity.as_middle if members else capacity.as_first)
         )
+        # Skip a node that adds nothing. If `can_be_last` holds here, the exact sizes did not fit:
+        # keep the node, and try again with one more.
         if can_be_last or still_missing < missing_pieces:
             members.append(node)
             missing_pieces = still_missing
         if len(members) == sorted_nodes.num_pieces:
-            break
+            break  # Each stage needs a piece, so no further node can join.
     return None
 
 
@@ -67,7 +70,8 @@ def _find_standalone_node(sorted_nodes: SortedNodes, unused: Sequence[int]) -> i
     pieces = sorted_nodes.num_pieces
     capacities = sorted_nodes.capacities
     total = sum(capacities[node].as_middle for node in unused)
-    if total - pieces < pieces + 1:
+    exceeds_two_copies = total > 2 * pieces
+    if not exceeds_two_copies:
         return None
     fitting = [
         node

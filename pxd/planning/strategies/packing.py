@@ -51,8 +51,11 @@ class PipelinePacker:
     def __init__(self, capacities: Sequence[Capacity], pieces: int) -> None:
         self._capacities = capacities
         self._num_pieces = pieces
+        # No node can contribute more than one whole model.
         useful = [min(node.as_middle, pieces) for node in capacities]
         self._cumulative_pieces = list(accumulate(useful, initial=0))
+        # For pruning: lower bounds on the capacity, in pieces, that the embedding and `lm_head`
+        # take. They may be on two nodes or on one.
         embedding = _min_displaced_pieces(useful, [node.as_first for node in capacities])
         both = _min_displaced_pieces(useful, [node.as_only_stage for node in capacities])
         self._lm_head_cost = _min_displaced_pieces(useful, [node.as_last for node in capacities])
@@ -72,8 +75,7 @@ class PipelinePacker:
         return max(pipelines, bisect_left(self._cumulative_pieces, needed))
 
     def build(self, pipelines: int, stages: int, limit: int | None = None) -> Groups | None:
-        """Return `pipelines` groups that use at most `num_stages_left` nodes; None if none are
-        found.
+        """Return `pipelines` groups that use at most `stages` nodes, or None if none are found.
 
         Without a `limit`, the search is exhaustive. It prefers to skip a node, then to give it to
         the open pipeline that needs least, then to start a pipeline. With a `limit` on the states
@@ -111,7 +113,11 @@ class PipelinePacker:
         return self._cumulative_pieces[last] - self._cumulative_pieces[state.next_node] < needed
 
     def _successors(self, state: _State, *, balanced: bool) -> Iterator[_State]:
-        """Yield a state for each way to use the next node: in some pipeline, or not at all."""
+        """Yield a state for each way to use the next node: in some pipeline, or not at all.
+
+        With `balanced`, a new pipeline comes first, then those that miss most, and skipping last.
+        Otherwise the order is reversed.
+        """
         targets = [_IncompletePipeline(self._num_pieces, [])] if state.num_unstarted else []
         # Among pipelines that miss equally much, only the first is tried.
         distinct = {pipeline.missing_pieces: pipeline for pipeline in reversed(state.incomplete)}
@@ -183,8 +189,10 @@ def _pack_next_group(
     if first is None:
         return []
     if capacities[first].as_only_stage >= pieces:
+        # The highest index is the smallest node that holds the model alone.
         return [max(node for node in unused if capacities[node].as_only_stage >= pieces)]
     members = [first]
+    # One piece always stays for the node that will hold `lm_head`.
     missing = max(1, pieces - capacities[first].as_first)
     others = [node for node in unused if node > first]
     for index, node in enumerate(others):

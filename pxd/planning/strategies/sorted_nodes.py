@@ -97,6 +97,7 @@ class SortedNodes:
 def _total_requirements(sizes: StageSizes, *, assume_largest: bool) -> Budget:
     """Return what all pieces need, without the ends. `assume_largest` counts each as the
     largest."""
+    # Each total is (number of ranges) * (largest range). With one range, that is the exact total.
     pieces = list(pairwise(sizes.cuts)) if assume_largest else [(0, sizes.model.layers)]
     return Budget(
         weight_bytes=len(pieces)
@@ -108,6 +109,7 @@ def _total_requirements(sizes: StageSizes, *, assume_largest: bool) -> Budget:
 
 def _compute_capacity(budget: Budget, model: ModelCost, pieces: int, required: Budget) -> Capacity:
     """Count the pieces that fit into `budget`, given that all `pieces` together need `required`."""
+    # Each resource allows `pieces * available / required` pieces, and the scarcest one decides.
     limits = [budget.kv_bytes * pieces // required.kv_bytes] if required.kv_bytes else []
     if budget.max_layers < model.layers:
         limits.append(budget.max_layers * pieces // required.max_layers)
@@ -115,6 +117,8 @@ def _compute_capacity(budget: Budget, model: ModelCost, pieces: int, required: B
     def count_pieces(*, embedding: bool, lm_head: bool) -> int:
         non_layer_bytes = model.non_layer_bytes(embedding=embedding, lm_head=lm_head)
         if embedding:
+            # The vision encoder is not dequantized, so cancel the `expansion` that is applied
+            # below.
             non_layer_bytes += int(model.vision_bytes / budget.expansion)
         by_weights = (budget.weight_bytes - non_layer_bytes) * pieces // required.weight_bytes
         by_total = (budget.total_bytes - non_layer_bytes * budget.expansion) * pieces

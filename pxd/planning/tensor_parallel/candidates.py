@@ -88,9 +88,8 @@ class TpGroupBuilder:
             return None
         if any(path.wireless or not path.direct for path in paths):
             return None
-        if self._inputs.model.sharding_on(offers[0].executor).units != sum(
-            share for _, share in ranks
-        ):
+        units = self._inputs.model.sharding_on(offers[0].executor).units
+        if units != sum(share for _, share in ranks):
             return None
         return self._build_timed_group(ranks, offers, paths)
 
@@ -101,6 +100,7 @@ class TpGroupBuilder:
         collective = self._choose_collective(offers, paths)
         seconds = max(path.p90 for path in paths)
         bandwidth = min(path.bandwidth or DEFAULT_BANDWIDTH for path in paths)
+        # Paths are timed over TLS, which says nothing about RDMA, or about PCIe within one node.
         if collective == "jaccl" or (collective == "nccl" and {*paths} == {LOCAL_PATH}):
             seconds = RDMA_S
             bandwidth = BANDWIDTHS[collective]
@@ -135,6 +135,7 @@ class TpGroupBuilder:
             shard = Shard(0, (share, rest)) if is_rank0 else Shard(1, (rest, share))
             return not self._sizes.for_shard(shard, executor).fits(budget, 0, model.layers)
 
+        # Shares start at 1, so the index of the first that is too large is the last that fits.
         return bisect_left(range(1, units), True, key=is_too_large)
 
     def _assign_shares(self, offers: Sequence[DeviceOffer]) -> tuple[Rank, ...]:
@@ -161,7 +162,8 @@ class TpGroupBuilder:
             )
             for rank, device_id in enumerate(ids)
         }
-        if all(limits.values()) and sum(limits.values()) >= units:
+        holds_all_layers = all(limits.values()) and sum(limits.values()) >= units
+        if holds_all_layers:
             return _distribute_units(
                 ids,
                 units,
@@ -179,5 +181,6 @@ def _distribute_units(
     """Distribute `units`, at least one per offer, so as to minimize the greatest `load`."""
     shares = dict.fromkeys(ids, 1)
     for _ in range(units - len(ids)):
-        shares[min(ids, key=lambda device_id: load(device_id, shares[device_id] + 1))] += 1
+        least_loaded = min(ids, key=lambda device_id: load(device_id, shares[device_id] + 1))
+        shares[least_loaded] += 1
     return tuple(shares.items())

@@ -1,7 +1,8 @@
 """Models the size and speed of tensor-parallel groups. The planner treats a group as one device.
 
 A layer that takes `T` on one device takes `T·(s + (1 - s)·share) + 2·c` on a rank, and the slowest
-rank counts. `s` is the work that every rank does whole, and `c` the time of an all-reduce.
+rank counts. `s` is the fraction of the work that every rank repeats, `share` the rank's fraction of
+the weights, and `c` the time of an all-reduce.
 """
 
 import re
@@ -26,8 +27,11 @@ Rank = tuple[NodeId, Annotated[int, msgspec.Meta(ge=1, le=1024)]]
 
 
 class Group(msgspec.Struct, frozen=True):
-    """Offers that run one stage together. `all_reduce_s` is for one position; each further one goes
-    over the slowest link at `bandwidth` GB/s."""
+    """Devices that run one stage together.
+
+    `all_reduce_s` is the latency of an all-reduce for one token. Each further token adds its
+    transfer over the slowest link, at `bandwidth` GB/s.
+    """
 
     ranks: Annotated[tuple[Rank, ...], msgspec.Meta(min_length=2, max_length=MAX_RANKS)]
     all_reduce_s: Seconds
@@ -56,8 +60,11 @@ class Group(msgspec.Struct, frozen=True):
 
 
 def all_reduce_bytes(model: ModelCost, ranks: int, collective: CollectiveKind) -> float:
-    """What a rank sends in an all-reduce of one position: over TLS, float32 to every other rank;
-    otherwise the model's own type, as a ring does."""
+    """Return the bytes that a rank sends in an all-reduce of one token.
+
+    Over TLS, it sends float32 to every other rank. Native backends count as a ring all-reduce in
+    the model's dtype.
+    """
     if collective == "tls":
         return model.hidden_size * 4 * (ranks - 1)
     return model.hidden_size * model.activation_bytes * 2 * (ranks - 1) / ranks

@@ -27,7 +27,11 @@ def is_tp_requested(inputs: PlanInputs) -> bool:
 
 
 def choose_groups(basis: ReplanInputs, constraints: TpConstraints) -> GroupingChoice:
-    """Decide on the groups and the context. Groups of the previous pipelines stay as they are."""
+    """Fill in the groups and the context of the planner's inputs, `basis`.
+
+    The context is chosen last, because it depends on the groups' memory. Groups of the previous
+    pipelines stay as they are.
+    """
     inputs = basis.inputs
     if not is_tp_requested(inputs):
         return GroupingChoice(choose_replan_context(basis))
@@ -81,7 +85,8 @@ def _must_wait(
         return len({offer.node for offer in members}) > 1
     if constraints.wait_reason == "busy":
         # A busy model gets a group only as an extra pipeline, on unused devices.
-        if basis.max_pipelines:
+        wants_all_replicas = not basis.max_pipelines
+        if not wants_all_replicas:
             return True
         serving_ids = {node_id for placement in basis.previous for node_id, _, _ in placement}
         return any(offer.id in serving_ids for offer in members)
@@ -108,7 +113,7 @@ def _find_partner_sets(
     for across_nodes in (False, True):
         for first in list(ungrouped):
             if first not in ungrouped:
-                continue
+                continue  # An earlier set has taken it.
             members: list[DeviceOffer] = []
             for other in ungrouped[ungrouped.index(first) :]:
                 has_same_options = (other.ranks, other.fixed_layers) == (
@@ -132,6 +137,7 @@ def _explain_ungrouped(
     inputs: PlanInputs, constraints: TpConstraints, ungrouped: Sequence[DeviceOffer]
 ) -> NoGroupReason:
     """Why these offers are in no group."""
+    # Only one reason is reported, for the group size that most of these devices ask for.
     [(ranks, count)] = Counter(offer.ranks for offer in ungrouped).most_common(1)
     sharding = inputs.model.sharding_on(ungrouped[0].executor)
     units = sharding.units
@@ -151,6 +157,7 @@ def _explain_ungrouped(
     builder = TpGroupBuilder(inputs, [offer.id for offer in ungrouped])
     if why := constraints.why_failed or builder.find_link_problem():
         return why
+    # Waiting is the reason only if a group could be formed otherwise.
     if constraints.wait_reason and any(
         next(_find_partner_sets(compatible, builder), None)
         for compatible in builder.compatible_sets()
