@@ -72,6 +72,7 @@ async def build_calibrated_session(warm: WarmServer, context: int, timeout_s: fl
     Raises `RequestFailed`."""
     draft = write_session(context, CHARS_PER_TOKEN)
     lines = "\n".join(turn.message + turn.answer for turn in draft).split("\n")
+    # Take up to `SAMPLE_LINES` lines, spread evenly over the session.
     sample = "\n".join(lines[:: len(lines) // SAMPLE_LINES + 1])
     request = BenchRequest(messages=user_message(sample), max_tokens=1)
     tokens = (await time_request(warm.server, request, timeout_s)).prompt_tokens or 0
@@ -131,6 +132,7 @@ async def replay_session(
             planned_output_tokens=turn.output_tokens,
             copied=_copied_fraction("".join(pieces), prompt),
         )
+        # Continue with the scripted answer, so that all servers get the same prompts.
         messages.append({"role": "assistant", "content": turn.answer})
 
 

@@ -91,6 +91,7 @@ def summarize(
         prompt_tokens: The intended length of every prompt. A note says if the real ones differ.
         prefix_tokens: How many of those tokens were meant to hit the prefix cache.
     """
+    # A request that was sent has an end time by now, even if it failed or was cancelled.
     sent = [timing for timing in run.timings if timing.ended_at]
     completed = [timing for timing in sent if timing.state == "completed"]
     counted = [timing for timing in sent if timing.state != "failed"]

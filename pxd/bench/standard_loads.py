@@ -40,6 +40,7 @@ PROMPT_TOO_LONG_STATUSES = (400, 413, 422)
 def estimate_prefill_s(sample: RequestTiming, tokens: int) -> float:
     """Estimate the time for a prompt of `tokens` from a request that ran alone."""
     ttft = sample.ttft_s or sample.ended_at - sample.sent_at
+    # If the server counts no tokens, assume the smallest size, which is about the warm-up's.
     return ttft * tokens / (sample.prompt_tokens or SIZES[-1].prompt_tokens)
 
 
@@ -88,7 +89,7 @@ def run_standard_loads(
     # Measure only the longest prompt that the server accepts.
     for tokens in choose_long_prompt_lengths(sample):
         if tokens <= size.prompt_tokens:
-            return
+            return  # The loads above have covered this length.
         load_run = run(LoadSize(tokens, LONG_OUTPUT_TOKENS, 1), requests=1)
         if load_run.interrupted or load_run.timings[0].status not in PROMPT_TOO_LONG_STATUSES:
             yield summarize(load_run, prompt_tokens=tokens)

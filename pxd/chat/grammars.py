@@ -8,6 +8,9 @@ A grammar covers the model's whole output. For Qwen3 with one tool, it is roughl
 The fixed strings (markers) come from the model's `ReasoningMarkers` and `ToolCallFormat`. `@json0`
 refers to a subgrammar: each tool's JSON schema is one, and so is the client's constraint.
 
+Two more kinds of marker appear below. A *lead* is what some models write before their calls. The
+*trigger*, here "<tool_call>", tells that a text has ended and calls begin.
+
 When editing, keep in mind that llguidance's lexer is greedy and never backtracks, so it matters
 which text forms one lexeme. `pxd.executors.sampling.structured_output` enforces the result.
 """
@@ -172,13 +175,16 @@ class _OutputGrammarBuilder:
         elif self._tool_format.text_begins:
             self._text_begin = self._tool_format.text_begins[0]
         self._json_grammars: dict[str, Subgrammar] = {}
+        # For each tool, the Lark expressions of its name and of the body of its calls.
         self._bodies_by_name = dict(map(self._build_tool_rules, self._tool_constraint.functions))
+        self._has_tools = bool(self._bodies_by_name)
 
     def write(self, *, starts_in_reasoning: bool) -> bytes:
         """Return the Lark grammar and its subgrammars as JSON."""
         rules = self._rules
         tool_format = self._tool_format
         markers = self._vocabulary.markers
+        # The output is either content alone, or reasoning and then content.
         options = [self._match_content(self._text_begin, tool_format.lead_at_start)]
         if markers:
             content = self._match_content(
@@ -217,7 +223,7 @@ class _OutputGrammarBuilder:
         rules = self._rules
         tool_format = self._tool_format
         options = []
-        if self._bodies_by_name:
+        if self._has_tools:
             options.append(self._match_tool_calls(lead, self._match_leading_marker))  # only calls
         begin = self._match_leading_marker(text_begin)
         if self._tool_constraint.is_required:
@@ -231,7 +237,7 @@ class _OutputGrammarBuilder:
             return rules.choice([*options, f"{begin} @constraint {end}"])
         free_text = self._match_free_text()
         options.append(f"{begin} {free_text} {end}")  # only text
-        if self._bodies_by_name and tool_format.trigger:
+        if self._has_tools and tool_format.trigger:
             begins = rules.choice(
                 map(self._match_leading_marker, (text_begin, *tool_format.text_begins))
             )

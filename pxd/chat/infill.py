@@ -40,13 +40,13 @@ class InfillEncoder:
         vocabulary = tokenizer.get_vocab()
         ids = {entry.content: token for token, entry in added.items() if entry.content.strip()}
         self._parts = list(_split_template(template, ids))
+        # The middle also ends if the model writes one of the template's own tokens.
         template_ids = [part for part in self._parts if isinstance(part, int)]
         end_ids = [vocabulary[text] for text in _END_TOKENS if text in vocabulary]
         self.stop_token_ids = tuple(dict.fromkeys((*template_ids, *end_ids)))
 
-        control = {token for token, entry in added.items() if entry.special} | {
-            *self.stop_token_ids
-        }
+        special = {token for token, entry in added.items() if entry.special}
+        control = special | set(self.stop_token_ids)
         # The ids that a client's text must never turn into.
         self._forbidden_ids = control & (added.keys() - {tokenizer.unk_token_id})
         texts = [added[token].content.lstrip(_SPACE) for token in self._forbidden_ids]
@@ -58,6 +58,7 @@ class InfillEncoder:
         plain = tokenizer.encode("a", add_special_tokens=False)
         self._adds_prefix_space = b"".join(map(token_bytes, plain)).startswith(b" ")
         """Whether the tokenizer puts a space before a text."""
+        # The special tokens that come before the sample's own: BOS, or none.
         self._bos_ids: list[int] = with_special[: with_special.index(plain[0])] if plain else []
 
     def encode(self, prefix: str, suffix: str, encode: Encode) -> Iterator[list[int]]:

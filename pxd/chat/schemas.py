@@ -58,11 +58,8 @@ def rewrite_for_llguidance(subschema: Any, root: Any) -> Any:
         return [rewrite_for_llguidance(child, root) for child in subschema]
     if not isinstance(subschema, dict):
         return subschema
-    if subschema.get("not") in (
-        {},
-        True,
-    ):  # "Not anything" is the schema False, which allows nothing.
-        return False
+    if subschema.get("not") in ({}, True):
+        return False  # "Not anything" is the schema False, which allows nothing.
     subschema = _rewrite_property_names(subschema, root)
     rewritten = {}
     for keyword, value in subschema.items():
@@ -115,6 +112,7 @@ def _rewrite_property_names(subschema: Schema, root: Any) -> Schema:
     value_schema = subschema.get("additionalProperties", True)
     keys = _enumerate_values(names)
     if keys is not None:
+        # Without a root, this only turns a missing or malformed value into {}.
         properties = _follow_ref(subschema.get("properties"), None)
         listed = {key: properties.get(key, value_schema) for key in keys if isinstance(key, str)}
         return subschema | {"properties": listed, "additionalProperties": False}

@@ -82,7 +82,10 @@ class ChatTemplate:
     def _render_turn(
         self, message: Message | None, tools: Sequence[Tool] = (), **options: Any
     ) -> str:
-        """Return what follows a user's question in the prompt. See `learn_format.RenderTurn`."""
+        """Return what follows a user's question in the prompt; empty if the template refuses.
+
+        That is the assistant's `message`, or the generation prompt if `message` is None.
+        """
         chat = make_sentinel_chat(("user",))
         question = chat[0]
         if message:
@@ -101,6 +104,7 @@ class ChatTemplate:
         """Whether the template takes these variables, and keeps its reasoning markers with them."""
         prompt = self._render_turn(None, **options)
         if self.markers and self._render_turn(None).rstrip().endswith(self.markers.begin):
+            # By default the prompt opens the reasoning, so it must do so with these options too.
             return self.markers.begin in prompt
         return bool(
             self._renderer.try_render(make_sentinel_chat(("user",)), options | THINKING_ON, ())
@@ -173,7 +177,7 @@ class ChatTemplate:
         as_text = inline_tool_calls(chat, self.tool_format)
         variants = []
         if self.tool_format.origin == "template" or self.tool_format.refusal:
-            # Leave the calls to the template.
+            # The template has its own syntax for calls, even if pxd cannot parse it (`refusal`).
             variants = [
                 chat,
                 split_parallel_calls(chat),

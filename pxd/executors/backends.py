@@ -62,10 +62,12 @@ class Backend:
         kind = EXECUTOR_KINDS[self.kind]
         files = open_files(path)
         family = files.architecture
+        # `kind.encoders` lists the architectures that it can run. GGUF always stays with llama.cpp.
         if family in kind.encoders or files.format == "gguf":
             return self
         if not kind.encoders:
             raise ModelRefused(f"pxd runs no encoders on {kind.title}")
+        # MLX's workers hide PyTorch from imports. Undo that, if PyTorch is installed.
         if not unhide_torch():
             raise ModelRefused(
                 f"{kind.title} has no code for {family} encoders, but PyTorch has: "

@@ -116,7 +116,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     collective: CollectiveKind = "tls"  # for that TP group's all-reduces
     findings: ValidationResults = ValidationResults()  # from an earlier load of the same stage
     left_out: tuple[FastPath, ...] = ()  # neither tried nor used
-    is_memory_promised: bool = False  # see `stage_memory.available_host_memory`
+    is_memory_promised: bool = False  # a Mac's `--memory` counts as free, whatever else runs
 
     @property
     def cache_target(self) -> CacheTarget:
@@ -137,8 +137,8 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What a loaded stage offers."""
 
     capabilities: Capabilities
-    clipped: bool = False  # see `CacheSize`
-    allocated_bytes: Count | None = None  # see `CacheSpec`
+    clipped: bool = False  # the KV cache is below its budget, as too little memory is free
+    allocated_bytes: Count | None = None  # of a KV cache that is allocated all at once
     fast_paths: tuple[FastPath, ...] = ()
     findings: ValidationResults = ValidationResults()
 
@@ -183,7 +183,7 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
     why_no_images: Reason = ""  # why the executor runs a vision model as text only
     tools: ToolSupport = ToolSupport()
-    # The results of trials that hold for all variants; see `checks/cached_results.py`.
+    # Cached validation results that hold for any `ModelVariant`; see `checks/cached_results.py`.
     outcomes: dict[str, bytes] = {}
 
 

@@ -24,7 +24,8 @@ AUTH_CHALLENGE_HEADERS = {"www-authenticate": "Bearer"}
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
     who: Literal["anybody", "clients", "owner"]
-    """Clients need a key if the node asks for one."""
+    """Clients need a key if the node asks for one. The owner has the control token, or a browser
+    that is signed in."""
     max_body: int
     """In bytes."""
     timeout_s: float
@@ -57,7 +58,7 @@ class RuledRoute(Route):
         request = Request(scope)
         response_started = False
         self._check_access(request)
-        request.state.max_body = self.rule.max_body
+        request.state.max_body = self.rule.max_body  # `read_json_body` enforces it.
 
         async def tracked_send(message: Message) -> None:
             nonlocal response_started
@@ -104,7 +105,8 @@ class RuledRoute(Route):
         # A wrong method never reaches the endpoint: Starlette refuses it with 405.
         if self.rule.who == "owner" and request.method in (self.methods or ()):
             sign_in.require_owner(request)
-        if caller.is_client and not caller.is_admitted:
+        has_too_many_connections = caller.is_client and not caller.is_admitted
+        if has_too_many_connections:
             raise Overloaded(
                 "you are using your full share of this node's connections; send fewer requests "
                 "at once. In Open WebUI, raise the embedding batch size"

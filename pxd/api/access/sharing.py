@@ -71,8 +71,10 @@ class Sharing:
         Even on an unshared loopback API, a request that a proxy has marked as forwarded needs one,
         unless the node is open or the request's host is in `--known-hosts`.
         """
-        if self._always_requires_key or self._is_exposed_by_flag:
-            return self._always_requires_key
+        if self._always_requires_key:
+            return True
+        if self._is_exposed_by_flag:
+            return False  # `--open` has waived the keys.
         endpoint = request.scope.get("server")
         server = parse_ip_address(str(endpoint[0])) if endpoint else None
         if server is not None and not server.is_loopback:

@@ -88,7 +88,8 @@ class SignIn:
         now = self._clock()
         for session in self._sessions:
             if session.link_hash == _hash(code) and now < session.created_at + LINK_S:
-                # Other users can see a browser's arguments, and one of them may have been first.
+                # The link is used a second time. Other local users can read it in the browser's
+                # command line, so the first use may have been a thief's. End that session.
                 self._sessions.remove(session)
                 await self._save_sessions()
                 raise forbidden(
@@ -124,7 +125,8 @@ class SignIn:
 
         The `pxd` command sends the control token. The page sends both secrets of its session.
         """
-        if CONTROL_HEADER in request.headers or PAGE_HEADER not in request.headers:
+        is_from_page = CONTROL_HEADER not in request.headers and PAGE_HEADER in request.headers
+        if not is_from_page:
             require_control_token(request, self._token)
             return
         _require_private(request)
@@ -134,13 +136,7 @@ class SignIn:
             _hash(key).encode(), session.key_hash.encode()
         ):
             raise forbidden("this browser is not signed in; run `pxd open`")
-        node_origin = f"{request.url.scheme}://{request.headers.get('host', '')}"
-        # A proxy changes what this node takes for its origin, but not what the browser says.
-        if site := request.headers.get("sec-fetch-site"):
-            is_same_origin = site == "same-origin"
-        else:
-            is_same_origin = request.headers.get("origin", node_origin) == node_origin
-        if not is_same_origin:
+        if not _is_same_origin(request):
             raise forbidden("only the node's own web page may do this")
 
     def _find_session(self, request: Request) -> _Session | None:
@@ -163,6 +159,15 @@ class SignIn:
             except OSError as error:
                 # The owner must be able to sign in with a full disk, in order to remove models.
                 log.warning("cannot save the browser sessions for the next start: %s", error)
+
+
+def _is_same_origin(request: Request) -> bool:
+    """Whether the page that sent the request was served by this node."""
+    node_origin = f"{request.url.scheme}://{request.headers.get('host', '')}"
+    # A proxy changes what this node takes for its origin, but not what the browser says.
+    if site := request.headers.get("sec-fetch-site"):
+        return site == "same-origin"
+    return request.headers.get("origin", node_origin) == node_origin
 
 
 def _load_sessions(path: Path) -> list[_Session]:

@@ -47,6 +47,11 @@ class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     keep_alive: float | None = None
     """How many seconds the model is to stay loaded afterwards; None for the default."""
 
+    @property
+    def is_unload(self) -> bool:
+        """Whether to unload the model. Ollama's API spells that as no prompt and `keep_alive` 0."""
+        return not self.prompts and self.keep_alive == 0
+
 
 class Choice:
     """One completion, accumulated from its deltas. It exists before a pipeline has accepted it."""
@@ -124,6 +129,8 @@ class ResponseFormatter(ABC):
     """
 
     media_type = "text/event-stream; charset=utf-8"
+    only_counts_tokens = False
+    """Whether to skip generation. `format_response` then gets one choice, with `prompt_tokens`."""
     echoes_prompt = False
     """Whether the formatter needs the text of prompts."""
     returns_token_ids = False
@@ -159,10 +166,9 @@ class ResponseFormatter(ABC):
         return encode_sse_event(error.body())
 
 
-ParseResult = tuple[ApiRequest, ResponseFormatter | Callable[[int], Any]]
+ParseResult = tuple[ApiRequest, ResponseFormatter]
 RequestParser = Callable[[bytes], ParseResult]
-"""Parses a request's body. For a request that only counts the prompt's tokens, it returns a
-function that formats the count instead of a `ResponseFormatter`."""
+"""Parses a request's body. Raises `InvalidRequest`."""
 
 
 class ApiDialect(msgspec.Struct, frozen=True):

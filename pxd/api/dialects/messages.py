@@ -6,7 +6,6 @@ blocks. Throughout, `param` is the path of a field, for errors: "messages[2].con
 """
 
 import re
-from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -19,7 +18,11 @@ from pxd.api.dialects.base import (
     RequestParser,
     ResponseFormatter,
 )
-from pxd.api.dialects.messages_formatter import MessagesFormatter, format_error_body
+from pxd.api.dialects.messages_formatter import (
+    MessagesFormatter,
+    TokenCountFormatter,
+    format_error_body,
+)
 from pxd.api.parsing.attachments import (
     Attachment,
     file_attachment,
@@ -214,7 +217,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     return parsed, MessagesFormatter(generation.stop or (), request.max_tokens)
 
 
-def parse_count_request(body: bytes) -> tuple[ApiRequest, Callable[[int], Any]]:
+def parse_count_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a request to count a prompt's tokens. Raises `InvalidRequest`."""
     request = decode_body(body, CountRequest)
     tools, _ = _parse_tools(request)
@@ -222,7 +225,7 @@ def parse_count_request(body: bytes) -> tuple[ApiRequest, Callable[[int], Any]]:
     parsed = ApiRequest(
         model=request.model or None, prompts=(_parse_chat(request),), generation=generation
     )
-    return parsed, lambda tokens: {"input_tokens": tokens}
+    return parsed, TokenCountFormatter()
 
 
 def _template_options(request: CountRequest) -> dict[str, Any]:

@@ -64,6 +64,7 @@ class MessagesFormatter(ResponseFormatter):
         }
 
     def _stop_fields(self, choice: Choice) -> dict[str, str | None]:
+        # Report only the client's own stop strings. The model may have others.
         if choice.stopped_by in self._stops:
             return {"stop_reason": "stop_sequence", "stop_sequence": choice.stopped_by}
         if choice.finish_reason == "length" and choice.output_tokens < self._max_tokens:
@@ -83,7 +84,7 @@ class MessagesFormatter(ResponseFormatter):
         if delta.text:
             data += self._append_text("text", delta.text)
         for call in delta.calls:
-            if call.id:
+            if call.id:  # Only a call's first delta has its id.
                 data += self._switch_block(
                     call.id, _format_tool_use(ToolCall(call.id, call.name, "{}"))
                 )
@@ -103,8 +104,8 @@ class MessagesFormatter(ResponseFormatter):
             return data + self._append_text(self._open_block, "")
         if self._open_block:  # A tool call.
             return data + self._encode_block_delta({"type": "input_json_delta", "partial_json": ""})
-        has_started = choice.prompt_tokens > 0
-        if has_started or self._num_pings > _MAX_BARE_PINGS:
+        is_submitted = choice.prompt_tokens > 0  # It is set together with `may_reason`.
+        if is_submitted or self._num_pings > _MAX_BARE_PINGS:
             kind = "thinking" if choice.may_reason else "text"
             data += self._append_text(kind, "")
         return data
@@ -152,6 +153,16 @@ class MessagesFormatter(ResponseFormatter):
         return encode_sse_event(format_error_body(error), "error")
 
 
+class TokenCountFormatter(ResponseFormatter):
+    """Formats the response of /v1/messages/count_tokens."""
+
+    only_counts_tokens = True
+
+    def format_response(self, choices: Sequence[Choice]) -> Any:
+        [choice] = choices
+        return {"input_tokens": choice.prompt_tokens}
+
+
 def _format_usage(choice: Choice) -> dict[str, int]:
     return {
         "input_tokens": choice.prompt_tokens - choice.cached_tokens,
@@ -172,6 +183,7 @@ def format_error_body(error: ApiError) -> dict[str, Any]:
     )
     message = error.message
     if overflow := error.overflow:
+        # Agents recognize a full context by Anthropic's exact wording.
         # The prompt must leave room for one output token.
         sizes = f"{overflow.tokens} tokens > {overflow.context - 1} maximum"
         message = f"prompt is too long: {sizes}.{overflow.advice}"

@@ -1,4 +1,8 @@
-"""Lists the loaded and stored models in the formats of OpenAI, Anthropic and Ollama."""
+"""Lists the loaded and stored models in the formats of OpenAI, Anthropic and Ollama.
+
+A *planned* model is in the cluster's current plan: it is loaded, or meant to be. A *stored* model
+is on some node's disk. One model may be both.
+"""
 
 import hashlib
 import time
@@ -268,7 +272,7 @@ def _format_parameters(values: dict[str, Any]) -> str:
     lines = []
     for field, value in values.items():
         if field in ("reasoning", "truncate", "kv_bits", "vision", "replicas"):
-            continue
+            continue  # A Modelfile has no parameters for these settings of pxd.
         if field == "context" and not value:
             continue
         name = ollama_names.get(field, field)
@@ -302,6 +306,7 @@ def _describe_planned_model(model: ModelView, nodes: list[NodeView]) -> _ListedM
         "loaded" if model.state == "serving" else model.state,
         pinned=not model.on_demand,
         expires_in=model.expires_in,
+        # An estimate that takes all layers to be equally large.
         size_vram=min(model.size, model.size * num_gpu_layers // max(1, model.layers)),
     )
 

@@ -226,8 +226,11 @@ def parse_generate_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         *system,
         _attach_images(Message("user", request.prompt or ""), request.images, "images"),
     )
-    is_text = not request.system and not request.images
-    parsed = request.to_api_request(request.prompt if raw else chat, raw_for_base_model=is_text)
+    # A model without a chat template gets a lone prompt as it is.
+    is_lone_prompt = not request.system and not request.images
+    parsed = request.to_api_request(
+        request.prompt if raw else chat, raw_for_base_model=is_lone_prompt
+    )
     return parsed, OllamaFormatter(_format_generate_output)
 
 
@@ -266,11 +269,10 @@ def _build_load_request(
     request: OllamaRequest, format_output: _FormatOutput
 ) -> tuple[ApiRequest, ResponseFormatter]:
     """Build the request for an empty prompt, which only loads or unloads the model."""
-    seconds = request.keep_alive_s()
     parsed = ApiRequest(
-        model=request.model, prompts=(), generation=Generation(), keep_alive=seconds
+        model=request.model, prompts=(), generation=Generation(), keep_alive=request.keep_alive_s()
     )
-    reason = "unload" if seconds == 0 else "load"
+    reason = "unload" if parsed.is_unload else "load"
     return parsed, OllamaLoadFormatter(
         {"model": request.model, **format_output("", "", ())}, reason
     )
@@ -373,6 +375,7 @@ class OllamaFormatter(ResponseFormatter):
 
 def format_error_body(error: ApiError) -> dict[str, Any]:
     if overflow := error.overflow:
+        # Agents recognize a full context by Ollama's exact wording. The 1 is for an output token.
         text = f"exceeded max context length by {overflow.tokens - overflow.context + 1} tokens"
         return {"error": f"prompt too long; {text}.{overflow.advice}"}
     return {"error": error.message}

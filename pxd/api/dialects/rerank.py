@@ -71,15 +71,15 @@ def parse_request(
         )
     query = _get_text(request.query)
     max_document_tokens = request.max_tokens_per_doc or 0
+    # To Cohere, one chunk per document means that the rest is dropped.
+    truncates_by_default = is_cohere_v2 or request.max_chunks_per_doc == 1
     parsed = ApiRequest(
         model=request.model or None,
         prompts=tuple(TextPair(query, document, max_document_tokens) for document in documents),
         generation=Generation(
             embeds=True,
             max_tokens=1,
-            truncate=request.get_truncation_length(
-                default=is_cohere_v2 or request.max_chunks_per_doc == 1
-            ),
+            truncate=request.get_truncation_length(default=truncates_by_default),
             raw_score=bool(request.raw_scores),
         ),
         user=request.user or "",
@@ -89,7 +89,7 @@ def parse_request(
     )
     echoed = documents if request.return_documents or request.return_text else None
     top_n = request.top_n or request.top_k or None
-    as_list = request.documents is None
+    as_list = request.documents is None  # Then it has `texts`, as in Text Embeddings Inference.
     return parsed, RerankFormatter(request.model or "", top_n, echoed, as_list=as_list)
 
 

@@ -42,7 +42,7 @@ class ResponsesFormatter(ResponseFormatter):
     """Builds the output items of a response from its deltas.
 
     Only the last item is open and can grow. Each method that changes an item returns the events
-    that describe the change.
+    that describe the change. A message or reasoning item has exactly one content part.
     """
 
     keeps_logprobs = True
@@ -53,6 +53,7 @@ class ResponsesFormatter(ResponseFormatter):
         store: Callable[[str, list[Item]], None] | None,
         tools: ClientTools,
     ) -> None:
+        """`store(response_id, items)` saves the finished output. If None, nothing is saved."""
         self._tools = tools
         self._request = request
         self._store = store
@@ -165,6 +166,7 @@ class ResponsesFormatter(ResponseFormatter):
         data = b""
         new_text = call.arguments
         if call.id:
+            # This parses the arguments, which relies on `ToolCallParser` emitting whole calls.
             item = self._tools.build_call_item(call.name, call.arguments)
             if item["type"] in _STREAMED_CALL_FIELDS:
                 # The item opens with this field empty, and the text follows as a delta.
@@ -234,6 +236,7 @@ class ResponsesFormatter(ResponseFormatter):
         )
 
     def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
+        """Close the last item, and store the response. An empty output gets an empty message."""
         [choice] = choices
         data = b"" if self._items else self._switch_item("message", choice)
         status = "incomplete" if choice.finish_reason == "length" else "completed"

@@ -44,7 +44,8 @@ def convert_items_to_messages(chat: Sequence[Item], num_history_items: int) -> l
         message = _parse_item(item, f"input[{index}]")
         if message is None:
             continue
-        # A turn of the assistant is reasoning, then one text, then calls.
+        # A turn of the assistant is reasoning, then one text, then calls. For example,
+        # [reasoning, text, call, call, text] has two turns: the last text starts a new one.
         starts_over = turn_has_output and (message.content or message.reasoning)
         if turns and _can_merge(turns[-1][0], message) and not starts_over:
             turns[-1].append(message)
@@ -94,12 +95,14 @@ def _parse_item(item: Item, param: str) -> Message | None:
             # A server's own search. The tools that it found are offered.
             return None
         case kind if kind in CALL_ID_PREFIXES:
+            # A tool call. A predefined tool is named by its type: "shell_call" calls "shell".
             name = qualify_name(item.namespace, item.name or kind.removesuffix("_call"))
             call = ToolCall(item.call_id or item.id or "", name, _parse_call_arguments(item))
             return Message("assistant", "", calls=(call,))
         case kind if (
             kind == "tool_search_output" or kind.removesuffix("_output") in CALL_ID_PREFIXES
         ):
+            # A tool's result, such as "function_call_output".
             name = qualify_name(item.namespace, item.name) if item.name else ""
             call_id = item.call_id or item.id or ""
             return build_message(

@@ -1,6 +1,6 @@
 """Generates all choices of one request (prompts times `n`) within its caller's quotas.
 
-A choice is one completion. The runner first waits for the model, and holds a lease that keeps it
+A choice is one completion. The runner first takes a lease on the model, which waits until it is
 loaded. Then it starts one task per choice, in order, each once the caller has a free slot for a
 sequence. The first failure cancels all the others.
 """
@@ -63,6 +63,7 @@ class ChoiceRunner:
         self._sequence_semaphores = caller.get_sequence_semaphores()
         self._deadline = trio.current_time() + (request.generation.timeout or math.inf)
         self._may_send_deltas = trio.Event()
+        """Holds back all output, and with it the HTTP status, until the prompts are accepted."""
         self._failure: RequestError | None = None
 
     async def run(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
@@ -94,6 +95,7 @@ class ChoiceRunner:
                 may_load=may_load,
                 deadline=self._deadline,
             )
+            # The semaphore is held only while waiting for the model. The lease outlives it.
             async with self._acquire_all(self._caller.get_load_semaphore(request.model)):
                 lease = await stack.enter_async_context(model_use)
             await self._run_all(lease, on_delta)
@@ -128,6 +130,7 @@ class ChoiceRunner:
         *,
         task_status: "trio.TaskStatus[None]",
     ) -> None:
+        """Generate one choice. It counts as started once its prompt is accepted."""
         try:
             async with (
                 self._acquire_all(*self._sequence_semaphores),
@@ -203,7 +206,9 @@ class ChoiceRunner:
             self._charge_for_logprobs(choice.prompt_tokens)
 
     def _record_delta(self, choice: Choice, delta: Delta, stream: RequestStream) -> None:
-        self._caller.charge_memory(ELEMENT_BYTES * (len(stream.embedding) - len(choice.embedding)))
+        """Add a delta to its choice, and charge for what is kept until the response ends."""
+        num_new_elements = len(stream.embedding) - len(choice.embedding)
+        self._caller.charge_memory(ELEMENT_BYTES * num_new_elements)
         choice.add(delta, stream)
         if self.formatter.returns_token_ids and not self._request.stream:
             self._caller.charge_memory(ELEMENT_BYTES * delta.tokens)

@@ -1,4 +1,14 @@
-"""Handles an inference request in any dialect: parses it, runs it and sends the response."""
+"""Handles an inference request in any dialect: parses it, runs it and sends the response.
+
+A dialect is one client API, such as OpenAI's. A request does one of three things:
+
+- It counts a prompt's tokens (Anthropic's /v1/messages/count_tokens).
+- It unloads a model (Ollama).
+- It generates `n` choices (completions or embeddings) per prompt. Without any prompt, that only
+  loads the model.
+
+Throughout, a `model` of None means the cluster's default model.
+"""
 
 import hashlib
 from functools import partial
@@ -15,6 +25,7 @@ from pxd.api.dialects.base import (
     MAX_CHOICES,
     ApiDialect,
     ApiRequest,
+    Choice,
     ParseResult,
     ResponseFormatter,
 )
@@ -83,24 +94,43 @@ class InferenceEndpoint:
         body = await read_json_body(request)
         parsed, formatter = self._parse(body, caller)
         del body  # Frees up to 64 MiB before the request waits.
+        # The body is paid for, but not the data that it refers to, such as a stored conversation.
         caller.charge_memory(parsed.referenced_bytes)
         await caller.charge_cpu(parsed.referenced_bytes * CPU_S_PER_BYTE)
         model = resolve_permitted_model(request, self._daemon, parsed.model)
+        # Only a chat can have images, and a chat is always its request's only prompt.
         chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
         if list_images(chat):
             chat = await self._load_attachments(request, model, chat)
             parsed = msgspec.structs.replace(parsed, prompts=(chat,))
-        if not isinstance(formatter, ResponseFormatter):
-            # This route only counts the prompt's tokens.
-            num_tokens = await self._count_tokens(model, parsed, caller)
-            return json_response(formatter(num_tokens))
-        asks_to_unload = not parsed.prompts and parsed.keep_alive == 0
-        if asks_to_unload:
-            if caller.is_restricted:
-                raise LoadForbidden("this API key may not unload models")
-            await self._daemon.loader.unload(model)
-            return json_response(formatter.format_response(()))
+
+        if formatter.only_counts_tokens:
+            return await self._count_tokens(caller, model, parsed, formatter)
+        if parsed.is_unload:
+            return await self._unload(caller, model, formatter)
         return self._generate(request, model, parsed, formatter)
+
+    async def _count_tokens(
+        self, caller: Caller, model: str | None, parsed: ApiRequest, formatter: ResponseFormatter
+    ) -> Response:
+        """Respond with the length of the prompt. This loads the model, if necessary."""
+        [prompt] = parsed.prompts
+        daemon = self._daemon
+        async with daemon.loader.use(model, WaitNotice(), may_load=caller.may_load) as lease:
+            choice = Choice(index=0, model=lease.model)
+            choice.prompt_tokens = await daemon.ingress.count_tokens(
+                lease.model, prompt, parsed.generation, caller.tenant()
+            )
+        return json_response(formatter.format_response([choice]))
+
+    async def _unload(
+        self, caller: Caller, model: str | None, formatter: ResponseFormatter
+    ) -> Response:
+        """Unload a model once it is idle. The response has no choices."""
+        if caller.is_restricted:
+            raise LoadForbidden("this API key may not unload models")
+        await self._daemon.loader.unload(model)
+        return json_response(formatter.format_response(()))
 
     def _generate(
         self, request: Request, model: str | None, parsed: ApiRequest, formatter: ResponseFormatter
@@ -132,7 +162,11 @@ class InferenceEndpoint:
         return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
 
     def _limit_keep_alive(self, caller: Caller, seconds: float | None) -> float | None:
-        """Cap the `keep_alive` of a request with an API key. None stands for the default."""
+        """Return how long the model stays loaded after the request; None for the default.
+
+        A restricted API key (limited to some models, or barred from loading) always gets the
+        default. Other keys are capped. The owner and clients without a key get what they ask for.
+        """
         if caller.is_restricted or seconds is None:
             return None
         if caller.is_owner or caller.key is None:
@@ -150,20 +184,13 @@ class InferenceEndpoint:
         caller = get_caller(request)
         chat = omit_refused(chat)
         if refusal := daemon.ingress.image_refusal(model, may_load=caller.may_load):
+            # Images of earlier turns become notes. A new one fails the request, with this advice.
             if list_new_images(chat):
                 status = daemon.status()
                 refusal += f". {vision_advice(status, usable_models(request, status))}"
             return omit_all_images(chat, refusal)
         fetcher = ImageFetcher(caller.charge_memory, is_enabled=daemon.settings.fetch_images)
         return await load_images(chat, fetcher.fetch)
-
-    async def _count_tokens(self, model: str | None, parsed: ApiRequest, caller: Caller) -> int:
-        [prompt] = parsed.prompts
-        daemon = self._daemon
-        async with daemon.loader.use(model, WaitNotice(), may_load=caller.may_load) as lease:
-            return await daemon.ingress.count_tokens(
-                lease.model, prompt, parsed.generation, caller.tenant()
-            )
 
     def _parse(self, body: bytes, caller: Caller) -> ParseResult:
         if parse := self._dialect.stateful_routes.get(self._path):

@@ -86,8 +86,7 @@ class PullAndDelete:
 
     def _resolve_public_name(self, name: str) -> str:
         """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
-        # The pattern strips a suffix such as ":Q4_K_M".
-        if name == DEMO or is_hub_id(re.sub(r":\w[\w./-]*\Z", "", candidate_repositories(name)[0])):
+        if name == DEMO or _is_hub_model(name):
             return name
         status = self._daemon.status()
         names = [model.name for model in collect_models(status)]
@@ -101,6 +100,13 @@ class PullAndDelete:
             "without the control token, pull accepts only Hugging Face models, as OWNER/NAME or "
             "OWNER/NAME:QUANTIZATION; for local files, use `pxd pull`"
         )
+
+
+def _is_hub_model(name: str) -> bool:
+    """Whether `name` is in the catalog, or is OWNER/NAME with an optional suffix like ":Q4_K_M"."""
+    # A catalog name gives several repositories, all on the hub. Any other name gives one.
+    repository = candidate_repositories(name)[0]
+    return is_hub_id(re.sub(r":\w[\w./-]*\Z", "", repository))
 
 
 class _Pull:
@@ -125,6 +131,7 @@ class _Pull:
 
     def poll_progress(self, status: ClusterStatus) -> Line:
         """Return a line about the download from the hub, or else about the copy from peers."""
+        # Until the name is resolved, match by repository, with or without its ":QUANTIZATION".
         repositories = {
             repository.lower() for repository in candidate_repositories(self._requested_name)
         }
@@ -141,7 +148,8 @@ class _Pull:
             is_on_peers = any(copy.node != status.self_id for copy in model.copies)
             if is_on_peers:
                 return self.record_progress(round(added.progress * model.size), model.size)
-        return {"status": "checking the model" if self.total_bytes else "pulling manifest"}
+        has_transferred = bool(self.total_bytes)
+        return {"status": "checking the model" if has_transferred else "pulling manifest"}
 
     def record_progress(self, done: int, total: int) -> Line:
         """Return a progress line for `done` of `total` bytes, and remember the total."""

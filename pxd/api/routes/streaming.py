@@ -80,6 +80,8 @@ class EventStreamResponse(Response):
 
         They wait for the first delta or keep-alive event. Until then a failure can still be an HTTP
         error, and the number of cached prompt tokens is unknown.
+
+        The first call also freezes the choices' ids, and sets the header with the request's id.
         """
         if self._runner.ids_are_sent:
             return b""
@@ -97,11 +99,11 @@ class EventStreamResponse(Response):
     async def _send_notices(self, writer: "_BodyWriter", *, wants_notices: bool) -> None:
         """Send a comment whenever the reason for waiting changes, until cancelled."""
         if not self._formatter.media_type.startswith("text/event-stream"):
-            return
+            return  # Ollama's lines of JSON have no comments.
         if not wants_notices:
             await writer.started.wait()
         notice = self._runner.notice
-        last_sent = ": waiting:"
+        last_sent = ": waiting:"  # This means "not waiting", which clients assume at first.
         while True:
             # Take the event first, so that a change during the write is not missed.
             changed = notice.changed.event

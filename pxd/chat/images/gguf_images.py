@@ -1,8 +1,8 @@
 """Scales images for the vision encoder of a GGUF model, and says which tokens stand for them.
 
 The encoder is in the model's mmproj file, which `Projector` describes. Its `resize_steps` are the
-(width, height) to which an image is scaled in turn, so the last is the final size. Its `text` is
-what stands for an image of that size in a prompt.
+(width, height) to which an image is scaled in turn, so the last is the final size. `format_prompt`
+returns what stands for an image of that size in a prompt.
 """
 
 import zlib

@@ -116,6 +116,7 @@ class ModelImageProcessor:
         }
         [tokens] = outputs["input_ids"]
         [[replaced]] = outputs["text_replacement_offsets"]
+        # Find the span. Some models have other tokens inside it, such as separators between tiles.
         token = (
             processor.image_token_ids[0] if self._image_token_id is None else self._image_token_id
         )
@@ -164,6 +165,7 @@ class ModelImageProcessor:
             if self._vision.mrope:
                 _limit_area(image_processor)
             parts = {"image_processor": image_processor, "tokenizer": self._tokenizer}
+            # Every part defaults to None, even if the settings have it. `parts` then fills in two.
             absent_parts = dict.fromkeys(processor_class.get_attributes())
             return lenient_class(**(settings | absent_parts | parts))
         except Exception as error:

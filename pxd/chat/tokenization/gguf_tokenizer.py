@@ -37,6 +37,7 @@ from pxd.models.gguf.directory import read_model_header, weight_files
 from pxd.models.template_files import TOKENIZER_CONFIG
 
 _TOKEN_TYPE_CONTROL = 3
+_SENTENCE_PIECE_KINDS = ("llama", "gemma4")
 
 # Groups of pre-tokenizers, by their names in `tokenizer.ggml.pre`.
 _GPT2_STYLE = ("gpt-2", "gpt2", "modern-bert", "roberta-bpe")
@@ -106,7 +107,7 @@ def _build_tokenizer(
     tokens = metadata["tokens"]
     if kind == "gpt2":
         tokenizer = _build_byte_level(metadata)
-    elif kind in ("llama", "gemma4"):
+    elif kind in _SENTENCE_PIECE_KINDS:
         tokenizer = _build_sentence_piece(architecture, metadata)
     elif kind == "bert" and encoder_task:
         tokenizer = _build_word_piece(metadata)
@@ -120,7 +121,7 @@ def _build_tokenizer(
     if tokenizer.get_vocab_size() != len(tokens):
         return None
     inputs = ["input_ids", "attention_mask"]
-    if encoder_task and kind not in ("llama", "gemma4"):
+    if encoder_task and kind not in _SENTENCE_PIECE_KINDS:
         tokenizer.post_processor = _pair_post_processor(metadata)
         inputs.append("token_type_ids")
     else:
@@ -189,6 +190,7 @@ def _build_byte_level(metadata: Config) -> Tokenizer | None:
 
 
 def _build_sentence_piece(architecture: str, metadata: Config) -> Tokenizer | None:
+    """Convert the vocabulary with one of transformers' builders, which are named after models."""
     kind = metadata["model"]
     is_gemma = architecture.startswith("gemma")
     builder_adds_space = not is_gemma
@@ -206,6 +208,7 @@ def _build_word_piece(metadata: Config) -> Tokenizer:
     """Build BERT's tokenizer. GGUF marks the start of a word, and WordPiece its continuations."""
 
     def restore_spelling(text: str, kind: int) -> str:
+        # "▁play" becomes "play", "ing" becomes "##ing", and "[CLS]" stays as it is.
         if kind == _TOKEN_TYPE_CONTROL or (len(text) > 2 and text[0] + text[-1] == "[]"):
             return text
         return text[1:] if text.startswith("\u2581") and len(text) > 1 else f"##{text}"

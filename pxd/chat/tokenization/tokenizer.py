@@ -128,21 +128,22 @@ class ChatTokenizer:
         self._tokenizer = tokenizer
         self._modelfile = modelfile or Modelfile()
         self._lacks_template = render is None and not tokenizer.chat_template
-        self._python_template = (
-            render_plain_dialogue if self._lacks_template else render
-        )  # None for Jinja
+        # None if the template is written in Jinja.
+        self._python_template = render_plain_dialogue if self._lacks_template else render
         pieces = build_piece_table(tokenizer)
         added = tokenizer.added_tokens_decoder
         # Test whether the tokenizer drops the space at the start of a decoded text.
         [decoded] = decode_batch(tokenizer, [[_find_token_with_space(pieces)]])
         vocabulary = Vocabulary(
             pieces=pieces,
+            # A plain dialogue ends with "Assistant:", so its output begins with a space.
             strips_leading_space=self._lacks_template or not decoded.startswith(" "),
             markers=detect_reasoning_markers(tokenizer),
             eos=eos,
             stops=PLAIN_STOPS if self._lacks_template else (),
             control=tuple(token for token, entry in added.items() if entry.special),
             embedding=embedding or EmbeddingConfig(),
+            # A Modelfile's template counts, although `encode_chat` refuses to run it.
             has_chat_template=not self._lacks_template or self._modelfile.has_template,
             supports_reasoning_effort=render is None
             and "reasoning_effort" in str(tokenizer.chat_template),
@@ -155,6 +156,7 @@ class ChatTokenizer:
             infill_eos = tuple(dict.fromkeys((*eos, *self._infill.stop_token_ids)))
             vocabulary = msgspec.structs.replace(vocabulary, infill_eos=infill_eos)
         self.base_vocabulary = vocabulary
+        """What is known without running the chat template."""
 
     @cached_property
     def vocabulary(self) -> Vocabulary:
@@ -362,7 +364,7 @@ class ChatTokenizer:
         if self._infill is None:
             raise ModelError("the model has no tokens for fill-in-the-middle")
         ids: list[int] = []
-        # The encoder's few tokens before a text do not count.
+        # Leave a margin for the dummy prefix, which `InfillEncoder` encodes and then drops.
         encode = partial(self._encode, max_tokens=max_tokens + CUT_MARGIN_TOKENS)
         for run in self._infill.encode(prefix, suffix, encode):
             ids += run

@@ -122,6 +122,7 @@ class TokenizerProcess:
     """
 
     vocabulary: Vocabulary
+    """Set once `run` has started."""
 
     def __init__(
         self,
@@ -293,6 +294,7 @@ class TokenizerProcess:
                 raise self._stopped_error() from error
             if kind == "grammar":
                 raise GrammarRefused(TOO_COMPLEX) from error
+            # `LimitExceeded` names the limit, and `WorkerEnded` has no message.
             stopped = self._limit_error(str(error))
             log.error("%s", stopped)
             raise stopped from error
@@ -332,7 +334,7 @@ class TokenizerProcess:
         self, *, task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Run until `stop`. Raises `ModelError` if the tokenizer cannot be loaded at first."""
-        pending_request = None
+        pending_request = None  # the request that is waiting for a new server
         with self._scope, self._fork_requests:
             try:
                 # Only this first start may raise. Later failures go to the waiting request.
@@ -447,6 +449,7 @@ async def _request_worker(request: _ForkRequest, server: ChildProcess) -> bool:
         # A descriptor can only be sent along with at least one byte.
         socket.send_fds(server.socket, [b"f"], [request.connection.fileno()])
         [pid] = PID.unpack(await server.read_exactly(PID.size))
+        # This error stands unless `pid` turns out to be a live child of the server.
         request.outcome = TokenizerStopped("a worker of the tokenizer ended at its start")
         with suppress(psutil.Error):
             # The server is not trusted to say which process may be killed.

@@ -148,9 +148,8 @@ def resolve_ref(root: Schema, reference: Any) -> Any:
         if isinstance(subschema, list) and step.isdecimal() and int(step) < len(subschema):
             subschema = subschema[int(step)]
         elif isinstance(subschema, dict):
-            subschema = subschema.get(
-                step.replace("~1", "/").replace("~0", "~")
-            )  # JSON Pointer's escapes
+            key = step.replace("~1", "/").replace("~0", "~")  # JSON Pointer's escapes
+            subschema = subschema.get(key)
         else:
             return None
     return subschema if reference == "#" or reference.startswith("#/") else None
@@ -190,6 +189,7 @@ class _SchemaWalker:
         elif first is False:  # This schema allows nothing.
             return
         elif not isinstance(first, dict) or any(first is subschema for subschema in collected):
+            # True, a malformed schema and a repeat add no constraint.
             yield from self.expand(rest, collected)
         else:
             self.steps_left -= _step_cost(first)
@@ -315,7 +315,7 @@ def _parse_candidates(word: str, *, allows_python: bool) -> list[Any]:
             reader = PythonReader(word)
             value = reader.read_value() if allows_python else word
             if reader.position < len(word):
-                return []
+                return []  # Python is not allowed, or more text follows the literal.
         # Raises for NaN.
         json.dumps(value, allow_nan=False)
     except (ValueError, RecursionError):

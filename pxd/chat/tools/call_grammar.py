@@ -123,6 +123,7 @@ class CallGrammar:
         """
         # A required key without a schema of its own gets True, which allows any value.
         required = dict.fromkeys(schema.get("required", ()), True)
+        # The required keys come first, so that they get the lowest bits, which `is_ones` tests.
         properties = required | schema.get("properties", {})
         # Stricter than JSON Schema: if properties are listed, others are off by default.
         additional = schema.get("additionalProperties", "properties" not in schema)
@@ -141,6 +142,7 @@ class CallGrammar:
         if not options:
             return '""'
         if not properties:
+            # There are no keys to track, so the members form a plain list.
             return self._match_items({}, match_member(_ANY_KEY, additional), separator)
         done = '""'
         if required:
@@ -159,6 +161,7 @@ class CallGrammar:
         max_items = schema.get("maxItems")
         if max_items == 0:
             return '""'
+        # The first item has no separator, so 2 to 5 items are: item (separator item){1,4}
         min_repeats = max(min_items - 1, 0)
         max_repeats = "" if max_items is None else max_items - 1
         bounds = f"{min_repeats},{max_repeats}"
@@ -241,7 +244,7 @@ class CallGrammar:
         return f'{key} ":" " "? {self._match_value(schema)}'
 
     def _match_value(self, schema: Any) -> str:
-        """Match a value in the `python` or `quote_literal` notation."""
+        """Match a value in the `python` or `quoted` notation."""
         # This must stay lazy: the rule needs its name before a recursive schema is expanded.
         options = map(self._match_typed_value, self._split_by_type(schema))
         return self._define_recursive_rule(schema, lambda: self._rules.choice(options))

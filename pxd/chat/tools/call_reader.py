@@ -7,6 +7,9 @@
 them, and passes a match to `CallReader.read`. A match may have the groups `name`, `id`, and `body`
 (the body's first characters).
 
+A *section* is all calls of one message, and may have markers of its own. A *lead* is what some
+models write before it, depending on whether text, reasoning or nothing came first.
+
 This runs in the daemon on untrusted text, so it must take linear time: use the possessive
 quantifiers `*+`, `++` and `?+`, which never backtrack.
 """
@@ -84,6 +87,23 @@ class CallReader:
             opening = opening.removesuffix("[")
             call_end = (call_end + section_end).removeprefix("]")
             section_end = ""
+        self._init_openings(opening)
+        self._init_markup(section_end)
+
+        # Only a tag is distinctive enough to wait for; a bracket could be part of the body.
+        self.end_pattern: regex.Pattern[str] | None = None
+        if TAG.search(call_end):
+            self.end_pattern = regex.compile(marker_to_regex(call_end))
+        elif TAG.search(section_end):
+            self.end_pattern = regex.compile(marker_to_regex(section_end))
+        self._call_end = regex.compile(SPACE + closing_marker_to_regex(call_end))
+        self._tags = TagReader(tool_format.tags, call_end or section_end)
+        self.empty_section = ""
+        self._add_model_quirks(opening)
+
+    def _init_openings(self, opening: str) -> None:
+        """Build the patterns that begin a call. `opening` is the text before the first body."""
+        tool_format = self._tool_format
         self._body_start = ""
         if tool_format.notation in _BODY_STARTS:
             self._body_start = rf"{SPACE}(?P<body>{_BODY_STARTS[tool_format.notation]})"
@@ -102,6 +122,9 @@ class CallReader:
             marker_to_regex(tool_format.separator + tool_format.call_begin) + self._body_start
         )
 
+    def _init_markup(self, section_end: str) -> None:
+        """Build the patterns for markers that are dropped from the output."""
+        tool_format = self._tool_format
         # Some models also enclose their ordinary text in markers, which clients must not see.
         text_begin = any_of(map(marker_to_regex, tool_format.text_begins))
         self.markup = (
@@ -123,17 +146,6 @@ class CallReader:
                 (tool_format.lead_after_text, tool_format.separator, tool_format.text_end),
             )
             self.markup.append(any_of(borders) + SPACE + text_begin)
-
-        # Only a tag is distinctive enough to wait for; a bracket could be part of the body.
-        self.end_pattern: regex.Pattern[str] | None = None
-        if TAG.search(call_end):
-            self.end_pattern = regex.compile(marker_to_regex(call_end))
-        elif TAG.search(section_end):
-            self.end_pattern = regex.compile(marker_to_regex(section_end))
-        self._call_end = regex.compile(SPACE + closing_marker_to_regex(call_end))
-        self._tags = TagReader(tool_format.tags, call_end or section_end)
-        self.empty_section = ""
-        self._add_model_quirks(opening)
 
     def _add_model_quirks(self, opening: str) -> None:
         """Add patterns for what real models write, though no template shows it."""
@@ -203,6 +215,7 @@ class CallReader:
                 envelopes.append(value)
             calls = [self._parse_json_call(envelope, groups.get("id")) for envelope in envelopes]
         else:
+            # The body is Python: search(query="cats").
             reader = PythonReader(text, start)
             calls = [
                 _make_call(function, _convert_quoted_values(keywords, schemas.get(function, {})))

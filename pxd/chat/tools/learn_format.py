@@ -139,6 +139,9 @@ class FormatLearner:
             text = _text_before(text, token)
         return text.rstrip()
 
+    def _contains_eos(self, text: str) -> bool:
+        return self._truncate_at_eos(text) != text.rstrip()
+
     def _learn_reasoning(self) -> ReasoningMarkers | None:
         """Return the markers around the reasoning, or None if the template prints none."""
         turn = self._render_message(REASONING, TEXT)
@@ -157,6 +160,8 @@ class FormatLearner:
             begin = prompt_rest
         if not begin.strip():
             # The prompt opens the reasoning, with a marker of the same shape as the closing one.
+            # If `end` is "</think>" (one piece), take the prompt's last piece, "<think>". They are
+            # a pair, since they share the word "think".
             num_pieces = len(_PIECE.findall(end))
             last_line = before.rstrip().rpartition("\n")[2]
             begin = "".join(_PIECE.findall(last_line)[-num_pieces:])
@@ -170,9 +175,11 @@ class FormatLearner:
     def _learn_text_begin(self, reasoning: str = "", calls: Sequence[dict[str, Any]] = ()) -> str:
         """Return the marker before the text of such a message, or "" if there is none."""
         before, text, _ = self._render_content(reasoning, TEXT, calls).partition(TEXT)
-        is_marker = bool(text) and "qq" not in before and len(before) <= MAX_MARKER_LENGTH
+        has_sentinel = "qq" in before
+        is_marker = bool(text) and not has_sentinel and len(before) <= MAX_MARKER_LENGTH
         # Without a generation prompt, the header of the turn would pass for a marker.
-        has_header = self._truncate_at_eos(before) != before.rstrip()
+        # It shows by the EOS token that ends the user's turn.
+        has_header = self._contains_eos(before)
         return before.lstrip() if is_marker and not has_header else ""
 
     def _add_text_markers(self, tool_format: ToolCallFormat) -> ToolCallFormat:
@@ -223,7 +230,7 @@ class FormatLearner:
         content = self._render_content(reasoning, text, [_SIMPLE_ARGS])
         _, _, call = content.rpartition(text or reasoning)
         prefix, printed_body, _ = _insert_placeholders(call).partition(body)
-        is_one_turn = self._truncate_at_eos(prefix) == prefix.rstrip()
+        is_one_turn = not self._contains_eos(prefix)
         return prefix.lstrip() if printed_body and is_one_turn else default
 
     def _learn_call_delimiters(
@@ -271,8 +278,9 @@ class FormatLearner:
 
     def _learn_tags(self, sample: str) -> ArgumentTags:
         """Derive the tags around arguments from a `sample` with one call. Raises `ValueError`."""
+        # For "<f><arg=KEY>VALUE</arg></f>": head is "<f><arg=", middle ">", tail "</arg></f>".
         before_value, tail = sample.split(VALUE)
-        head, middle = before_value.split(KEY, 1)  # `middle` is between key and value.
+        head, middle = before_value.split(KEY, 1)
         _, between, _ = self._render_content(calls=[{KEY: VALUE, SECOND_KEY: VALUE}]).split(VALUE)
         end, separator, before_key = _split_between_items(
             head, _text_before(between, SECOND_KEY), tail
@@ -336,6 +344,7 @@ class FormatLearner:
         types = {key: {"type": get_json_type(value)} for key, value in calls[0].items()}
         tools = [replace(tool, parameters={"properties": types}) for tool in _TOOLS]
         parser = ToolCallParser(tool_format, tools)
+        # End the output at the first EOS after the last call's name, and keep any earlier one.
         text, deltas = parser.add(
             content[:last_name_offset] + self._truncate_at_eos(content[last_name_offset:])
         )
@@ -412,6 +421,7 @@ def _split_between_items(head: str, between: str, tail: str) -> tuple[str, str, 
     For "[<c>A</c>,<c>B</c>]", the arguments are "[<c>", "</c>,<c>" and "</c>]", and the result
     is ("</c>", ",", "<c>").
     """
+    # The offsets in `between` at which the first item ends, and the second begins.
     end = len("".join(_common_pieces(_PIECE.findall(between), _PIECE.findall(tail))))
     begin = len(between) - len(_common_suffix(head, between))
     if begin < end:

@@ -36,7 +36,8 @@ def marker_to_regex(marker: str) -> str:
         pattern = PLACEHOLDER_PATTERNS.get(piece) or regex.escape(piece)
         if piece in PLACEHOLDER_PATTERNS and regex.match(r"[^\w.-]", following):
             # A name ends where the rest of the marker begins.
-            # So add that character to those that the placeholder's class excludes.
+            # So add that character to those that the placeholder's class excludes: in
+            # "{name}:", the name's class "[^...]" becomes "[^:...]".
             pattern = pattern.replace("[^", "[^" + regex.escape(following[0]))
         patterns.append(pattern)
     return SPACE.join(patterns)

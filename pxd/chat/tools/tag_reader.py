@@ -24,10 +24,16 @@ from pxd.chat.tools.tool_formats import (
 
 
 class TagReader:
-    """Reads arguments whose values are plain text between tags."""
+    """Reads arguments whose values are plain text between tags.
+
+    In the example above, `tags.begin` is "<parameter={key}>" and `tags.end` is "</parameter>".
+    `call_end`, such as "</function>", follows the last argument. Some formats also nest tags, as
+    in `<ids><item>1</item></ids>`; their `tags.item_key` ("item") is the tag of an array's items.
+    """
 
     def __init__(self, tags: ArgumentTags, call_end: str) -> None:
         self._tags = tags
+        self._has_nested_tags = bool(tags.item_key)
         begin = marker_to_regex(tags.begin)
         next_begin = rf"{SPACE}(?:{marker_to_regex(tags.separator)})?+{SPACE}{begin}"
         last = SPACE + (closing_marker_to_regex(call_end) if call_end else r"\Z")
@@ -37,10 +43,13 @@ class TagReader:
         self._end_of_arguments = regex.compile(last)
         gap = regex.escape(tags.end.removesuffix(tags.end.lstrip()))  # white space before the tag
         # The closing tag's key gets a group of its own, to be compared with the opening tag's.
+        # If only white space ends a value, that serves as the closing tag.
         end = marker_to_regex(tags.end).replace("?P<key>", "?P<closed>") or gap
         self._parent_closing_tag = regex.compile(SPACE + end)
-        # A value may contain its own closing tag, so what follows decides.
-        followers = any_of([next_begin, last, marker_to_regex(tags.end) if tags.item_key else ""])
+        # A value may contain its own closing tag, so what follows decides: the next argument, the
+        # end of the call, or the closing tag of a parent.
+        parent_end = marker_to_regex(tags.end) if self._has_nested_tags else ""
+        followers = any_of([next_begin, last, parent_end])
         ends = [rf"(?:{gap})?{end}(?={followers})"]
         if tags.begin.endswith("\n") and call_end:
             # Qwen3-Coder sometimes forgets to close a value.
@@ -53,12 +62,12 @@ class TagReader:
         elements, end = self._read_elements(text, start, declared_types)
         if not self._end_of_arguments.match(text, end):
             raise ValueError("not a call")
-        if self._tags.item_key:
+        if self._has_nested_tags:
             return coerce_nested_arguments(elements, schema, self._tags.item_key), end
         texts = {key: value for key, value in elements if isinstance(value, str)}
-        return coerce_arguments(
-            texts, {"properties": declared_types} if declared_types else schema
-        ), end
+        if declared_types:
+            schema = {"properties": declared_types}  # The types in the tags override the tool's.
+        return coerce_arguments(texts, schema), end
 
     def _read_elements(
         self, text: str, position: int, declared_types: Schema
@@ -77,7 +86,7 @@ class TagReader:
     def _read_value(self, text: str, begin: regex.Match[str]) -> tuple[str | Elements, int]:
         """Return the text or the children after the tag `begin`, and where the element ends."""
         start = begin.end()
-        if self._tags.item_key and self._opening_tag.match(text, start):
+        if self._has_nested_tags and self._opening_tag.match(text, start):
             children, position = self._read_elements(text, start, {})
             if end := self._parent_closing_tag.match(text, position):
                 return children, end.end()

@@ -33,7 +33,10 @@ _ID_CHARACTERS = 9
 
 
 class CallDelta(msgspec.Struct, frozen=True):
-    """A piece of the tool call number `index`. The first piece has `id` and `name`."""
+    """A piece of the tool call number `index`. The first piece has `id` and `name`.
+
+    `ToolCallParser` emits each call as a single piece.
+    """
 
     index: int
     arguments: str
@@ -49,7 +52,11 @@ _Position = Literal["start", "text", "after call"]
 def _compile_marker_pattern(
     tool_format: ToolCallFormat, position: _Position, *, has_tools: bool
 ) -> regex.Pattern[str]:
-    """Compile a pattern for all markers that can come next. Its groups say which kind matched."""
+    """Compile a pattern for all markers that can come next.
+
+    The group `markup` matches text to drop. Any other match opens a call: in the generic format
+    (`<tool_call>` and JSON) if the group `generic` has matched, else in the model's own.
+    """
     reader = get_call_reader(tool_format)
     openings = list(reader.openings)
     markup = list(reader.markup)
@@ -62,7 +69,7 @@ def _compile_marker_pattern(
         markup += [rf"\A\s*+{pattern}" for pattern in reader.leading_markup]
     if not has_tools:
         return regex.compile(f"(?P<markup>{any_of(markup)})")
-    # The generic format has no leads, so all its openings are the same.
+    # There is one opening for each thing that may precede a call. In this format, all are equal.
     generic = get_call_reader(GENERIC_FORMAT).openings[0]
     markup.append(reader.empty_section)
     return regex.compile(f"{any_of(openings)}|(?P<generic>{generic})|(?P<markup>{any_of(markup)})")
@@ -113,6 +120,11 @@ class ToolCallParser:
             content = ""
         return content, calls
 
+    @property
+    def _drops_partial_call(self) -> bool:
+        """Whether the output was cut short after a complete call; see `finish`."""
+        return self._is_truncated and self._num_calls > 0
+
     def _parse_buffer(self, *, is_final: bool) -> tuple[str, tuple[CallDelta, ...]]:
         """Consume all text and calls that are complete. `is_final` ends the output."""
         content = ""
@@ -134,11 +146,10 @@ class ToolCallParser:
     def _consume_text(self, *, is_final: bool) -> str:
         """Consume the text before the next call, without markup. Set `_open_call` if one begins."""
         content = ""
-        is_cut_off = self._is_truncated and self._num_calls > 0
-        if is_cut_off:
+        if self._drops_partial_call:
             # The output may have been cut within a character of the next call's marker.
             self._buffer = self._buffer.removesuffix("\N{REPLACEMENT CHARACTER}")
-        should_flush = is_final and not is_cut_off
+        should_flush = is_final and not self._drops_partial_call
         while True:
             markers = _compile_marker_pattern(
                 self._tool_format, self._position, has_tools=bool(self._schemas)
@@ -146,10 +157,12 @@ class ToolCallParser:
             partial_marker_start = self._find_partial_marker(markers)
             match = markers.search(self._buffer)
             if match is None or (match.start() >= partial_marker_start and not should_flush):
-                break
+                break  # There is no marker, or more text could still change it.
+            # Line breaks before a marker belong to it.
             before = self._buffer[: match.start()].rstrip("\n")
             content += before
-            if match["markup"] is None:
+            opens_call = match["markup"] is None
+            if opens_call:
                 self._consume(len(before))
                 # Match again, because `_consume` has shifted all offsets.
                 opening = markers.match(self._buffer, match.start() - len(before))
@@ -159,6 +172,7 @@ class ToolCallParser:
             self._consume(match.end())
         if should_flush:
             return content + self._consume(len(self._buffer))
+        # Hold back a partial marker, and the line breaks before it.
         return content + self._consume(len(self._buffer[:partial_marker_start].rstrip("\n")))
 
     def _consume(self, length: int) -> str:
@@ -209,8 +223,7 @@ class ToolCallParser:
                     call.num_false_ends += 1
                     continue
                 text = self._consume(end)
-                is_cut_off = closing is None and self._is_truncated and self._num_calls > 0
-                if is_cut_off:
+                if closing is None and self._drops_partial_call:
                     return "", []
                 return text, []
             return self._emit_calls(calls, opening, end)

@@ -86,7 +86,7 @@ def median_relative_error(
 def check_tolerance(
     what: str, error: float, tolerance: float, rounding: Callable[[], float] = lambda: 0.0
 ) -> None:
-    """Check that `max_error` is tolerable, and not NaN. Raises `Mismatch`, beginning with `what`.
+    """Check that `error` is tolerable, and not NaN. Raises `Mismatch`, beginning with `what`.
 
     `rounding` measures the error that rounding alone causes. It is called only if needed.
     """
@@ -198,6 +198,8 @@ class Validator:
 
         `whole` is the result of `run_whole_prompts`. Raises `Mismatch`.
         """
+        # For example, if prompt 0 has 12 tokens and a first chunk of 4, its chunks are [0, 4) and
+        # [4, 6). It decodes [6, 9) in a batch, and [9, 12) alone.
         first_chunks = [
             Span(prompt, 0, chunk_end) for prompt, chunk_end in enumerate(first_chunk_ends)
         ]

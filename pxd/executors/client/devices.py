@@ -155,21 +155,10 @@ async def _measure_both_formats(
     if settings.executor == LLAMA_CPP:
         if unusable_for_gguf or not gguf_devices:
             raise ExecutorError(_explain_llama_cpp_failure(problems, unusable_for_gguf))
-        first = gguf_devices[0]
-        if first.kind == "metal":
-            return (first,), problems  # A Mac's CPU has no memory beside the GPU's.
-        if (
-            not requested
-            and first.kind == "cpu"
-            and not are_all_gpus_hidden()
-            and detect_gpu_vendor()
-        ):
-            problems.append(
-                f"llama.cpp cannot use the GPU; {INSTALL_LLAMA_CPP_HINT}. {CPU_ONLY_HINT}"
-            )
-        # The CPU is the last device. `--devices` may name it more than once.
-        extra_cpus = [gguf_devices[-1]] * (num_cpus - 1)
-        return (*gguf_devices, *extra_cpus), problems
+        devices_for_gguf, warnings = _choose_for_llama_cpp_only(
+            gguf_devices, num_cpus, are_requested=bool(requested)
+        )
+        return devices_for_gguf, problems + warnings
 
     if gpus is None:
         devices, reasons = await _measure_all_for_safetensors(settings)
@@ -187,6 +176,24 @@ async def _measure_both_formats(
     gguf_only = _find_gguf_only_gpus(settings, devices, gguf_devices, are_requested=bool(requested))
     merged = [_add_llama_cpp(device, gguf_devices) for device in devices]
     return (*gguf_only, *merged), problems
+
+
+def _choose_for_llama_cpp_only(
+    devices: Sequence[Device], num_cpus: int, *, are_requested: bool
+) -> tuple[tuple[Device, ...], list[str]]:
+    """Return the devices of a node that runs only llama.cpp, and a warning if its GPU is idle.
+
+    `devices` has the GPUs first and the CPU last.
+    """
+    first = devices[0]
+    if first.kind == "metal":
+        return (first,), []  # A Mac's CPU has no memory beside the GPU's.
+    warnings = []
+    has_only_cpu = first.kind == "cpu"
+    if not are_requested and has_only_cpu and not are_all_gpus_hidden() and detect_gpu_vendor():
+        warnings.append(f"llama.cpp cannot use the GPU; {INSTALL_LLAMA_CPP_HINT}. {CPU_ONLY_HINT}")
+    extra_cpus = [devices[-1]] * (num_cpus - 1)  # `--devices` may name the CPU more than once.
+    return (*devices, *extra_cpus), warnings
 
 
 def _explain_llama_cpp_failure(problems: list[str], unusable_gpus: set[int]) -> str:
@@ -235,6 +242,7 @@ async def measure_for_gguf(
             reason = str(error)[:MAX_ERROR_CHARACTERS]
             problems.append(f"llama.cpp fails on {what}: {reason}; {INSTALL_LLAMA_CPP_HINT}")
             return None
+        # If there is no such GPU, the worker has measured the CPU instead.
         gpu = gpu if device.kind in GPU_KINDS else None
         device = replace(device, gpu=gpu, gguf_overhead=device.overhead)
         # Vulkan lists a GPU once for each of its drivers.
@@ -282,6 +290,7 @@ def _add_llama_cpp(device: Device, gguf_devices: Sequence[Device]) -> Device:
                 # MLX uses a fraction of a CPU's speed, so such a node is there to run GGUF.
                 device = replace(device, tflops=other.tflops, bandwidth=other.bandwidth)
             if other.carve_out and device.integrated:
+                # llama.cpp's sizes include the memory that is set aside for this GPU.
                 device = replace(device, memory=other.memory, memory_limit=other.memory_limit)
             kinds = (LLAMA_CPP, *device.executors)
             return replace(device, executors=kinds, gguf_overhead=other.overhead)
@@ -378,7 +387,8 @@ async def _measure_all_for_safetensors(settings: Settings) -> tuple[list[Device]
     first, unused = await measure_primary_device(settings.executor)
     devices = [first]
     problems = [unused] if unused else []
-    if first.gpu is None or not first.has_own_memory:
+    has_discrete_gpu = first.gpu is not None and first.has_own_memory
+    if not has_discrete_gpu:
         return devices, problems
     allowed = read_allowed_gpus()
     visible = hardware.find_gpus()[1] if allowed is None else allowed

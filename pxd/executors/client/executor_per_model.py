@@ -27,10 +27,12 @@ def merge_descriptions(
     fallback = results[kinds[-1]]
     # Use the fallback's result if it is the only executor, or the preferred one has refused.
     combined = fallback
-    if preferred is not fallback and isinstance(preferred, ModelDescription):
+    has_two_executors = preferred is not fallback
+    if has_two_executors and isinstance(preferred, ModelDescription):
         if isinstance(fallback, ExecutorError):
             combined = preferred
         elif reason := _find_incompatibility(preferred, fallback):
+            # Count this as a refusal by the preferred executor.
             results[kinds[0]] = ExecutorError(reason)
         else:
             combined = with_larger_sizes(fallback, preferred)

@@ -47,9 +47,9 @@ class Selection(NamedTuple):
     """How to load a stage. `passed_over` says why its executor is not the preferred one."""
 
     executor: str
-    has_fallback: bool = False
+    has_fallback: bool = False  # this is the preferred executor, and another could replace it
     passed_over: tuple[FastPath, ...] = ()
-    left_out: tuple[FastPath, ...] = ()
+    left_out: tuple[FastPath, ...] = ()  # the fast paths to disable
 
     @property
     def code_path_key(self) -> tuple[str, ...]:
@@ -69,7 +69,7 @@ class ExecutorFailure(NamedTuple):
 class _History:
     """The fallbacks taken for one model."""
 
-    variant: str
+    variant: str  # identifies the weights and options
     disabled_paths: dict[str, FastPath] = field(default_factory=dict)  # the fast paths to leave out
     executor_failure: FastPath | None = None  # set while the preferred executor is avoided
     downgrade_reason: str = ""  # the reason to publish
@@ -87,7 +87,7 @@ class Fallbacks:
             for name in ("mtp", "state-snapshots"):
                 self._disabled[name] = FastPath(name, "--speculate is off")
         self._histories: dict[str, _History] = {}
-        self._planned_models: set[str] = set()
+        self._planned_models: set[str] = set()  # those in the cluster's current plan
 
     @property
     def downgrades(self) -> tuple[Downgrade, ...]:
@@ -117,6 +117,7 @@ class Fallbacks:
         if len(kinds) < 2:
             return Selection(kinds[0] if kinds else "", left_out=left_out)
         preferred, fallback = kinds
+        # `basis` has the planner's inputs, which list the executors that have refused the model.
         refusals = model.basis.inputs.model.refusals if model.basis else ()
         refused = {refusal.executor: refusal.reason for refusal in refusals}
         if preferred in refused:
@@ -138,6 +139,7 @@ class Fallbacks:
         self._histories[model.name] = history
         cause = failure.cause
         detail = failure.detail[:MAX_FAST_PATH_REASON]
+        # These two causes end a load. A "trial" is the validation of a fast path.
         has_served = cause not in ("trial", "load")
         if has_served:
             previous_failure = history.failed_at
@@ -180,9 +182,9 @@ class Fallbacks:
         """Forget the models that are now planned with other weights or options."""
         self._planned_models = {model.name for model in plan.models}
         for model in plan.models:
-            # `_get_history` returns a new object if the variant has changed.
-            if self._get_history(model) is not self._histories.get(model.name):
-                self._histories.pop(model.name, None)
+            history = self._histories.get(model.name)
+            if history is not None and history.variant != model.variant_id:
+                del self._histories[model.name]
 
     @property
     def has_active_fallbacks(self) -> bool:

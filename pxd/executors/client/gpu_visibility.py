@@ -27,7 +27,7 @@ def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, s
     # ROCm treats an empty variable as unset.
     return dict.fromkeys(_VISIBLE_DEVICES_VARS, visible or "-1") | {
         _VULKAN_DEVICES_VAR: visible,
-        "GGML_METAL_DEVICES": "0" if gpu is None else "1",
+        "GGML_METAL_DEVICES": "0" if gpu is None else "1",  # a count, not an index
         GPU_REQUIRED_VAR: "1" if gpu is not None and required else "",
     }
 

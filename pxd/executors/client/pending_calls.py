@@ -35,10 +35,12 @@ class CommandCall:
         self.done.set()
 
     def fail(self, _exit_reason: str) -> None:
-        self.done.set()
+        self.done.set()  # `reply` stays None, which tells the caller that the worker has died.
 
 
 class HealthCheckCall(CommandCall):
+    """A health check. Nobody awaits `done`; `callback` gets the result, unless the worker dies."""
+
     __slots__ = ("_callback",)
 
     def __init__(self, callback: Callable[[Checked], None]) -> None:
@@ -59,7 +61,7 @@ class ImageCall(CommandCall):
     def __init__(self, tokens: int) -> None:
         super().__init__(None)
         self.timeout_s = image_timeout_s(tokens)
-        self.waited_s = 0.0
+        self.waited_s = 0.0  # advanced by `WorkerExecutor._watch_for_hang`
 
 
 class StepCall:

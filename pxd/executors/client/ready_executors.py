@@ -2,6 +2,8 @@
 
 `open` hands the spare process to a stage, and starts another once the stage has ended. `describe`
 uses it to find a model's sizes and split points, and then keeps it for loading that model.
+
+A *kind* is an executor's backend, such as "mlx" or "torch".
 """
 
 import logging
@@ -68,9 +70,9 @@ class ReadyExecutors:
         """Start without a spare process.
 
         Args:
-            devices: The first one that runs a model's format describes it. An endpoint has none.
+            devices: The first one that runs a model's format describes it. May be empty.
             open_new: Makes an executor from a kind and the index of a device.
-            known: The directory in which descriptions are cached.
+            descriptions_directory: Where descriptions are cached.
             offload_directory: Where stages offload their KV cache, if anywhere.
             limited: Whether memory is limited, so that no spare process fits beside a stage.
         """
@@ -87,7 +89,7 @@ class ReadyExecutors:
         self._offload_directory = offload_directory
         self._spare: WorkerExecutor | None = None
         self._spare_sandbox_files: Inodes | None = None
-        """The files of the model that the ready process has described, if any."""
+        """The files of the model that the spare process has described, if any."""
         self._spare_expires_at = 0.0
         self._is_spare_allowed = True
         self._respawn_scope = trio.CancelScope()
@@ -182,6 +184,7 @@ class ReadyExecutors:
             raise ExecutorError(NO_LLAMA_CPP if gguf else ONLY_GGUF)
         files_digest = await trio.to_thread.run_sync(digest_files, path, abandon_on_cancel=True)
         by_executor: dict[str, ModelDescription | ExecutorError] = {}
+        fallback_kind = kinds[-1]  # The preferred kind comes first.
         for kind in kinds:
             if why := self._cached_refusals.get((kind, variant.make_id(files_digest))):
                 by_executor[kind] = ModelRefused(why)
@@ -192,10 +195,10 @@ class ReadyExecutors:
                 self._split_proofs[files_digest] = description.outcomes
             except ExecutorError as error:
                 by_executor[kind] = error
-                if isinstance(error, ModelRefused) and kind != kinds[-1]:
+                if isinstance(error, ModelRefused) and kind != fallback_kind:
                     self._cached_refusals[kind, variant.make_id(files_digest)] = str(error)
             except ExecutorDied as error:
-                if kind == kinds[-1]:
+                if kind == fallback_kind:
                     raise
                 # Count the crash as a refusal, since plans would lack this executor's sizes.
                 by_executor[kind] = ExecutorError(f"it crashed while inspecting the model: {error}")
@@ -259,6 +262,7 @@ class ReadyExecutors:
             await self._close_spare()
         executor = self._spare
         is_same_backend = kind == self._spare_kind and device == self._spare_device
+        # A spare that has described no model is not sandboxed yet.
         can_read_files = self._spare_sandbox_files in (None, files)
         if executor is None or not is_same_backend or not can_read_files:
             executor = await self._nursery.start(self._run_process, kind, device)

@@ -267,6 +267,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         body = msgspec.msgpack.encode(inputs)
         if len(body) > Limits().body:
             raise ExecutorError(f"it has {len(body) >> 20} MiB of pixels; send a smaller image")
+        # The reply comes out of order, so the call stays out of `_pending`.
         self._enqueue(EncodeImageInputs(key=key, keep=keep, size=len(body)), body, None)
         self._image_call = call
         self.encoding_until = math.inf
@@ -312,6 +313,10 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         num_tokens: int | None = None,
         sockets: Sequence[socket.socket] = (),
     ) -> ReplyT:
+        """Send a command, and wait for a reply of the `expected` type.
+
+        With `num_tokens`, it gets the time limit of a step of that size, instead of the long one.
+        """
         call = CommandCall(progress, num_tokens)
         self._enqueue(command, b"", call, sockets)
         await call.done.wait()
@@ -408,6 +413,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         return True
 
     def _resolve(self, call: CommandCall | StepCall, reply: WorkerReply, body: Buffer) -> None:
+        """Deliver a reply. The worker starts on the next call now, so restart the clock."""
         started = self._call_started_at
         self._call_started_at = trio.current_time()
         if isinstance(call, StepCall) and isinstance(reply, (Step, Sampled)):
@@ -473,6 +479,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     def was_killed(self) -> bool:
         """Whether a person or the system has ended or suspended the process."""
         from_outside = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+        # pxd itself kills a hung worker, so then its exit signal says nothing.
         return self._was_stopped if self.hung else self._child.exit_signal in from_outside
 
     @property
@@ -491,6 +498,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     @property
     def is_stopped(self) -> bool:
+        """Whether the process is suspended, as by SIGSTOP."""
         return self._child.is_stopped
 
     @property

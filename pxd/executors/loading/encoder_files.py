@@ -38,9 +38,8 @@ _OLD_NAMES = {"gamma": "weight", "beta": "bias"}
 @as_executor_error()
 def is_encoder(path: Path) -> bool:
     """Whether `path` holds an encoder. Raises `ExecutorError` if its files cannot be read."""
-    return path.is_dir() and bool(
-        read_encoder_task(path)
-    )  # The loader says if there is no directory.
+    # A missing directory is left for the loader to report.
+    return path.is_dir() and bool(read_encoder_task(path))
 
 
 @as_executor_error()

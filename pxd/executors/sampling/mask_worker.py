@@ -53,9 +53,11 @@ class MaskReply(msgspec.Struct, frozen=True):
 def _serve_request(table: LLTokenizer, connection: socket.socket) -> None:
     """Compute one request's masks, until its credit of processor time is used up."""
     frames = FrameSocket(connection, msgspec.msgpack.Decoder(MaskRequest), FRAME_LIMITS)
+    # The credit is a token bucket, which holds at most `burst_s`. An alarm kills this process.
     average_s = MASK_BUDGET_S + VOCAB_ENTRY_BUDGET_S * table.vocab_size
     burst_s = BURST_S + 4 * average_s
     credit_s = burst_s
+    # The first message has the grammar, and any output so far.
     command, _ = frames.receive()
     set_cpu_time_alarm(BUILD_BUDGET_S + MASK_BUDGET_S * len(command.tokens))
     matcher = LLMatcher(

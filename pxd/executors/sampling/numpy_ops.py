@@ -75,13 +75,14 @@ def top_k_candidates(values: Array, k: int) -> Array:
     num_groups = max(GROUPS_PER_CANDIDATE * k, len(values) // MAX_GROUP_SIZE)
     if len(values) < num_groups:
         return np.flatnonzero(values != -np.inf)
-    # Groups are interleaved, because likely tokens tend to have neighboring ids.
+    # Groups are interleaved, because likely tokens tend to have neighboring ids. With 3 groups
+    # and 11 values, group 0 has the indices 0, 3 and 6. `end` is 9, and 9 and 10 are in no group.
     end = len(values) - len(values) % num_groups
     maxima = np.maximum.reduce(values[:end].reshape(-1, num_groups))
     # At least k values reach the k-th largest of the groups' maxima.
     threshold = max(np.partition(maxima, -k)[-k], _MIN_FINITE)
     [groups] = (~(maxima < threshold)).nonzero()  # `>=` would lose NaN.
-    # Look only at the groups that reach the threshold, and at the values after the last full round.
+    # Look only at the groups that reach the threshold, and at the values in no group.
     members = np.arange(0, end, num_groups)[:, None] + groups
     indices = np.concatenate([members.ravel(), np.arange(end, len(values))])
     candidates: Array = indices[~(values[indices] < threshold)]

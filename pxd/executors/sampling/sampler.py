@@ -222,6 +222,7 @@ class Sampler:
         ops = self._ops
         count = len(pending.states)
         if pending.batches and len(pending.batches[0].rows) == count:
+            # One batch has all rows, in order.
             return ops.int32(pending.batches[0].tokens)
         tokens = ops.int32(ops.greedy(pending.logits) if pending.greedy is None else pending.greedy)
         for batch in pending.batches:
@@ -341,6 +342,7 @@ class Sampler:
         params = [row.state.params for row in rows]
         retry_flags = []
         has_top_k = rows[0].state.top_k > 0
+        # `tokens` has the token id of each column of `scores`.
         if has_top_k:
             scores, tokens, may_miss_ties = self._apply_top_k(
                 scores, [row.state.top_k for row in rows], sync
@@ -357,6 +359,7 @@ class Sampler:
         keys = [noise_key(row.state.params.seed, row.position) for row in rows]
         noisy = scores + gumbel_noise(ops, tokens, self._to_scalar_or_column(keys, np.int32))
         if any(p.top_p < 1 for p in params):
+            # Rows without top-p get infinity, so that rounding cannot reject any of their tokens.
             top_p = self._to_scalar_or_column(
                 [p.top_p if p.top_p < 1 else math.inf for p in params]
             )
@@ -429,7 +432,7 @@ class Sampler:
             if not sync or not ops.to_numpy(rejected)[0].any():
                 return ops.gather(candidates, ops.argmax(accepted)), rejected
             # All that is less likely than a rejected token is outside the nucleus, too. The others
-            # compete again with the same noise.
+            # compete again with the same noise: those likelier than the best candidate, number 0.
             noisy = ops.where(rejected & ~likelier[:, 0], -math.inf, noisy)
 
     def _add_logprobs(
@@ -441,6 +444,7 @@ class Sampler:
         scores = scores - ops.max(scores)
         scores = scores - ops.log(ops.sum(ops.exp(scores)))
         # The first stage refuses a prompt token beyond the vocabulary, but perhaps a step later.
+        # Until then, the modulo keeps the gather within bounds.
         chosen = self._to_column([row.token % self._vocab_size for row in rows], np.int32)
         width = min(max(row.num_top for row in rows) + TIE_MARGIN, self._vocab_size)
         chosen_scores, top_scores, top_tokens = ops.to_numpy(

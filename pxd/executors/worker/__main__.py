@@ -135,6 +135,7 @@ def run_step(
             requests=error.requests,
         )
         return nack, b""
+    # The output is either (Tensor, hidden states), or from the last stage a tuple of samples.
     if len(output) == 2 and isinstance(output[0], Tensor):
         # Not the last stage: pass the step on, with hidden states as its body.
         tensor, hidden = output
@@ -234,13 +235,17 @@ class Worker:
                 self._frames.send(self._reply_to(command))
 
     def _wait_for_command(self) -> None:
-        """Until a command arrives, keep the heartbeat and, in a TP group, run rank 0's steps."""
+        """Until a command arrives, keep the heartbeat and, in a TP group, run rank 0's steps.
+
+        If there is nothing of either to do, return early, and let the caller block on the socket.
+        """
         while True:
             if self._heartbeat is not None:
                 self._heartbeat.run_until((self._group or self._frames).wait)
             if self._group is None or not self._group.is_linked:
                 return
-            if self._group.serve() and self._heartbeat is not None:
+            has_run_step = self._group.serve()
+            if has_run_step and self._heartbeat is not None:
                 self._heartbeat.extend()
             if self._frames.wait(0):
                 return
@@ -340,7 +345,9 @@ class Worker:
         return msgspec.structs.replace(info, findings=findings)
 
     def _load_stage(self, spec: LoadSpec) -> StageInfo:
-        # Only a load that has succeeded leaves a health check.
+        """Create the engine that the stage needs, load it, and start its helpers."""
+        # A failed load may be retried. After a successful one, which leaves a health check, the
+        # engine must not be replaced, so that it refuses the second load.
         is_first_load = self._health_check is None
         # After the first load, the sandbox lets the worker read no other model.
         if is_first_load and is_encoder(Path(spec.path)):

@@ -64,6 +64,11 @@ class _Prediction:
     undo: Undo
 
 
+def _is_decode(row: Row) -> bool:
+    """Whether a row feeds one token, and samples the next."""
+    return row.count == row.num_samples == 1
+
+
 class _Backoff:
     """Pauses prediction, for exponentially more steps, while predictions keep failing."""
 
@@ -102,8 +107,11 @@ class AsyncDecoder:
         self._backoff = _Backoff()
 
     def cancel_if_mispredicted(self, step: Step, body: Buffer) -> None:
-        """Undo the early pass unless it is exactly that of `step`."""
-        if not all(row.count == row.num_samples == 1 for row in step.rows) or step.new_requests:
+        """Undo the early pass unless it is exactly that of `step`.
+
+        Any step but a plain decode also pauses prediction for at least one step.
+        """
+        if not all(map(_is_decode, step.rows)) or step.new_requests:
             # A prompt's first token should not wait until the pass after it is queued.
             self._backoff.steps_left = max(self._backoff.steps_left, 1)
         if (prediction := self._prediction) is None:
@@ -161,16 +169,19 @@ class AsyncDecoder:
 
     def _can_predict_next_step(self, rows: Sequence[Row]) -> bool:
         """Whether all requests decode, and can go on within the memory that they were given."""
-        max_requests = self._runner.kv_cache.spec.capabilities.max_requests
+        max_requests = self._runner.kv_cache.spec.capabilities.max_requests  # 0 sets no limit.
         if len(rows) != len(self._requests):
-            return False
+            return False  # A request that sat out this step may join the next.
         if 0 < max_requests < 2 * len(rows):
             return False  # Undoing needs a second copy of each request's state.
         for row in rows:
-            is_decode = row.count == row.num_samples == 1
             needs_block = (row.position + 1) % BLOCK_TOKENS == 0  # Only the scheduler allocates.
             next_length = row.position + 2  # after this row's token and the predicted one
-            if not is_decode or needs_block or next_length > self._runner.config.max_model_len:
+            if (
+                not _is_decode(row)
+                or needs_block
+                or next_length > self._runner.config.max_model_len
+            ):
                 return False
         return True
 
@@ -202,6 +213,7 @@ def open_async_decoder(
     if not try_fast_path(FAST_PATH, validate):
         return None
     if runner.kv_cache.spec.capabilities.max_requests == 1:
+        # Keep the decoder anyway: it checks for room at each step, and the cache may grow.
         record_fast_path(FAST_PATH, "at load, there was no room for a second copy of the state")
     return AsyncDecoder(runner, sampler, requests)
 

@@ -8,6 +8,9 @@ or, on the last stage, sampled tokens.
 A row that starts before its request's end means that draft tokens were rejected, so the engine
 rolls them back. A step with a new session id comes from a new scheduler, so the engine drops all
 requests and cached blocks.
+
+*State* is what recurrent or sliding-window layers keep per request, beside KV. A *checkpoint* is a
+copy of it for the prefix cache. The MTP (multi-token prediction) head is a layer that makes drafts.
 """
 
 import copy
@@ -43,7 +46,7 @@ from pxd.executors.protocol import (
     TokenWithLogprobs,
     get_token_id,
 )
-from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner, StatefulKVCache
+from pxd.executors.runner import ForwardBatch, ForwardOutput, KVCache, ModelRunner, StatefulKVCache
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.async_decode import AsyncDecoder, open_async_decoder
 from pxd.executors.worker.draft_rollback import DraftRollback, Replay
@@ -158,6 +161,7 @@ class Engine:
         )
 
     def _create_async_decoder(self, runner: ModelRunner, sampler: Sampler) -> AsyncDecoder | None:
+        """`ShardEngine` overrides this, to decode synchronously."""
         return open_async_decoder(runner, sampler, self._requests)
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
@@ -230,12 +234,16 @@ class Engine:
         limit = cache.spec.num_blocks
         if limit < old_num_blocks:
             self._checkpoints.forget_from(limit)
-            # Free requests with blocks beyond the pool, in case their releases were lost.
-            for number, request in list(self._requests.items()):
-                awaited = request.state_blocks if request.lacks_state else ()
-                if max((*cache.block_table(number), *awaited), default=0) >= limit:
-                    self.release([number])
+            self._release_requests_beyond(cache, limit)
         return size
+
+    def _release_requests_beyond(self, cache: KVCache, num_blocks: int) -> None:
+        """Free requests with blocks beyond a shrunken pool, in case their releases were lost."""
+        for request_id, request in list(self._requests.items()):
+            # A checkpoint's blocks are in use until the request's state is restored from them.
+            checkpoint_blocks = request.state_blocks if request.lacks_state else ()
+            if max((*cache.block_table(request_id), *checkpoint_blocks), default=0) >= num_blocks:
+                self.release([request_id])
 
     def rebuild(self, target: CacheTarget) -> StageInfo:
         """Replace a KV cache that cannot be resized with an empty one. The weights stay loaded, and
@@ -386,6 +394,7 @@ class Engine:
             check_tokens(step, body, config.vocab_size)
         else:
             dtype = step.tensor.dtype
+            # Token ids ("i32") have no width, and the check rejects them.
             check_hidden_states(step, 0 if dtype == "i32" else runner.input_width(dtype))
         if not config.last:
             check_output_size(step, config.hidden_bytes)
@@ -405,6 +414,10 @@ class Engine:
         self._checkpoints.open(step)
         if self._offloader is not None and step.load is not None:
             self._offloader.load(step, step.load)
+        self._roll_back_rejected_drafts(runner, step)
+
+    def _roll_back_rejected_drafts(self, runner: ModelRunner, step: Step) -> None:
+        """Bring each request's KV and state to the position at which its row begins."""
         for row in step.rows:
             replay = self._draft_rollback.replays.pop(row.request, None)
             # Without a snapshot, `flush_backend_states` has undone even the accepted tokens.
@@ -451,7 +464,8 @@ class Engine:
         forward_batch = self._build_batch(runner, step.rows, step.tensor, body, pooled)
         if self._mtp is not None and step.mtp_tokens is not None:
             forward_batch = dataclasses.replace(forward_batch, for_mtp=True)
-        if cache.spec.state_bytes:
+        is_stateful = cache.spec.state_bytes > 0
+        if is_stateful:
             self._draft_rollback.prepare(runner, step, forward_batch, self._requests)
         early_output = (
             self._async_decoder.take_output() if self._async_decoder is not None else None
@@ -495,7 +509,9 @@ class Engine:
         requests = [request for request, _ in samples]
         positions = [position for _, position in samples]
         sampling = [states[request] for request in requests]
-        if step.token_ids and any(row.num_samples > 1 for row in step.rows):
+        # Without the drafts' ids, every position is sampled, and the head finds the accepted ones.
+        can_verify_drafts = bool(step.token_ids) and any(row.num_samples > 1 for row in step.rows)
+        if can_verify_drafts:
             drafts = list_preceding_draft_tokens(step, self._requests)
             return [*self._sampler.verify(output.values, sampling, positions, requests, drafts)]
         pending = self._sampler.start(output.values, sampling, positions, requests)
@@ -516,6 +532,8 @@ class Engine:
         request = self._requests[row.request]
         if output.mtp_hidden is None or request.sampling is None:
             return
+        # A row [token, draft1, draft2] has three results. If only draft1 is accepted, the MTP head
+        # sees [token, draft1], and drafts what follows `results[1]`.
         num_known = row.count - request.num_draft_tokens
         num_accepted = _count_accepted(step.token_ids[num_known:], results)
         try:

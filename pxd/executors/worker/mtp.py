@@ -44,6 +44,7 @@ class MtpDrafter:
 
     def add(self, row: Row, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
         """Add the accepted `tokens` of a row, with their hidden states ``(tokens, hidden)``."""
+        # The length of the head's context after these tokens and the longest possible draft.
         length = self._num_cached + len(self._queued_tokens) + len(tokens) + MAX_MTP_TOKENS
         is_continuation = row.request == self._request and row.position == self._next_position
         if not is_continuation or length > MTP_CONTEXT:
@@ -80,6 +81,9 @@ class MtpDrafter:
         """
         start_time = time.monotonic()
         tokens = []
+        # `token` is at `_next_position` in the request, and at `_num_cached` in the head's cache
+        # once the queue has run. Draft number `index` is that many positions further in both.
+        # The request id 0 is a dummy.
         state = self._sampler.open(NewRequest(0, _strip_history_params(params)))
         logits, hidden = self._run_queued_tokens(len(self._queued_tokens), [token])
         for index in range(1, count + 1):

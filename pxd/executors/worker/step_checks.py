@@ -4,7 +4,8 @@ Steps come from other nodes, so nothing in them is trusted. Unless it says other
 fails raises `StepRejected`.
 
 A step is one batch. Each of its rows is `count` consecutive tokens of one request, from `position`
-on, of which the last `num_samples` are followed by a sampled token.
+on, of which the last `num_samples` are followed by a sampled token. A row has several samples if it
+ends with draft tokens, or if its request scores its prompt: asks for the logprobs of its tokens.
 """
 
 from collections.abc import Iterable, Mapping
@@ -111,6 +112,7 @@ def check_draft_tokens(step: Step, requests: Mapping[int, RequestState], cache: 
         reason = "this model's caches cannot roll back draft tokens"
         raise StepRejected("bad-step", reason, unique_request_ids(draft_rows))
     has_ids = len(step.token_ids) == sum(row.count for row in step.rows)
+    # The MTP head reads the ids. So do penalties and grammars, to tell which drafts were accepted.
     needs_ids = step.mtp_tokens is not None or any(
         states[row.request].needs_history for row in draft_rows
     )
@@ -147,7 +149,7 @@ def check_images(
         spans = opened[row.request] if row.request in opened else requests[row.request].images
         end = row.position + row.count
         if not spans or row.position >= spans[-1].end:
-            continue
+            continue  # The row comes after all images.
         if find_split_bidirectional_span(spans, end):
             raise rejection(row.request, "has a row that ends inside a bidirectional image")
         if not config.first:
@@ -155,6 +157,7 @@ def check_images(
         for span in spans:
             if span.start < end and row.position < span.end:
                 embeddings = encoded.get(span.digest)
+                # The shape is (layers, tokens, hidden).
                 if embeddings is None or embeddings.shape[1:2] != (span.count,):
                     raise rejection(row.request, f"has no encoding of the image at {span.start}")
 
@@ -267,7 +270,10 @@ def unique_request_ids(rows: tuple[Row, ...]) -> tuple[int, ...]:
 def list_preceding_draft_tokens(
     step: Step, requests: Mapping[int, RequestState]
 ) -> list[int | None]:
-    """Return the draft token before each of `sample_positions`; None if none is known."""
+    """Return the draft token before each of `sample_positions`; None if none is known.
+
+    A row [token, draft1, draft2] has three samples, and gives [None, draft1, draft2].
+    """
     tokens: list[int | None] = []
     end = 0
     for row in step.rows:
