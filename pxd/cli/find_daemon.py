@@ -120,7 +120,9 @@ def find_daemon_with_token(node: str | None, data_dir: Path | None) -> DaemonAdd
     daemon = find_daemon(node, data_dir)
     if daemon.token:
         return daemon
-    if not (node or data_dir or os.environ.get("PXD_NODE")):
+    # Only a node that was given by URL, or the system service, comes without a token.
+    is_system_service = not (node or data_dir or os.environ.get("PXD_NODE"))
+    if is_system_service:
         raise NoDaemon(NEEDS_SUDO)
     root = data_dir or configured_data_dir()
     try:
@@ -150,7 +152,7 @@ def local_data_dir(data_dir: Path | None) -> Path:
         return user_dir
     with suppress(NotRunning):
         read_daemon_file(user_dir)
-        return user_dir
+        return user_dir  # The user's own running node takes precedence over the service.
     if os.getuid() != 0:
         raise NoDaemon(NEEDS_SUDO)
     return SERVICE_DATA_DIR
@@ -173,6 +175,7 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         NoDaemon: The file is unreadable or corrupt.
     """
     files = DataFiles(data_dir)
+    # A daemon that cannot write to its data directory uses a temporary file instead.
     path = files.daemon_fallback if _is_owned_by_user(files.daemon_fallback) else files.daemon
     start = f"pxd start{data_dir_option(data_dir)}"
     try:

@@ -81,7 +81,8 @@ def build_auth_headers(daemon: DaemonAddress) -> dict[str, str]:
 
 def tls_context(daemon: DaemonAddress) -> ssl.SSLContext:
     context = ssl.create_default_context()
-    if daemon.token:
+    is_local_node = bool(daemon.token)  # Its address and token come from its data directory.
+    if is_local_node:
         # A certificate rarely names the address at which a machine reaches itself.
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -103,7 +104,7 @@ def _send_request(
     )
     headers = {
         "Content-Type": "application/json",
-        "X-Pxd-Notices": "1",
+        "X-Pxd-Notices": "1",  # Asks for the comments about waits that `Client.chat` reads.
         **build_auth_headers(daemon),
     }
     try:

@@ -149,6 +149,7 @@ class Doctor:
             start_time = time.monotonic()
             cluster = self._cluster
             facts = gather_facts(self._network, cluster.members, self._status(), self._settings)
+            # A model's first source is the one for this node.
             sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
             probed = await run_probes(
                 DEADLINE_S,
@@ -169,7 +170,7 @@ class Doctor:
         machine = probed["machine"]
         listen_port, _ = facts.ports
         device = next(iter(facts.own_record.devices), None)
-        # Other programs do not fill a graphics card's own memory.
+        # Other programs cannot fill a GPU's own memory, or RAM that is set aside for it.
         is_in_ram = device is not None and not (device.has_own_memory or device.carve_out)
         offered_bytes = facts.own_record.memory if is_in_ram else None
         results = [

@@ -102,7 +102,7 @@ async def _detect_linux(ports: Sequence[Port]) -> list[Firewall]:
         if result is None:
             continue
         code, text = result
-        if code != 0:
+        if code != 0:  # Most likely, it needs root.
             firewalls.append(Firewall(name, list_command=f"sudo {list_command}"))
             continue
         chains = [chain for chain in parse_chains(text) if chain.rules or chain.drops]
@@ -245,8 +245,9 @@ def check_firewall(
         return [findings.note("firewall", "the firewall's rules could not be read in time")]
     if not firewalls:
         return [findings.ok("firewall", "no firewall is active on this machine")]
-    if active := [detected for detected in firewalls if not detected.has_hidden_rules]:
-        return [_check_active(detected, is_reachable, ("tcp", listen_port)) for detected in active]
+    if readable := [detected for detected in firewalls if not detected.has_hidden_rules]:
+        port: Port = ("tcp", listen_port)
+        return [_check_active(detected, is_reachable, port) for detected in readable]
     text = (
         f"only root can see the rules of "
         f"{formats.format_list(detected.name for detected in firewalls)}"

@@ -60,14 +60,16 @@ def check_rdma(
     # A free port says "Up to 120 Gb/s"; one in use gives the speed of what is plugged in.
     speeds = re.findall(r"(Up to )?(\d+) Gb/s", facts.ports)
     is_fast = any(int(gbits) >= THUNDERBOLT_5_GBITS for _, gbits in speeds)
-    if not is_fast and any(is_free for is_free, _ in speeds):
+    has_free_port = any(up_to for up_to, _ in speeds)
+    if not is_fast and has_free_port:
         return [findings.ok("rdma", "RDMA needs Thunderbolt 5, which this Mac does not have")]
     text = "RDMA is off; between Macs it speeds up `--tp`"
     if not is_fast:
         text += ", if they have Thunderbolt 5"
     remedy = "start in macOS Recovery, run `rdma_ctl enable` in Utilities > Terminal, and restart"
     version = tuple(map(int, re.findall(r"\d+", facts.macos)))
-    if not facts.status and version < FIRST_MACOS:
+    has_rdma_ctl = bool(facts.status)
+    if not has_rdma_ctl and version < FIRST_MACOS:
         remedy = f"update to macOS 26.2 or later; then {remedy}"
     return [findings.note("rdma", text, remedy)]
 
@@ -93,9 +95,8 @@ def _check_enabled(
         return findings.note("rdma", text, remedy)
     links = parse_trusted_links(trusted or "")
     names = formats.format_list(active)
-    if trusted is not None and not any(
-        is_on_trusted_link(links, address) for address in rdma_addresses
-    ):
+    has_daemon = trusted is not None
+    if has_daemon and not any(is_on_trusted_link(links, address) for address in rdma_addresses):
         remedy = (
             "it is neither encrypted nor authenticated; to use it, run this here, and the "
             "equivalent on the other Macs:\n"

@@ -54,9 +54,9 @@ def choose_peers(peers: Sequence[Peer]) -> list[Peer]:
     for peer in peers:
         rank_on_host[peer.id] = peers_per_host[peer.host]
         peers_per_host[peer.host] += 1
-    return sorted(peers, key=lambda peer: (peer.is_local, rank_on_host[peer.id]))[
-        :NUM_DIAL_BACK_PEERS
-    ]
+    # The first peer of every host comes before the second of any.
+    ranked = sorted(peers, key=lambda peer: (peer.is_local, rank_on_host[peer.id]))
+    return ranked[:NUM_DIAL_BACK_PEERS]
 
 
 async def request_dial_backs(network: Network, facts: Facts) -> list[DialBackReport]:
@@ -112,7 +112,10 @@ def check_reach(
         return [findings.note("reach", text, "try again in 30 seconds", details)]
     if not succeeded:
         outcomes = {result.listen for report in failed for result in report.results}
-        reason = OUTCOME_WORDS[min(outcomes)] if len(outcomes) == 1 else "all its addresses fail"
+        reason = "all its addresses fail"
+        if len(outcomes) == 1:
+            [outcome] = outcomes
+            reason = OUTCOME_WORDS[outcome]
         text = (
             f"{_peer_names(failed)} cannot {action}: {reason}; it is in the cluster only through "
             "outgoing connections"

@@ -82,6 +82,7 @@ def check_files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
                 continue
             text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
         except ModelError as error:
+            # The source is neither a hub id nor a usable directory here.
             if facts.own_record.can_send_model(name):
                 continue  # a GGUF file, or a copy that was made here
             if not holders:

@@ -200,7 +200,8 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         """Return the names of the files that a stage of layers [start, end) needs, with the
         `vision` encoder if it is the first.
 
-        The first and the last stage get the files of both ends of the model.
+        This is for downloads of whole files. For safetensors it is coarser than `tensors_for`: the
+        first and the last stage both get all that is outside the layers, and other stages none.
         """
         if self.format == "gguf":
             tensors = self.tensors_for(start, end, vision=vision)
@@ -230,27 +231,30 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         end = self.layers if end is None else end
         is_first = start == 0
         is_last = end == self.layers
-        mtp = self.mtp_tensors if is_last else ()
-        wanted = set(mtp)
+        mlx_mtp_tensors = self.mtp_tensors if is_last else ()
+        wanted = set(mlx_mtp_tensors)
         if vision and is_first:
             wanted |= self.vision_tensors
         from_gguf = self.format == "gguf"
-        # An MTP head embeds tokens.
-        has_mtp = bool(mtp) or f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards
+        has_gguf_mtp_head = f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards
+        # The last stage may use the embedding as `lm_head`, or to embed an MTP head's input.
+        last_needs_embedding = self.may_tie or bool(mlx_mtp_tensors) or has_gguf_mtp_head
         for tensor, file in self.shards.items():
             layer = layer_number(tensor, self.layer_prefix)
             if file == MMPROJ:
-                needed = False
+                needed = False  # The vision encoder was added above, if it is wanted.
             elif layer is not None:
-                # Layers after the last one are for drafting. MLX takes only `mtp`.
-                needed = start <= layer < end or (from_gguf and is_last and layer >= end)
+                is_gguf_draft_layer = from_gguf and layer >= self.layers
+                needed = start <= layer < end or (is_last and is_gguf_draft_layer)
+            elif not from_gguf and IGNORED.search(tensor):
+                needed = False  # It is not part of the language model.
             elif EMBEDDING.search(tensor):
-                needed = is_first or (is_last and (self.may_tie or has_mtp))
+                needed = is_first or (is_last and last_needs_embedding)
             elif LM_HEAD.search(tensor):
                 needed = is_last
             else:
                 needed = True
-            if needed and (layer is not None or from_gguf or not IGNORED.search(tensor)):
+            if needed:
                 wanted.add(tensor)
         return frozenset(wanted)
 
@@ -290,7 +294,9 @@ def describe_files(
     prefix, layers = find_layers(shards, config.layers)
     if layers is None:
         raise ModelError("neither config.json nor the tensors' names show the number of layers")
-    if prefix is None and (missing_shards := find_missing_shards(headers)):
+    # Either this model does not number its layers, or the files with some of them are missing.
+    lacks_numbered_layers = prefix is None
+    if lacks_numbered_layers and (missing_shards := find_missing_shards(headers)):
         raise ModelError(
             f"{directory} lacks {_format_files(missing_shards)}: copy the rest of the model there"
         )
@@ -356,7 +362,7 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
         for header in headers.values()
     ]
     layout_digest = _short_hash(msgspec.msgpack.encode((config.raw, layout)))
-    tied = "output.weight" not in tensors
+    layer_prefix, _ = find_layers(tensors, layers)
     return ModelFiles(
         format="gguf",
         architecture=config.architecture,
@@ -369,12 +375,12 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
         lm_head_bytes=sizes.lm_head,
         vision_bytes=sum(tensor.nbytes for tensor in vision),
         tied=sizes.tied,
-        may_tie=tied,
+        may_tie="output.weight" not in tensors,
         eos=config.eos,
         dtype="float32",
         upcast=False,
         fingerprint=layout_digest + ("" if layout_only else _weights_digest(directory, headers)),
-        layer_prefix=find_layers(tensors, layers)[0],
+        layer_prefix=layer_prefix,
         shards=shards,
         has_exact_sizes=True,
         present_files=tuple(headers),
@@ -492,9 +498,8 @@ def _weights_digest(directory: Path, files: Collection[str]) -> str:
     hub's commit, or the label of a copy."""
     if commit := snapshot_commit(directory):
         return _short_hash(commit.encode())
-    if (directory / BOOKKEEPING_DIR).is_dir() and all(
-        is_sparse_copy(directory / file) for file in files
-    ):
+    is_made_by_pxd = (directory / BOOKKEEPING_DIR).is_dir()
+    if is_made_by_pxd and all(is_sparse_copy(directory / file) for file in files):
         label = read_label(directory)
         return label.fingerprint[FINGERPRINT_HALF_LENGTH:] if label else ""
     return contents_digest({file: file_digests.sha256(directory / file) for file in files})

@@ -6,6 +6,9 @@ session. A plan without pipelines means that the model does not fit.
 
 The catalog lists the most capable models first, and a penalty of 1 is as bad as moving one place
 down that list. So the same penalty ranks the files of one model, and the models among each other.
+
+A node is judged by its main device, `devices[0]`, so it must have one. Its *fast executor* is MLX
+on a Mac, or else SGLang.
 """
 
 import math
@@ -27,7 +30,7 @@ from pxd.planning.session import PROMPT_TOKENS
 from pxd.wire import KvBits
 
 WEIGHT_PENALTIES = (0.0, 3.5, 5.5)
-"""For GGUF files of four, three and two bits."""
+"""By position in `CatalogEntry.gguf`: for files of four, three and two bits."""
 KV_PENALTY = 0.05
 """For a KV cache of 8 bits."""
 SHORT_CONTEXT_PENALTY = 4.0
@@ -83,14 +86,8 @@ def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoi
     if not nodes:
         return plan_files(entry, entry.default_repository, nodes)
     choices = []
-    # Safetensors compete only if all nodes have the same fast executor.
-    fast_executors = {_fast_executor(node) for node in nodes}
-    if len(fast_executors) == 1:
-        [fast_executor] = fast_executors
-        for repository in entry.repositories:  # smallest first
-            if fast_executor in repository.executors:
-                choices.append(plan_files(entry, repository, nodes))
-                break
+    if (repository := _find_fast_safetensors(entry, nodes)) is not None:
+        choices.append(plan_files(entry, repository, nodes))
     gguf = list(_gguf_choices(entry, nodes))
     # GGUF competes only if some node would use it on its main device. Tensor parallelism needs
     # safetensors, and a CPU with llama.cpp is slower than a GPU without it.
@@ -99,9 +96,25 @@ def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoi
         for node in nodes
     ):
         choices += gguf
-    if best := _pick_best(choices):
-        return best
-    # No preferred candidate fits. Try any usable safetensors, then any GGUF file.
+    return _pick_best(choices) or _choose_fallback(entry, nodes, gguf)
+
+
+def _find_fast_safetensors(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repository | None:
+    """Return the smallest safetensors for the nodes' fast executor, if all have the same one."""
+    fast_executors = {_fast_executor(node) for node in nodes}
+    if len(fast_executors) == 1:
+        [fast_executor] = fast_executors
+        for repository in entry.repositories:  # smallest first
+            if fast_executor in repository.executors:
+                return repository
+    return None
+
+
+def _choose_fallback(
+    entry: CatalogEntry, nodes: Collection[NodeRecord], gguf: list[FileChoice]
+) -> FileChoice:
+    """Choose any usable safetensors that fit, else any of `gguf` that fits, else the smallest GGUF
+    file, which is listed last."""
     safetensors = plan_files(entry, choose_safetensors(entry, nodes), nodes)
     if safetensors.repository.lacks_chat_template:
         return _pick_best(gguf) or plan_files(entry, entry.gguf[-1], nodes)
@@ -130,7 +143,8 @@ def _gguf_choices(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Iterato
         choice = plan_files(entry, repository, nodes)
         yield choice
         # An 8-bit KV cache is considered only to save a stage or to lengthen the context.
-        if choice.num_stages > 1 or 0 < choice.context_share < 1:
+        fits_with_short_context = 0 < choice.context_share < 1
+        if choice.num_stages > 1 or fits_with_short_context:
             with_8_bit_kv = plan_files(entry, repository, nodes, kv_bits=8)
             if with_8_bit_kv.num_stages < choice.num_stages or choice.context_share < 1:
                 choice = with_8_bit_kv
@@ -198,9 +212,10 @@ def choose_safetensors(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Re
         fast = [node for node in capable_nodes if _fast_executor(node) in repository.executors]
         return len(capable_nodes), len(fast), True
 
-    best = max(entry.repositories, key=rank)
-    # Executors that were never tried are most likely to read the makers' files.
-    return best if any(map(best.runs_on, nodes)) else entry.repositories[-1]
+    best = max(entry.repositories, key=rank)  # The first, and so the smallest, wins a tie.
+    # Executors that were never tried are most likely to read the original files.
+    original = entry.repositories[-1]
+    return best if any(map(best.runs_on, nodes)) else original
 
 
 def find_better_repository(
@@ -213,13 +228,10 @@ def find_better_repository(
     best = choice.repository
     if best == downloaded or not choice.plan.pipelines:
         return None
-    is_better = best.is_gguf != downloaded.is_gguf or best.size > downloaded.size
-    return (
-        best
-        if is_better
-        or not can_hold_model(_build_plan_inputs(downloaded, entry.cost(downloaded), nodes))
-        else None
-    )
+    if best.is_gguf != downloaded.is_gguf or best.size > downloaded.size:
+        return best
+    downloaded_fits = can_hold_model(_build_plan_inputs(downloaded, entry.cost(downloaded), nodes))
+    return None if downloaded_fits else best
 
 
 def _fast_executor(node: NodeRecord) -> str | None:
@@ -228,6 +240,7 @@ def _fast_executor(node: NodeRecord) -> str | None:
     kind = next(iter(device.executors_for_format(gguf=False)), None)
     if kind == "mlx" and device.kind == "metal":
         return kind
-    if kind == "sglang" and not node.downgrades:
+    has_fallen_back = bool(node.downgrades)  # to another executor, for some model
+    if kind == "sglang" and not has_fallen_back:
         return kind
     return None

@@ -70,8 +70,9 @@ class EmbeddingConfig(msgspec.Struct, frozen=True):
     unsupported_reason: str = ""
     """Why pxd cannot compute them; empty if it can."""
     encoder: EncoderTask = ""
+    """The task of a bidirectional model such as BERT. Empty for any causal model."""
     embeds_only: bool = False
-    """Whether its files are those of an embedding model. Such a decoder writes no sensible text."""
+    """Whether modules.json has a Pooling step. A causal model with one writes no sensible text."""
     dense: tuple[DenseLayer, ...] = ()
     activation: Activation = "Identity"
     """Turns a reranker's logit into its score."""
@@ -138,7 +139,8 @@ def read_embedding_config(directory: Path) -> EmbeddingConfig:
 def _build_config(
     directory: Path, config: ModelConfig, task: EncoderTask, modules: list[_Module] | None
 ) -> EmbeddingConfig:
-    if config.raw.get("is_causal") is False and not task:
+    is_encoder = bool(task)
+    if config.raw.get("is_causal") is False and not is_encoder:
         raise ModelError("its attention is bidirectional, which pxd does only for encoders")
     general = _read_settings(directory / _GENERAL_FILE, _GeneralSettings)
     settings_path = min(directory.glob("sentence_*_config.json"), default=None)
@@ -154,8 +156,8 @@ def _build_config(
     max_length = transformer.max_seq_length
     base = EmbeddingConfig(
         size=config.hidden_size,
-        # Encoders that were trained for it, such as nomic-embed-text, do not say so.
-        is_truncatable=config.raw.get("is_matryoshka") is True or bool(task),
+        # Allow it for all encoders: those trained for it, such as nomic-embed-text, do not say so.
+        is_truncatable=config.raw.get("is_matryoshka") is True or is_encoder,
         encoder=task,
         max_tokens=None if max_length is None else min(max_length, MAX_CONTEXT),
         lowercases=transformer.do_lower_case,
@@ -186,7 +188,7 @@ def _apply_modules(
     directory: Path, base: EmbeddingConfig, modules: list[_Module]
 ) -> EmbeddingConfig:
     """Return `base` with the pooling, dense layers and normalization that `modules` ask for."""
-    dense = "(Dense )*" if base.encoder else ""
+    dense = "(Dense )*" if base.encoder else ""  # pxd supports Dense layers only after an encoder.
     _check_module_order(modules, f"(Transformer )?Pooling {dense}(Normalize )?")
     embedding = replace(base, normalizes=modules[-1].type == "Normalize")
     for module in modules:

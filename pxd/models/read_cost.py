@@ -57,9 +57,10 @@ def read_cost_with_vision(directory: Path, text_cost: ModelCost) -> ModelCost | 
     if vision is None or vision.refusal:
         return vision.refusal if vision else ""
     encoder = read_vision_cost(directory, vision)
-    return add_vision_cost(text_cost, config.raw, encoder) or msgspec.structs.replace(
-        text_cost, vision=encoder
-    )
+    if cost := add_vision_cost(text_cost, config.raw, encoder):
+        return cost
+    # A GGUF model: its config.json does not mention the encoder.
+    return msgspec.structs.replace(text_cost, vision=encoder)
 
 
 def _has_layout(directory: Path) -> bool:

@@ -105,16 +105,22 @@ def _list_shards(directory: Path, index: ShardIndex | None) -> list[str]:
 
 
 def is_stale_index(index: ShardIndex, headers: Headers, layers: int | None) -> bool:
-    """Return whether an index belongs to another copy: some of its files are absent, and those
-    present have all of its tensors, or all layers but none of its files."""
+    """Return whether the index is left over from another version of the model.
+
+    An index that names absent files is either stale, or the download is incomplete. It is stale if
+    the files that are here already make up the whole model.
+    """
     indexed_names = set(index.weight_map.values())
     present_tensors = {tensor for header in headers.values() for tensor in header}
     if indexed_names <= headers.keys():
         return False
-    is_complete_without_index = (
-        not indexed_names & headers.keys() and find_layers(present_tensors, layers)[0] is not None
-    )
-    return is_complete_without_index or index.weight_map.keys() <= present_tensors
+    if indexed_names.isdisjoint(headers):
+        # The other version's tensors may have other names too, so go by the layer numbers.
+        layer_prefix, _ = find_layers(present_tensors, layers)
+        has_all_layers = layer_prefix is not None
+        if has_all_layers:
+            return True
+    return index.weight_map.keys() <= present_tensors
 
 
 def map_tensors_to_files(
@@ -128,6 +134,7 @@ def map_tensors_to_files(
             other = shards.get(tensor)
             if other is not None:
                 _check_duplicate_tensor(directory, tensor, other, file)
+            # Among duplicates, prefer the file that the index names.
             if other is None or weight_map.get(tensor) == file:
                 shards[tensor] = file
     for tensor, file in weight_map.items():

@@ -31,7 +31,8 @@ def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, st
     `for_images` prefers the processor's, as transformers does: the tokenizer's may know only text.
     """
     templates: dict[str, str] = {}
-    for name in _CONFIGS[::-1] if for_images else _CONFIGS:
+    lowest_priority_first = _CONFIGS[::-1] if for_images else _CONFIGS
+    for name in lowest_priority_first:
         path = directory / name
         if path.is_file():
             templates |= _parse_template_setting(path, read_json(path).get("chat_template"))
@@ -50,8 +51,8 @@ def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, st
 
 
 def write_templates(directory: Path, templates: dict[str, str]) -> None:
-    """Make `templates` the ones that count in a copy of a model, if there are any. Raises
-    `ModelError` and `OSError`."""
+    """Write `templates` to tokenizer_config.json, and delete the Jinja files that would override
+    them. Does nothing if `templates` is empty. Raises `ModelError` and `OSError`."""
     if not templates or templates == read_templates(directory):
         return
     for path in (*directory.glob(NAMED_TEMPLATES_GLOB), *directory.glob(TEMPLATE_FILE)):

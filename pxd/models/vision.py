@@ -29,7 +29,8 @@ _QUANTIZED_DTYPES = ("U8", "I8", "U32", "I32", "F8_E4M3", "F8_E5M2")
 
 
 class Vision(msgspec.Struct, frozen=True, kw_only=True):
-    """What pxd knows about a model with a vision encoder."""
+    """Describes a vision model. `traits` are its family's; the fields after it also depend on this
+    model's config.json."""
 
     architecture: str
     """The `model_type` of the whole model."""
@@ -92,12 +93,12 @@ def vision_from_config(config: ModelConfig) -> Vision | None:
     text = config.raw.get("text_config")
     attention = text.get("use_bidirectional_attention") if isinstance(text, dict) else None
     indexes = encoder.get("deepstack_visual_indexes", _DEFAULT_DEEPSTACK)
-    is_configured = traits.bidirectional != "never" and attention == "vision"
+    is_bidirectional_by_config = traits.bidirectional != "never" and attention == "vision"
     has_deepstack = traits.deepstack and isinstance(indexes, list | tuple)
     return Vision(
         architecture=name,
         traits=traits,
-        bidirectional=traits.bidirectional == "always" or is_configured,
+        bidirectional=traits.bidirectional == "always" or is_bidirectional_by_config,
         deepstack_layers=len(indexes) if has_deepstack else 0,
     )
 
@@ -133,15 +134,20 @@ def add_vision_cost(
 
 
 def _unquantized_encoder_bytes(directory: Path) -> int:
-    """Return the bytes of the encoder's weights. Return 0 if some are missing, or quantized, which
-    executors may undo."""
+    """Return the bytes of the encoder's weights in memory, or 0 to have them estimated.
+
+    An estimate is needed if tensors are missing, or quantized: an executor may dequantize them.
+    """
     files = [path for path in directory.glob("model*.safetensors") if path.is_file()]
     tensors = {}
     for file in files:
         for name, info in read_header(file).items():
             if is_vision_tensor(name):
                 tensors[name] = info
-    if not tensors or {*filter(is_vision_tensor, read_tensor_names(directory))} - tensors.keys():
+    if not tensors:
+        return 0
+    missing = set(filter(is_vision_tensor, read_tensor_names(directory))) - tensors.keys()
+    if missing:
         return 0
     is_packed = any(
         info.dtype in _QUANTIZED_DTYPES and len(info.shape) > 1 for info in tensors.values()

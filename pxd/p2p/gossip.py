@@ -85,7 +85,7 @@ class Gossip:
         self._is_running = False
         self._is_dispatching = False
         self._synced = False
-        """The value of `Membership.synced` that leadership has last seen."""
+        """`Membership.synced` at the last `Leadership.observe`. A change needs another call."""
         self._usable_term = term
         """The greatest term that this node has stored, or has tried to store."""
         self._changed = trio.Event()
@@ -117,8 +117,8 @@ class Gossip:
     def leads(self) -> int:
         """The term in which this node is in office; 0 if it is not.
 
-        A term counts only once it is persisted, so that no later incarnation can use it again, or
-        once persisting it has failed for now.
+        A new term is hidden until it is on disk, so that this node cannot reuse it after a restart.
+        If the write fails, the term counts anyway: a bad disk must not stop the leader.
         """
         leads = self._leadership.leads
         return leads if leads <= self._usable_term else 0

@@ -116,7 +116,10 @@ def launch(
     # The agent's own screen would hide the warning at once.
     if warnings and not arguments and sys.stdin.isatty() and sys.stderr.isatty():
         typer.confirm("Start anyway?", default=True, abort=True, err=True)
-    paths = {name: str(_write_settings(text, data_dir)) for name, text in recipe.files.items()}
+    # The agent finds each settings file through an environment variable.
+    paths = {
+        variable: str(_write_settings(text, data_dir)) for variable, text in recipe.files.items()
+    }
     _exec_agent(program, recipe.command, variables | paths)
 
 
@@ -131,7 +134,8 @@ def _collect_warnings(
         )
     elif warning := format_context_warning(agent.title, loaded):
         warnings.append(warning)
-    if daemon.token and daemon.url.startswith("https:"):
+    is_local_node = bool(daemon.token)
+    if is_local_node and daemon.url.startswith("https:"):
         warnings.append(_TLS_WARNING.format(url=daemon.url))
     return warnings
 

@@ -98,7 +98,8 @@ def plan(
         query = query_from_file(cluster, model, by_ratios=by_ratios)
     else:
         query = query_from_daemon(Client(node, data_dir), model)
-    if by_ratios or query.order:
+    has_fixed_pipeline = bool(query.order)  # the cluster file's "water_fill_only"
+    if by_ratios or has_fixed_pipeline:
         if tokens:
             raise UsageError("--context needs --strategy auto, without ratios or water_fill_only")
         query = apply_memory_ratios(query, param_ratio, kv_ratio)

@@ -49,7 +49,9 @@ def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQu
         cluster = parse_cluster(_read_limited(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
-    if by_ratios or cluster.order:
+    has_fixed_pipeline = bool(cluster.order)  # "water_fill_only", which also plans by ratios
+    if by_ratios or has_fixed_pipeline:
+        # Use the file's figures as they are, instead of simulating nodes with devices.
         query = _build_query(model, [], all_mlx=cluster.all_mlx)
         inputs = replace(query.inputs, offers=cluster.offers, links=cluster.links)
     else:

@@ -95,8 +95,11 @@ def compare(completion: Completion, logits: Sequence[np.ndarray], times: list[fl
         position = len(completion.prompt) + index
         top_k_cutoff = descending[TOP_K - 1]
         scores = logprobs + gumbel_noise(completion.seed, position, len(row))
-        best_score = scores.max(where=logprobs > top_k_cutoff + TIE_NATS, initial=scores[token])
-        gaps.append(float(max(best_score - scores[token], top_k_cutoff - logprobs[token])))
+        is_surely_in_top_k = logprobs > top_k_cutoff + TIE_NATS
+        best_score = scores.max(where=is_surely_in_top_k, initial=scores[token])
+        beaten_by = best_score - scores[token]
+        below_top_k_by = top_k_cutoff - logprobs[token]
+        gaps.append(float(max(beaten_by, below_top_k_by)))
     return Comparison(errors, gaps, times)
 
 

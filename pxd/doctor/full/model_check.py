@@ -226,6 +226,7 @@ class ModelCheck:
             for stage in node.stages:
                 device = node.devices[stage.device]
                 layers = format_layer_range(stage.start, stage.end)
+                # A fast path has a `reason` only if it is switched off.
                 paths = ", ".join(path.name for path in stage.fast_paths if not path.reason)
                 where = f"layers {layers} on {device.label} ({device.name})"
                 lines.append(f"{where}, with {paths}" if paths else where)
@@ -283,6 +284,7 @@ class ModelCheck:
         lines = [f"passed: {', '.join(checks)}"]
         is_slow = False
         for check, comparisons in checks.items():
+            # Time the last completion. For `GREEDY`, that is the one without log probabilities.
             reference = comparisons[-1]
             ours = self._completions[layout, check][-1]
             if check == GREEDY:
@@ -361,11 +363,12 @@ class ModelCheck:
         end = depths[first_failing]
         start = end - depths.step
         layers = f"layer {end}" if depths.step == 1 else f"layers {format_layer_range(start, end)}"
-        if start:
+        has_generated = bool(self._completions)  # If not, nothing points to a layer.
+        if start > 0:
             self._add_finding(
                 problem, f"the fault first appears in {layers}: the layers before that pass"
             )
-        elif self._completions:
+        elif has_generated:
             self._add_finding(
                 problem, f"the fault is in {layers}, or in code that all layers share"
             )

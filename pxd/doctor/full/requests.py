@@ -73,6 +73,7 @@ class CheckClient:
             "max_tokens": NUM_OUTPUT_TOKENS,
             "logprobs": TOP_LOGPROBS,
         }
+        # A random salt keeps the request from hitting the prefix cache.
         body |= {"stream": True, "return_token_ids": True, "cache_salt": secrets.token_hex(8)}
         body |= fields
         completion = Completion(seed=fields.get("seed"))
@@ -152,7 +153,8 @@ class CheckClient:
         for length in reversed(lengths):
             completion = self._complete(self._random_prompt(length))
             # Twice the length takes two to four times as long.
-            if 3 * completion.times[0] > CPU_PROMPT_S:
+            prefill_s = completion.times[0]
+            if 3 * prefill_s > CPU_PROMPT_S:
                 break
         self.long_prompt_tokens = len(completion.prompt)
         return [completion]
@@ -160,7 +162,8 @@ class CheckClient:
     def run_with_killed_stage(self) -> list[Completion]:
         """Generate for about a second, and kill the last stage's executor at the first token."""
         status = self._node.status()
-        last_node_id = status.models[0].pipelines[0][-1].node
+        stages = status.models[0].pipelines[0]  # The cluster has only this pipeline.
+        last_node_id = stages[-1].node
         last_node = next(node for node in self._nodes if node.status().self_id == last_node_id)
         victims = last_node.executors()
 

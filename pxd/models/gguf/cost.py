@@ -42,10 +42,10 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     num_experts = _per_layer_setting(header, "expert_count", num_layers)
     num_active = _per_layer_setting(header, "expert_used_count", num_layers)
     heads = _per_layer_setting(header, "attention.head_count", num_layers)
-    kv_heads = _per_layer_setting(header, "attention.head_count_kv", num_layers, heads[0])
-    key_dims = _per_layer_setting(
-        header, "attention.key_length", num_layers, hidden_size // max(*heads, 1)
-    )
+    # The defaults are those of plain multi-head attention. A recurrent model may have no heads.
+    kv_heads = _per_layer_setting(header, "attention.head_count_kv", num_layers, default=heads[0])
+    head_dim = hidden_size // max(*heads, 1)
+    key_dims = _per_layer_setting(header, "attention.key_length", num_layers, default=head_dim)
     value_dims = _per_layer_setting(header, "attention.value_length", num_layers, key_dims[0])
     is_latent = header.setting("attention.key_length_mla") is not None
     flops = [0] * num_layers
@@ -65,7 +65,8 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
             cached_dim = key_dims[layer] if is_latent else key_dims[layer] + value_dims[layer]
             kv_bytes[layer] = 2 * kv_heads[layer] * cached_dim  # float16
     task = encoder_task(ModelConfig.read(directory).raw)
-    if task:
+    is_encoder = bool(task)
+    if is_encoder:
         # An embedding model or reranker has no KV cache. Count instead a rough estimate of the
         # bytes per token of a forward pass (hidden states, MLP, masks), spread over the layers.
         ffn_size = max(_per_layer_setting(header, "feed_forward_length", num_layers))
@@ -80,7 +81,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         lm_head_bytes=model_files.lm_head_bytes,
         tied=model_files.tied,
         kv_bytes_per_token=tuple(kv_bytes),
-        splits=() if task else tuple(range(1, num_layers)),
+        splits=() if is_encoder else tuple(range(1, num_layers)),
         layer_flops=tuple(flops),
         attention_flops=tuple(attention_flops),
         windows=windows,
@@ -132,11 +133,13 @@ def _per_layer_setting(
 def _read_sliding_windows(header: GgufHeader, num_layers: int, context: int) -> tuple[int, ...]:
     """Return each layer's sliding window in tokens; 0 for full attention."""
     name = "attention.sliding_window_pattern"
-    period = _WINDOW_PERIODS.get(header.architecture, 1)
-    # The setting is either a flag for each layer, or a single number: the period.
-    is_sliding = _per_layer_setting(header, name, num_layers, period)
-    if not isinstance(header.setting(name), list):
-        period = is_sliding[0]  # The last layer of each period has no window; with 0, all have one.
+    default_period = _WINDOW_PERIODS.get(header.architecture, 1)
+    pattern = _per_layer_setting(header, name, num_layers, default_period)
+    if isinstance(header.setting(name), list):
+        is_sliding = [bool(flag) for flag in pattern]
+    else:
+        # A single number is the period: 3 means sliding, sliding, full. With 0, all layers slide.
+        period = pattern[0]
         is_sliding = [period == 0 or (layer + 1) % period != 0 for layer in range(num_layers)]
     sizes = zip(
         _per_layer_setting(header, "attention.sliding_window", num_layers), is_sliding, strict=True

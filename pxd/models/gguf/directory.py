@@ -93,6 +93,7 @@ def is_projector_for(header: GgufHeader, hidden_size: int) -> bool:
     declared = header.metadata.get("clip.vision.projection_dim")
     if declared is None:
         return False
-    # In older files, only the projector's tensors have that size.
+    # Older files declare another size. Then look for it in the shapes of the projection's tensors,
+    # which are those without the vision tower's prefix "v.".
     shapes = (tensor.shape for name, tensor in header.tensors.items() if not name.startswith("v."))
     return declared == hidden_size or any(hidden_size in shape for shape in shapes)

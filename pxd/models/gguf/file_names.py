@@ -51,13 +51,16 @@ def read_ollama_layers(file: Path) -> dict[str, Path]:
 
 
 def find_gguf_parts(file: Path) -> list[Path]:
-    """Return all parts of a GGUF file, of which `file` is the first. That may be a link, as a
-    model's directory may; the others must lie beside it or its target. Raises `ModelError`."""
+    """Return all parts of a GGUF model, given the first. Raises `ModelError`.
+
+    The user has named `file`, so it may be a link to anywhere. The other parts must stay in the
+    folder of `file` or of its target, or a link among them could expose any file of this machine.
+    """
     parts = all_part_paths(file)
-    home = Path(os.path.realpath(file)).parent
+    target_folder = Path(os.path.realpath(file)).parent
     for part in parts:
-        is_beside = Path(os.path.realpath(part)) == home / part.name or part == file
-        check_file(part, home if is_beside else file.parent)
+        in_target_folder = Path(os.path.realpath(part)) == target_folder / part.name or part == file
+        check_file(part, target_folder if in_target_folder else file.parent)
     return parts
 
 
@@ -66,16 +69,20 @@ def find_projectors(file: Path) -> list[Path]:
     best first. Raises `ModelError`."""
     if layers := read_ollama_layers(file):
         return [layers["projector"]] if "projector" in layers else []
-    # Repositories keep a quantization in several parts in a folder of its own.
-    is_below = parse_quantization(file.name).lower() in file.parent.name.lower()
-    folders = [file.parent, file.parent.parent] if is_below else [file.parent]
+    # A split model is often in a folder such as Q4_K_M/, and its projector one level above.
+    in_quantization_folder = parse_quantization(file.name).lower() in file.parent.name.lower()
+    folders = [file.parent, file.parent.parent] if in_quantization_folder else [file.parent]
     beside = {path.name: path for folder in folders for path in folder.glob(f"*{GGUF}")}
     return [beside[name] for name in choose_projectors(file.name, beside)]
 
 
 def choose_projectors(model: str, files: Collection[str]) -> list[str]:
     """Return those of `files` whose names make them a vision encoder of the file `model`, the best
-    first. One that names no model counts only if all models among `files` are the same."""
+    first.
+
+    A generic name such as mmproj-F16.gguf has the stem "". It counts only if `files` has no second
+    model that it could belong to.
+    """
     models = {model_stem(file) for file in files if is_model_name(file)}
     stems = {model_stem(model), ""} if len(models) <= 1 else {model_stem(model)}
     fitting = (file for file in files if is_projector_name(file) and model_stem(file) in stems)

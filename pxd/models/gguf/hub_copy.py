@@ -79,9 +79,7 @@ def store_headers(
     parts = [remote for local_name, remote in remotes.items() if local_name != MMPROJ]
     header = join_parts({Path(part.file.path): part.header for part in parts})
     first_part = parts[0].file
-    texts = generate_metadata_files(
-        Path(first_part.path), header
-    )  # config.json and other small files
+    texts = generate_metadata_files(Path(first_part.path), header)  # config.json and others
     hub_files = {local_name: remote.file for local_name, remote in remotes.items()}
     store.root.mkdir(parents=True, exist_ok=True)
     # The copy's directory is named after two digests of its files. To compute them, write the
@@ -155,7 +153,7 @@ def download_chunks(
     on_received: Callable[[int], None],
     max_seconds: float,
 ) -> None:
-    """Download chunks into `file`, and close the reader. What arrives before a failure is kept.
+    """Download chunks into `file`, and close the reader. A broken connection loses no chunk.
 
     Args:
         numbers: The chunks, in ascending order.
@@ -168,6 +166,7 @@ def download_chunks(
             last_offset, last_size = file.span(run[-1], 1)
             run_end_offset = last_offset + last_size
             for index in range(0, len(run), CHUNKS_PER_WRITE):
+                first_number = run[index]
                 chunks = []
                 try:
                     for number in run[index : index + CHUNKS_PER_WRITE]:
@@ -176,9 +175,9 @@ def download_chunks(
                         chunks.append(reader.read(offset, size, read_ahead_to=run_end_offset))
                         on_received(len(chunks[-1]))
                 except HubUnavailable:
-                    _write_chunks(file, run[index], chunks)
+                    _write_chunks(file, first_number, chunks)
                     raise
-                _write_chunks(file, run[index], chunks)
+                _write_chunks(file, first_number, chunks)
             # Without range requests, the next call would have to start at byte 0, so go on.
             if reader.supports_ranges and time.monotonic() > deadline:
                 return

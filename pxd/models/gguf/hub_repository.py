@@ -148,8 +148,8 @@ class GgufRepository:
 
 
 def resolve_hub_source(requested: str) -> str:
-    """Return OWNER/REPO:TAG with the one tag that all names of that file share. A name without a
-    tag stays as it is unless the repository has only GGUF weights."""
+    """Return a GGUF model's canonical name: OWNER/REPO:x-Q8_0.gguf becomes OWNER/REPO:Q8_0. A name
+    without a tag stays as it is unless the repository has only GGUF weights."""
     name, _, tag = requested.partition(":")
     repository = GgufRepository(name)
     if not tag and (repository.has_safetensors or not repository.paths):
@@ -192,6 +192,7 @@ def _read_header(repository: str, file: HubFile) -> RemoteGguf:
             step = min(max(MIN_READ_BYTES, len(data)), MAX_READ_BYTES, limit - len(data))
             data += reader.read(len(data), step)
             header = parse_header(data, Path(file.path), file.size)
+        # The first part of a split model may have no tensors. All of it is then the header.
         size = header.size if header and header.tensors else file.size
         if header is None or size > limit:
             raise ModelError(f"{file.path} on Hugging Face is damaged; choose another quantization")

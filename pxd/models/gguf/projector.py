@@ -119,26 +119,25 @@ class Projector:
         self.tile_size_px = (
             self._vision_setting("image_size") if has_fixed_input else self.token_size_px
         )
-        """An image's sides are multiples of this."""
+        """An image's sides are multiples of this. Without a fixed input size, a tile is a token."""
         self._max_edge_pixels = self._vision_setting("preproc_image_size") or (
             4 * self.tile_size_px if self.is_tiled else 0
         )
         """The limit for an image's longer edge; 0 if the encoder has none."""
-        longest = self._max_edge_pixels or self.tile_size_px
-        if (
-            not 0
-            < self.token_size_px
-            <= self.tile_size_px
-            <= longest
-            <= min(128 * self.token_size_px, 4096)
-        ):
+        self._check_sizes()
+        self._min_tokens = self._read_min_tokens()
+
+    def _check_sizes(self) -> None:
+        longest_edge = self._max_edge_pixels or self.tile_size_px
+        plausible_edge = min(128 * self.token_size_px, 4096)
+        if not 0 < self.token_size_px <= self.tile_size_px <= longest_edge <= plausible_edge:
             raise ModelError("its mmproj file has impossible sizes; pull it again")
+
+    def _read_min_tokens(self) -> int:
+        """Return the tokens to which a small image is scaled up. Only Qwen's files can raise it."""
         min_pixels = read_metadata_value(self._header, "clip.vision.image_min_pixels", int, 0)
-        if not self.uses_mrope:
-            min_pixels = 0
-        self._min_tokens = min(
-            max(min_pixels // self.token_size_px**2, kind.min_tokens), MAX_IMAGE_TOKENS // 4
-        )
+        declared: int = min_pixels // self.token_size_px**2 if self.kind is _QWEN else 0
+        return min(max(declared, self.kind.min_tokens), MAX_IMAGE_TOKENS // 4)
 
     def _vision_setting(self, name: str) -> int:
         """Return an integer from the encoder's metadata; 0 if it is missing."""
@@ -153,7 +152,11 @@ class Projector:
         return [self._fit_token_limits(width, height)]
 
     def _fit_longest_edge(self, width: int, height: int) -> list[tuple[int, int]]:
-        """Scale to the limit for the longer edge, then round up to whole tiles."""
+        """Scale to the limit for the longer edge, then round up to whole tiles.
+
+        A tiled encoder also scales small images up, and resizes twice. With a limit of 2048 and
+        tiles of 512, 1000 x 600 becomes 2048 x 1228, and then 2048 x 1536.
+        """
         longer = max(width, height)
         edge = self._max_edge_pixels if self.is_tiled else min(self._max_edge_pixels, longer)
         width = max(1, width * edge // longer)
@@ -173,7 +176,7 @@ class Projector:
 
     def _fit_token_limits(self, width: int, height: int) -> tuple[int, int]:
         """Round to whole tiles, and rescale if that makes too few or too many tokens."""
-        nudge = 0 if self.uses_mrope else 1e-6  # Only Qwen rounds halves to even numbers.
+        nudge = 0 if self.kind is _QWEN else 1e-6  # Only Qwen rounds halves to even numbers.
         columns = max(1, round(width / self.tile_size_px + nudge))
         rows = max(1, round(height / self.tile_size_px + nudge))
         max_tokens = self.kind.max_tokens
@@ -181,6 +184,7 @@ class Projector:
         if is_too_small or columns * rows > max_tokens:
             limit = self._min_tokens if is_too_small else max_tokens
             to_integer = math.ceil if is_too_small else math.floor
+            # Tokens per pixel along a side, so that columns * rows is about `limit`.
             scale = math.sqrt(limit / (width * height))
             columns = min(max(1, to_integer(width * scale)), max_tokens)
             rows = min(max(1, to_integer(height * scale)), max_tokens)
@@ -211,7 +215,8 @@ class Projector:
     @property
     def max_tokens(self) -> int:
         """The max number of tokens from one pass of the encoder, without separators."""
-        if self.tile_size_px > self.token_size_px:
+        has_fixed_input = self.tile_size_px > self.token_size_px
+        if has_fixed_input:
             return cdiv(self.tile_size_px, self.token_size_px) ** 2
         if self._max_edge_pixels:
             return cdiv(self._max_edge_pixels, self.token_size_px) ** 2
@@ -225,11 +230,13 @@ class Projector:
         values_per_patch += 2 * self._vision_setting("feed_forward_length")
         if self.name == "qwen2.5vl_merger":
             values_per_patch += 2 * patches  # the mask of its windows
-        passes = (
-            math.ceil(self._max_edge_pixels / self.tile_size_px) ** 2 + 1 if self.is_tiled else 1
-        )
+        passes = 1
+        if self.is_tiled:
+            tiles_per_side = math.ceil(self._max_edge_pixels / self.tile_size_px)
+            passes = tiles_per_side**2 + 1  # One more for the thumbnail.
         tokens = passes * self.max_tokens
-        pixel_bytes = _FLOAT32_BYTES * 3 * 3 * tokens * self.token_size_px**2
+        rgb_image_bytes = _FLOAT32_BYTES * 3 * tokens * self.token_size_px**2
+        pixel_bytes = 3 * rgb_image_bytes  # Allow for three copies.
         embedding_bytes = _FLOAT32_BYTES * (1 + self.deepstack_layers) * tokens * self._hidden_size
         cache_bytes = max(ENCODED_IMAGES * embedding_bytes, MIN_CACHE_BYTES)
         pass_bytes = _FLOAT32_BYTES * patches * values_per_patch + pixel_bytes + 2 * embedding_bytes

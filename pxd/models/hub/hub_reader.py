@@ -44,7 +44,11 @@ class HubReader:
 
     def _consume(self, start: int, end: int) -> bytearray:
         """Advance through the response by at most one network read, and no further than the file
-        offset `end`. Return the bytes passed, except for those before the file offset `start`."""
+        offset `end`. Return the bytes passed, except for those before the file offset `start`.
+
+        With bytes [100, 200) in the buffer, `_consume(120, 150)` returns [120, 150) and keeps
+        [150, 200). `_consume(300, 400)` drops the whole buffer and returns nothing.
+        """
         if not self._buffer:
             self._buffer += next(self._body, b"")
         if not self._buffer:

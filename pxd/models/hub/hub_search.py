@@ -104,6 +104,7 @@ def _describe_repository(listed: _SearchResult) -> HubModel:
             model = msgspec.structs.replace(
                 model, size=sum(sizes[name] for name in weights), config=_fetch_config(listed.id)
             )
+            # If this raises, the refused model is still shown with the size that was just set.
             tested = _check_family(model.config or info.config or {})
             vision = vision_from_config(ModelConfig(model.config))
             has_processor = bool(sizes.keys() & {IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG})
@@ -124,12 +125,14 @@ def _gguf_size(file: str, sizes: dict[str, int]) -> int:
 
 
 def _describe_gguf(model: HubModel, file: str, sizes: dict[str, int], gguf: _GgufInfo) -> HubModel:
-    kind = parse_quantization(file)
+    quantization = parse_quantization(file)
     family = gguf.architecture.replace("-", "")
-    is_unique = sum(is_model_name(name) and parse_quantization(name) == kind for name in sizes) == 1
+    all_quantizations = [parse_quantization(name) for name in sizes if is_model_name(name)]
+    # The tag must identify the file, and several files may have the same quantization.
+    tag = quantization if all_quantizations.count(quantization) == 1 else Path(file).name
     return msgspec.structs.replace(
         model,
-        name=f"{model.name}:{kind if is_unique else Path(file).name}",
+        name=f"{model.name}:{tag}",
         size=_gguf_size(file, sizes),
         # `ENCODER_FAMILIES` lists encoders. For others, `Family()` stands for an unknown family.
         tested=family in ENCODER_FAMILIES or family_of(family) != Family(),
@@ -137,7 +140,8 @@ def _describe_gguf(model: HubModel, file: str, sizes: dict[str, int], gguf: _Ggu
 
 
 def _check_family(config: Config) -> bool:
-    """Return whether a model is of a tested family. Raises `ModelError` if no executor runs it."""
+    """Return True if pxd is known to run a model's family, and False if only loading can tell.
+    Raises `ModelError` if it certainly cannot run the model."""
     settings = config.get("quantization_config")
     if isinstance(settings, dict) and "quant_method" in settings:
         parse_quant_config(settings)  # Raises for a quantization that pxd cannot read.

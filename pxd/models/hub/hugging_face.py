@@ -48,8 +48,8 @@ def fetch_metadata(
     """Return a directory with at least the model's configuration, tokenizer and index. For a hub
     id, use the main branch unless a `revision` is given. `code` asks for its remote code as well.
 
-    Also fetches the weights if there is no index or it belongs to another copy: only they show the
-    layout then, and usually they are one file that every node needs anyway. Raises `ModelError`.
+    If the index is missing or stale, only the weights show the layout, so this fetches them too.
+    They are then usually one file, which every node needs anyway. Raises `ModelError`.
     """
     directory = find_local_directory(name)
     if directory is not None:
@@ -212,9 +212,11 @@ def hub_gguf_source(source: str) -> str:
 
 
 def find_local_directory(name: str) -> Path | None:
-    """Return the directory of a model that needs no hub; None for a hub id. A relative path is no
-    directory: a caller who may only give names could use it to pick a directory. Raises
-    `ModelError`."""
+    """Return the directory of the demo or of a local model; None for a hub id. Raises `ModelError`.
+
+    A path must be absolute. A relative one looks like a hub id, so a client that is only allowed to
+    name models could use it to choose a directory.
+    """
     if name == DEMO:
         return DEMO_DIRECTORY
     # The name may come from another machine, and its path need not be readable here.
@@ -274,8 +276,10 @@ def _check_on_main_branch(name: str, revision: str) -> None:
 def _has_index(name: str, directory: Path) -> bool:
     """Return whether there is an index, and the hub has the files that it names."""
     indexed = read_indexed_files(directory)
-    if not indexed or any(directory.glob(_WEIGHTS)):
-        return bool(indexed)
+    if not indexed:
+        return False
+    if any(directory.glob(_WEIGHTS)):
+        return True  # Do not ask the hub: `describe_files` compares the index with these files.
     return indexed <= set(_list_hub_files(name, directory))
 
 
@@ -286,6 +290,7 @@ def _list_hub_files(name: str, directory: Path) -> list[str]:
 
 
 def _list_weight_files(name: str, directory: Path) -> list[str]:
+    """List all weights files without an index: from the name of a shard here, else from the hub."""
     present = [path.name for path in directory.glob(_WEIGHTS)]
     if present:
         return [*present, *find_missing_shards(present)]

@@ -85,7 +85,7 @@ def merge(
             "the model's weights are quantized, which would degrade the adapter: use the "
             "original model"
         )
-    is_peft = "peft_type" in config
+    is_peft = "peft_type" in config  # Otherwise, mlx-lm has trained the adapter.
     adapter_deltas = (
         read_peft_adapter(config, adapter) if is_peft else read_mlx_adapter(config, adapter)
     )
@@ -94,9 +94,9 @@ def merge(
     stored = {name: info for header in headers.values() for name, info in header.items()}
     model_deltas = _match_to_model(adapter_deltas, model_files, stored, config)
     total_bytes = sum((model / file).stat().st_size for file in files)
-    num_threads = request_resources(
-        total_bytes, 0 if is_peft else _estimate_mlx_load_bytes(model_deltas, stored)
-    )
+    # Only `_check_mlx_loads_unchanged` loads whole tensors.
+    memory_bytes = 0 if is_peft else _estimate_mlx_load_bytes(model_deltas, stored)
+    num_threads = request_resources(total_bytes, memory_bytes)
     if is_peft:
         _check_tied(model_deltas, model_files)
     else:
@@ -148,6 +148,7 @@ def _create_write_tasks(
             for part in row_slices(end - start, 1):
                 yield partial(copy_bytes, start + part.start, start + part.stop)
             continue
+        # A shape (2, out, in) gives the indexes (0,) and (1,). A plain matrix gives only ().
         for number, expert in enumerate(np.ndindex(info.shape[:-2])):
             matrix = tensors[name][expert]
             for rows in row_slices(len(matrix), math.prod(matrix.shape[1:])):
@@ -193,7 +194,8 @@ def _combine_deltas(name: str, first: WeightDelta, second: WeightDelta) -> Weigh
     both_add = first.left is not None and second.left is not None
     if both_replace or both_add:
         raise ModelError(f"it changes {name} twice")
-    if second.left is None:
+    second_only_replaces = second.left is None
+    if second_only_replaces:
         return first._replace(replacement=second.replacement)
     return second._replace(replacement=first.replacement)
 
@@ -201,7 +203,11 @@ def _combine_deltas(name: str, first: WeightDelta, second: WeightDelta) -> Weigh
 def _split_by_expert(
     name: str, delta: WeightDelta, keys: Mapping[str, object]
 ) -> Iterator[tuple[str, WeightDelta]]:
-    """Divide a change of mlx-lm's stacked experts if the files have each expert on its own."""
+    """Split a delta of mlx-lm's stacked experts if the model stores each expert separately.
+
+    mlp.switch_mlp.up_proj becomes mlp.experts.0.up_proj, mlp.experts.1.up_proj and so on. Any other
+    delta is yielded unchanged. `keys` has the canonical names of the model's tensors.
+    """
     left, right = delta.left, delta.right
     if name in keys or left is None or right is None or left.ndim < 3:
         yield name, delta
@@ -246,6 +252,7 @@ def _check_mlx_loads_unchanged(
     for name in samples.values():
         canonical = _canonical_name(name)
         values = loaded[name]
+        # If the files store experts separately, the stack begins with the values of expert 0.
         key = keys.get(canonical) or keys[canonical.replace(".switch_mlp.", ".experts.0.")]
         tensor = map_tensors(model / model_files.shards[key])[key]
         stored = to_float32(tensor.reshape(-1)[:NUM_SAMPLED_VALUES])
@@ -281,7 +288,7 @@ def _apply_delta(
     if delta.left is not None and delta.right is not None:
         added = (np.float32(delta.scale) * read(delta.left)) @ read(delta.right, slice(None))
         values += to_float32(_round_to_nearest(added, old.dtype)) if round_delta else added
-    if delta.magnitudes is not None:
+    if delta.magnitudes is not None:  # DoRA scales each row to a trained norm.
         values *= (read(delta.magnitudes) / np.linalg.norm(values, axis=-1))[..., None]
     return values
 
@@ -318,4 +325,5 @@ def _round_to_nearest(values: StoredArray, kind: Any) -> StoredArray:
 
 
 def _canonical_name(name: str) -> str:
+    """Drop the wrappers from a name: base_model.model.model.norm.weight becomes norm.weight."""
     return ".".join(part for part in name.split(".") if part not in _WRAPPER_NAMES)

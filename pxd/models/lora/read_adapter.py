@@ -55,6 +55,7 @@ class WeightDelta(NamedTuple):
     """``(..., out)``: with DoRA, the norms to which the rows of the result are scaled."""
 
     def fits(self, shape: tuple[int, ...]) -> bool:
+        """Return whether every part of this delta implies that W has `shape`."""
         shapes = [] if self.replacement is None else [self.replacement.shape]
         if self.left is not None and self.right is not None:
             shapes.append((*self.left.shape[:-1], self.right.shape[-1]))
@@ -96,6 +97,10 @@ def _parse_config(config: Config, kind: type[Any]) -> Any:
 
 
 def read_peft_adapter(raw: Config, adapter: Path) -> Deltas:
+    """Read the adapter in the directory `adapter`. `raw` is its adapter_config.json.
+
+    PEFT's update is B @ A for a linear layer, and A.T @ B.T for an embedding.
+    """
     config: _PeftConfig = _parse_config(raw, _PeftConfig)
     if config.peft_type != "LORA":
         raise ModelError(f"it is of the kind {config.peft_type!r}; pxd merges LoRA and DoRA")
@@ -141,6 +146,11 @@ def _module_setting(patterns: Mapping[str, Any] | None, module: str, default: An
 
 
 def read_mlx_adapter(raw: Config, adapter: Path) -> Deltas:
+    """Read the adapter in the directory `adapter`. `raw` is its adapter_config.json.
+
+    mlx-lm's update is b.T @ a.T for a linear layer, b @ a for stacked experts, and a @ b for an
+    embedding.
+    """
     config: _MlxConfig = _parse_config(raw, _MlxConfig)
     parameters = config.lora_parameters
     if config.fine_tune_type not in ("lora", "dora") or parameters is None:
@@ -156,8 +166,8 @@ def read_mlx_adapter(raw: Config, adapter: Path) -> Deltas:
     for module, tensors in parts.items():
         is_embedding = EMBEDDING.search(f"{module}.")
         names = ("lora_a", "lora_b") if is_embedding else ("lora_b", "lora_a")
-        # The matrices of experts are stored the other way round.
-        transposed = not is_embedding and all(tensor.ndim < 3 for tensor in tensors.values())
+        is_stacked_experts = any(tensor.ndim >= 3 for tensor in tensors.values())
+        transposed = not is_embedding and not is_stacked_experts
         delta = _make_delta(module, tensors, (*names, "m"), transposed=transposed)
         _check_delta(module, delta, parameters.rank, is_dora=config.fine_tune_type == "dora")
         deltas[f"{module}.weight"] = delta._replace(scale=parameters.scale)
@@ -201,6 +211,7 @@ def _check_delta(module: str, delta: WeightDelta, rank: int, *, is_dora: bool) -
 
 
 def format_names(names: Any) -> str:
+    """List a few untrusted names for an error message, shortened and without odd characters."""
     first = [
         re.sub(r"[^\w.<>|(), -]", "?", str(name))[:120] for name in sorted(names)[:MAX_LISTED_NAMES]
     ]

@@ -232,6 +232,7 @@ class ChunkedFile:
         """Read `size` bytes at `offset`. Raises `MissingData` if they are not here, or if somebody
         has replaced the file, whose data may then belong to other weights."""
         # Find the chunks that overlap the bytes. The header is in no chunk, and always present.
+        # With offsets [10, 20, 30, 40], the bytes [15, 35) overlap chunks 0, 1 and 2.
         first = max(0, bisect_right(self._offsets, offset) - 1)
         chunks = range(first, bisect_left(self._offsets, offset + size))
         if offset + size > self.size or not all(map(self.has_chunk, chunks)):
@@ -288,8 +289,10 @@ class ChunkedFile:
         """Like `read`, but raises `DamagedChunk` if a whole chunk among the bytes is damaged."""
         data = self.read(offset, size)
         # Only chunks that lie wholly within the bytes can be compared with a digest.
+        # With offsets [10, 20, 30, 40], the bytes [15, 35) contain only chunk 1.
+        first_chunk = bisect_left(self._offsets, offset)
         end_chunk = bisect_right(self._offsets, offset + size) - 1
-        for number in filter(self.has_digest, range(bisect_left(self._offsets, offset), end_chunk)):
+        for number in filter(self.has_digest, range(first_chunk, end_chunk)):
             begin, length = self.span(number, 1)
             if self._invalidate_if_damaged(number, data[begin - offset : begin - offset + length]):
                 raise DamagedChunk(f"{self.tensor_of(number)} in {self.path.name}")

@@ -48,7 +48,8 @@ def check_file(path: Path, directory: Path) -> None:
 
 
 def model_paths(directory: Path) -> list[Path]:
-    """Return the directories and files that hold the data of the model in `directory`."""
+    """Return what a sandbox must allow to read a model: its directory, and the targets of its
+    permitted links. Those are the user's GGUF files, or blobs in the hub's cache."""
     root = _realpath(directory)
     if (blobs := _find_blobs_directory(root)) is None:
         return [root, *map(_realpath, filter(is_gguf_link, _list_readable_paths(directory)))]
@@ -84,8 +85,13 @@ def _find_blobs_directory(root: Path) -> Path | None:
 
 
 def _is_blob(path: Path, target: Path, root: Path) -> bool:
-    """Return whether `path` links to a blob of its repository. A blob is a file, or a link into the
-    store that the whole cache shares."""
+    """Return whether `path` links to a blob of its repository, in either of the cache's layouts:
+
+        path -> CACHE/models--NAME/blobs/DIGEST
+        path -> CACHE/models--NAME/blobs/DIGEST -> CACHE/blobs/XX/DIGEST, shared by repositories
+
+    `target` is the resolved `path`, and `root` the resolved directory of the model.
+    """
     blobs = _find_blobs_directory(root)
     if blobs is None or not os.path.islink(path):
         return False

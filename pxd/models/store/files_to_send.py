@@ -71,15 +71,18 @@ class SharedFiles:
         if file not in self._weights:
             raise MissingData(f"{file} is not here")
         path = self.directory / file
-        if file not in self._intact and (snapshot_commit(self.directory) or is_gguf_link(path)):
+        if file not in self._intact and self._may_be_in_hub_cache(path):
             # The digests of chunks are computed from the file, so the receiver could not notice
             # damage. Compare the file with its published digest first.
             if is_damaged_blob(path):
-                if not is_gguf_link(path):
+                if not is_gguf_link(path):  # A linked GGUF file is the user's, so it stays.
                     discard_blob(path)
                 raise DamagedChunk(f"{file} in the Hugging Face cache")
             self._intact.add(file)
         return self._weights[file].digests(first, count)
+
+    def _may_be_in_hub_cache(self, path: Path) -> bool:
+        return bool(snapshot_commit(self.directory)) or is_gguf_link(path)
 
     def read(self, file: str, offset: int, size: int) -> bytes:
         """Read bytes of any file in the manifest. Raises `MissingData` and OSError."""

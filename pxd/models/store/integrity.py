@@ -172,6 +172,7 @@ class WeightStamps:
     def __init__(self, directory: Path) -> None:
         self.are_mapped = is_gguf(directory)
         self.stamps = {path: _stamp_of(path) for path in weight_files(directory)}
+        # Only the user's GGUF files need these. A sparse copy has a journal to compare with.
         self._digests = {
             path: file_digests.sha256(path) for path in self.stamps if is_gguf_link(path)
         }
@@ -187,7 +188,7 @@ class WeightStamps:
                 continue
             try:
                 if is_sparse_copy(path) and ChunkedFile(path).is_verified():
-                    continue
+                    continue  # pxd renews the mark after its own writes.
                 # Backup programs change only the ctime. So does `cp -p`, so the bytes must tell.
                 was_modified = now.size != old.size or now.mtime_ns != old.mtime_ns
                 if was_modified or not self._has_same_bytes(path):
@@ -197,10 +198,12 @@ class WeightStamps:
         return False
 
     def _has_same_bytes(self, path: Path) -> bool:
+        """Read a file again. In a sparse copy, this drops damaged chunks or renews the mark."""
         if not is_sparse_copy(path):
             return file_digests.sha256(path) == self._digests.get(path)
         file = ChunkedFile(path)
-        if file.verify(0, file.num_chunks):
+        damaged_chunks = file.verify(0, file.num_chunks)
+        if damaged_chunks:
             return False
         _try_to_mark(path, file.mark_verified)
         return True
@@ -247,12 +250,14 @@ class _Verifier:
         self._bytes_to_read = 1  # not 0, since it is a divisor
 
     def run(self, paths: list[Path], tensors: frozenset[str]) -> str:
-        """Verify `paths`, and name what is damaged. Store the digests that `tensors` lack."""
+        """Verify `paths`, and name what is damaged. Store the digests that `tensors` lack.
+
+        All `paths` are in one directory and stored alike, so the first stands for all.
+        """
         directory = paths[0].parent
         try:
-            if (snapshot_commit(directory) or is_gguf_link(paths[0])) and all(
-                map(blob_digest, paths)
-            ):
+            may_be_in_hub_cache = snapshot_commit(directory) or is_gguf_link(paths[0])
+            if may_be_in_hub_cache and all(map(blob_digest, paths)):
                 return self._verify_blobs(paths)
             return self._verify_chunks(paths, tensors)
         except (OSError, MissingData) as error:
@@ -287,7 +292,7 @@ class _Verifier:
             _try_to_mark(path, lambda: mark.set(stamp))
             return ""
         mark.clear()
-        if is_gguf_link(path):
+        if is_gguf_link(path):  # The file is the user's, so pxd does not delete it.
             raise ChecksumError(
                 f"{path.resolve()} does not match its digest: delete it, and pull the model again"
             )
@@ -295,6 +300,11 @@ class _Verifier:
         return f"{path.name} in the Hugging Face cache"
 
     def _verify_chunks(self, paths: list[Path], tensors: frozenset[str]) -> str:
+        """Compare chunks with their journal, then newly completed downloads with the hub's SHA-256.
+
+        The second step is needed because the journal of a download has the digests of whatever
+        arrived, right or wrong.
+        """
         files = [ChunkedFile(path, self._journal_dir) for path in paths]
         unverified = [file for file in files if not file.is_verified(self._since)]
         runs: list[_ChunkRun] = []
@@ -340,9 +350,8 @@ def _is_unchecked_download(file: ChunkedFile) -> bool:
     published = read_origin(file.path.parent).get(file.path.name)
     if not (is_sparse_copy(file.path) and published and published.has_sha256):
         return False
-    return not _download_mark(file).is_valid_for(*_journal_stamps(file)) and not any(
-        file.incomplete_tensors()
-    )
+    was_checked = _download_mark(file).is_valid_for(*_journal_stamps(file))
+    return not was_checked and not any(file.incomplete_tensors())
 
 
 def _download_mark(file: ChunkedFile) -> VerifiedMark:
@@ -351,6 +360,7 @@ def _download_mark(file: ChunkedFile) -> VerifiedMark:
 
 
 def _journal_stamps(file: ChunkedFile) -> list[FileStamp]:
+    """Return the journal's stamp, which each new chunk changes; none for a file without tensors."""
     return [file_stamp(journal_path(file.path).stat())] if file.num_chunks else []
 
 

@@ -57,7 +57,8 @@ class ModelLibrary:
         sources: Callable[[str], tuple[str, ...]] = lambda name: (name,),
         on_damage: Callable[[str, str], None] = lambda _name, _reason: None,
     ) -> None:
-        """`sources` lists the directories and hub ids that the user gave for a model's name.
+        """`sources` lists the directories and hub ids that the user gave for a model's name:
+        this node's own first, if it has one, and the cluster's last.
         `on_damage` gets a model's name and what is damaged about its files, from any thread."""
         self._on_damage = on_damage
         self._damage: dict[str, str] = {}
@@ -66,6 +67,7 @@ class ModelLibrary:
         self.digests_dir = root / "digests"
         self.checks_dir = root / "checks"
         self._linked_root = root / "gguf"
+        """Holds the generated directories that link to the user's GGUF files."""
 
     def clean_up(self) -> None:
         """Delete what an earlier run has left and is not needed. Call this before anything else."""
@@ -192,13 +194,18 @@ class ModelLibrary:
         for source in self._sources_without_base(name):
             downloaded, others = list_cached_files(source)
             files.managed.update(downloaded)
-            files.external.update(others if downloaded or others else _list_user_files(source))
+            is_in_hub_cache = bool(downloaded or others)
+            files.external.update(others if is_in_hub_cache else _list_user_files(source))
         return files
 
     def _sources_without_base(self, name: str) -> list[str]:
         """Return a model's sources. With an adapter, that is only the adapter, because the base is
         a separate model."""
-        return [split_adapter(source)[1] or source for source in self._sources(name)]
+        sources = []
+        for source in self._sources(name):
+            _, adapter = split_adapter(source)
+            sources.append(adapter or source)
+        return sources
 
     def remove(self, name: str) -> RemovalResult:
         """Delete all that pxd has fetched, downloaded or made of a model. Raises `OSError`."""
@@ -222,13 +229,16 @@ class ModelLibrary:
         for source in sources:
             if hugging_face.is_hub_id(source) or self._local_directory(source):
                 return source
-        return sources[0] if is_gguf_source(sources[0]) else sources[-1]
+        # What is left is a GGUF file on the hub, or a path that is not usable here.
+        own_source, cluster_source = sources[0], sources[-1]
+        return own_source if is_gguf_source(own_source) else cluster_source
 
     def hub_commit(self, name: str, directory: Path) -> str:
         """Return the hub's commit for what is in `directory`, if known."""
         if label := read_label(directory):
             return label.revision
-        if directory.parent == self._linked_root:
+        is_linked_gguf = directory.parent == self._linked_root
+        if is_linked_gguf:
             for source in self._sources(name):
                 if self._local_directory(source) == directory:
                     return gguf_commit(source)
@@ -258,8 +268,8 @@ def _list_user_files(source: str) -> list[Path]:
 
 
 def _has_tokenizer(directory: Path) -> bool:
-    """Return whether the tokenizer is there: other programs may put single files into the hub's
-    cache."""
+    """Return False for a snapshot in the hub's cache that lacks a tokenizer: other programs may
+    download single files. Any other directory is assumed to have one."""
     return not snapshot_commit(directory) or any(
         any(directory.glob(pattern)) for pattern in TOKENIZER_PATTERNS
     )

@@ -33,8 +33,8 @@ class LocalModel(msgspec.Struct, frozen=True):
 
 
 def local_models() -> list[LocalModel]:
-    """List the local models, sorted by name. If two share a name, the later one goes by its path,
-    unless it is in the hub's cache."""
+    """List the local models, sorted by name. If a name is taken, a model goes by its path
+    instead. In the hub's cache it is left out, so that only the newest snapshot is listed."""
     by_name: dict[str, LocalModel] = {}
     for program, path in _find_candidates():
         try:
@@ -76,7 +76,8 @@ def _describe_model(program: str, path: Path) -> LocalModel:
         return LocalModel(name, source, program, kind, size)
     files = find_gguf_parts(resolve_gguf_path(path))
     # The names of Ollama's files do not show a quantization.
-    kind = parse_quantization(files[0].name) if files[0] == path else ""
+    is_ollama_manifest = files[0] != path
+    kind = "" if is_ollama_manifest else parse_quantization(path.name)
     size = sum(file.stat().st_size for file in files)
     return LocalModel(name, source, program, f"GGUF {kind}".strip(), size)
 
@@ -100,8 +101,7 @@ def _find_candidates() -> Iterator[tuple[str, Path]]:
 
 
 def _lm_studio_roots() -> list[Path]:
-    """Return the folders that LM Studio's settings name, and its usual ones. A file says where its
-    own directory is."""
+    """Return LM Studio's model folders, both configured and default, without duplicates."""
     homes = [Path.home() / ".lmstudio", Path.home() / ".cache/lm-studio"]
     roots = []
     # Without the pointer or the settings, or with damaged ones, the usual places remain.

@@ -76,7 +76,9 @@ class ModelStore:
         label = ModelLabel(
             name, model_files.fingerprint, digest_files(directory), source=inputs_digest
         )
-        # Open all files first: once there is a journal, chunks without a digest count as missing.
+        # Flush the files, and fill their journals: `digests` stores what it computes. Open all
+        # files first. The first journal creates `BOOKKEEPING_DIR`, and a file that is opened after
+        # that counts as a sparse copy without any chunks.
         files = open_weights(directory)
         with ThreadPoolExecutor(MAX_THREADS) as pool:
             jobs: list[Future[Any]] = [pool.submit(_sync, file.path) for file in files]
@@ -121,7 +123,7 @@ class ModelStore:
 
     def discard_outdated(self, name: str, wanted: Container[str]) -> bool:
         """Delete the fetched copies of a model whose files digests are not `wanted`, and return
-        whether there were any."""
+        whether there were any. Merged models stay, because the hub cannot supply them again."""
         outdated = [
             copy.directory
             for copy in self._list_copies()

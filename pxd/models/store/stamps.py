@@ -15,6 +15,7 @@ DAY_S = 24 * 3600
 TIMESTAMP_RESOLUTION_NS = 20_000_000
 """Two changes within this time may leave a file with the same times."""
 _READ_FOLDERS = (BOOKKEEPING_DIR, "_Pooling", "_Dense", "additional_chat_templates")
+"""Name endings of the subfolders that pxd reads, such as 1_Pooling."""
 
 
 class FileStamp(NamedTuple):
@@ -65,8 +66,8 @@ class VerifiedMark:
 
 
 def cache_until_files_change(call: CallT) -> CallT:
-    """Cache a function of a model's directory while no file there changes, and for a day at most:
-    a disk changes data without a trace. Results are shared, so do not change them."""
+    """Cache a function of a model's directory while no file there changes, and for a day at most,
+    because bit rot changes no stamp. Results are shared, so do not change them."""
 
     # `_stamps` and `_day` serve only as parts of the cache key.
     @lru_cache(maxsize=16)

@@ -22,7 +22,7 @@ PEER_TTL_S = 30 * 86400.0
 
 
 class RememberedPeer(msgspec.Struct, frozen=True):
-    """A peer that connected before. `mark_seen` is in seconds since the epoch."""
+    """A peer that connected before. `seen` is in seconds since the epoch."""
 
     peer: Annotated[str, msgspec.Meta(max_length=128)]
     addresses: Annotated[
@@ -123,7 +123,8 @@ class AddressBook:
         merged = tuple(dict.fromkeys((*last_working, *addresses)))[:MAX_ADDRESSES_PER_PEER]
         if merged and merged != known:
             self._put(peer, merged)
-        changed = peer in self._addresses and self._announced.get(peer) != frozenset(addresses)
+        has_any_address = peer in self._addresses
+        changed = has_any_address and self._announced.get(peer) != frozenset(addresses)
         if changed:
             self._announced[peer] = frozenset(addresses)
         return changed

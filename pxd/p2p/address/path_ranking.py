@@ -57,6 +57,7 @@ def rank_addresses(
             # A DNS name has no known cost. Assume that it leads through a router.
             cost = estimate_path_cost(address.host, own_addresses) or _ROUTED_COST
             candidates.append(_Candidate(address, cost, has_zone=False))
+    # At equal cost, an address with a zone comes later, because its interface is only a guess.
     candidates.sort(key=lambda candidate: (candidate.cost, candidate.has_zone))
     return tuple(candidate.address for candidate in candidates[:MAX_ROUTES])
 
@@ -85,6 +86,9 @@ def find_faster_addresses(
     own_addresses: Sequence[LocalAddress],
 ) -> list[Address]:
     """Return the peer's addresses that should be faster than the current connection, best first.
+
+    An address is faster if a faster interface of this machine leads to it, or if it is in the
+    current subnet and the peer lists it before the current address.
 
     Args:
         remote_host: The peer's IP address on the current connection.

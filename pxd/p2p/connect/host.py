@@ -7,6 +7,9 @@ Every connection goes through three steps, even if its peer is already connected
 3. The `serve_peer` callback admits the connection, which opens all other protocols to it.
 
 Before that, a peer can hold only a limited number of sockets, for a limited time.
+
+Steps 2 and 3 run in a task of their own, `_serve`, which lives as long as the connection. Meanwhile
+`dial_over` or `accept` waits for `handshake_done`, and aborts a connection that was not admitted.
 """
 
 import logging
@@ -126,13 +129,15 @@ class Connection:
         self._proof_stream: YamuxStream | None = None
 
     def lift_limits(self) -> None:
-        """Lift the limits for strangers, before the peer can know that it has proved the key."""
+        """Lift the limits for strangers; safe to call twice. A listener must do so before it
+        confirms the proof, because the dialer then uses the connection at once."""
         self.muxer.window = MAX_WINDOW
         self.muxer.inbound_limit = MAX_STREAMS_PER_MEMBER
         self.muxer.receive_limit = None
 
     def admit(self) -> None:
-        """Let the peer use this connection, and the dialer continue."""
+        """Open all protocols to the peer, and let `dial_over` or `accept` succeed. To drop a peer
+        that has proved the key, close the muxer first, and still call this."""
         self.admitted.set()
         self.handshake_done.set()
 
@@ -337,7 +342,7 @@ class Host:
             elif not connection.admitted.is_set():
                 connection.muxer.abort("no proof of the cluster key in time")
         if connection:
-            # The caller closes the transport when this returns; `_close_all` ends the wait.
+            # Returning would get the transport closed. At shutdown, `_close_all` ends the wait.
             with trio.CancelScope(shield=True):
                 await connection.muxer.closed.wait()
 

@@ -227,8 +227,8 @@ class DataChannels:
     async def dial(
         self, peer: str, data_port: DataPort, is_preferred: Callable[[str], bool] = lambda _: False
     ) -> TlsStream:
-        """Connect to a peer's data port, at preferred hosts first, and then on the path of the
-        libp2p connection. Raises `PeerUnreachable`, `OSError` and `StreamClosed`."""
+        """Connect to a peer's data port. Tries the preferred hosts first, then the others, in the
+        order of `DataPort.endpoints`. Raises `PeerUnreachable`, `OSError` and `StreamClosed`."""
         session = self._sessions.get(peer)
         if session is None:
             raise PeerUnreachable(f"lost the connection to {peer}")

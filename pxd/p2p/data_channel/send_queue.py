@@ -97,8 +97,10 @@ class FrameOutbox:
                 and session.has_direct_connection
             ):
                 await self._drain_relayed_stream(channel, stream)
-            elif not channel.is_idle or session.connection.host == channel.host:
-                return stream
+            elif not channel.is_idle:
+                return stream  # Frames may still be in flight, and newer ones must not overtake.
+            elif session.connection.host == channel.host:
+                return stream  # The path has not changed.
             stream.close()
         return await self._open_new_stream(session, channel)
 

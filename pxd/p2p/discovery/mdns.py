@@ -3,6 +3,8 @@
 Each node announces its peer id, its port and a short keyed digest of the peer id. Only a holder of
 the cluster key can tell from the digest that the node belongs to its cluster, and the digest does
 not reveal the key. A forged announcement leads to a connection that fails the key proof.
+The digest is the *membership tag*, or "badge" on the wire. Nodes with another key are *strangers*,
+which the status lists as `foreign`.
 
 The zeroconf library blocks and has its own threads. `_run_zeroconf` bridges them to trio.
 """
@@ -180,9 +182,10 @@ class LanDiscovery:
         self, announcement: Announcement, on_found: Callable[[Announcement], None]
     ) -> None:
         if announcement.peer == self._peer_id:
+            # `_browse` skips this process's own announcement, so this may be a cloned machine.
             on_found(announcement)
             return
-        # Before a change of keys, a member may have counted as foreign.
+        # Forget the peer first: it may be "gone", or have changed sides with a new key.
         self._members.pop(announcement.peer, None)
         self._foreign.pop(announcement.peer, None)
         last = _LastAnnouncement(announcement.addresses, time.monotonic())

@@ -70,10 +70,8 @@ class Rerouting:
     async def _try_with_retries(self, peer: str) -> None:
         for delay in ATTEMPT_DELAYS_S:
             await trio.sleep(delay)
-            if (
-                peer in self._requested_peers
-            ):  # There is a newer request, so the caller starts over.
-                return
+            if peer in self._requested_peers:
+                return  # There is a newer request, so the caller starts over.
             should_retry = await self._try_faster_routes(peer)
             if not should_retry:
                 return

@@ -79,7 +79,7 @@ class HolePuncher:
         self._sessions = sessions
         self._dialer = dialer
         self._answering: set[str] = set()
-        """The peers for which `serve` has a round running."""
+        """The peers with a round running. `serve` adds one, and `_respond_to_punch` removes it."""
 
     async def run(self, session: Session, connection: Connection) -> None:
         """Try until there is a direct connection to the peer of this relayed one."""
@@ -124,8 +124,8 @@ class HolePuncher:
     async def serve(self, peer: str, peer_punch: Punch) -> Punch:
         """Serve `PUNCH` on the end that asked for the relay.
 
-        Raises `CallFailed` unless a punch is due. This limits how often a peer can make this node
-        dial addresses of its choice.
+        Raises `CallFailed` on the other end, with a direct connection, or during a round. This
+        limits how often a peer can make this node dial addresses of its choice.
         """
         session = self._sessions.get(peer)
         dialed_via_relay = (
@@ -168,6 +168,7 @@ class HolePuncher:
                 if is_dialable(host, allow_loopback=False):
                     observed_hosts[host] = None
 
+        # The relay comes first.
         peers = sorted(self._sessions.peers(), key=lambda peer: (peer != connection.relay, peer))
         sessions = [self._sessions.get(peer) for peer in peers]
         direct_sessions = [

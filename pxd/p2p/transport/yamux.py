@@ -82,18 +82,20 @@ class SecuredConnection(Protocol):
 class YamuxStream:
     """One stream. One task may read and one may write at a time.
 
-    A cancelled read loses nothing. A cancelled write sends nothing, or all of its data later. Data
-    that arrived before the end can still be read. `window` is how many unread bytes it accepts, if
-    that is less than the muxer's window.
+    A cancelled `read_some` loses nothing, but a cancelled `read` loses what it has collected. A
+    cancelled write sends nothing, or all of its data later. Data that arrived before the end can
+    still be read.
     """
 
     def __init__(self, muxer: "Yamux", stream_id: int) -> None:
         self.id = stream_id
         self.window = MAX_WINDOW
+        """The cap on `_receive_window + _buffered_bytes`. The stream's user may lower it."""
         self._muxer = muxer
         self._received: deque[bytes | bytearray] = deque()
         self._buffered_bytes = 0
         self._receive_window = INITIAL_WINDOW
+        """How many more bytes the peer may send now."""
         self._received_bytes = 0
         self._receive_ended = False
         self._arrived = trio.Event()
@@ -276,7 +278,9 @@ class Yamux:
         self.was_closed_cleanly = False
         self.is_suspect = False
         """Whether `abort_if_unresponsive` is still waiting for a sign of life."""
+        # The owner sets the next three limits, and relaxes them once it trusts the peer.
         self.window = INITIAL_WINDOW
+        """A further cap on the `window` of every stream."""
         self.inbound_limit = 4
         """How many streams the peer may have open at once."""
         self.receive_limit: int | None = None
@@ -293,8 +297,10 @@ class Yamux:
         """The streams that have both data and window, in the order of their turns."""
         self._has_output = trio.Event()
         self._flushed = trio.Event()
+        """Set when all control frames are written. `close` renews it and waits for it."""
         self._received_since_ping = False
         self._activity = trio.Event()
+        """Set when any bytes arrive. `abort_if_unresponsive` renews it and waits for it."""
         self._ping_ids = itertools.count(_FIRST_AWAITED_PING)
         self._ping_acks: dict[int, trio.Event] = {}
         self._buffer = bytearray()
@@ -421,7 +427,7 @@ class Yamux:
                     self._has_output = trio.Event()
                     await self._has_output.wait()
                 data, streams = self._next_batch()
-                # Nothing is left of streams that were reset, and libp2p takes b"" for the end.
+                # The batch is empty if its streams were reset. libp2p would take b"" for EOF.
                 if data:
                     await self._secured.write(data)
                 for stream in streams:
@@ -532,6 +538,8 @@ class Yamux:
     def _accept(self, stream_id: int) -> YamuxStream | None:
         if stream_id % 2 != self._peer_parity or stream_id == 0 or stream_id in self._streams:
             raise ProtocolViolation(f"the peer opened stream {stream_id}")
+        # A task outlives its reset stream for a moment. Count tasks too, or a peer could pile them
+        # up by opening and resetting streams.
         if max(self._num_inbound, self._num_serving_tasks) >= self.inbound_limit:
             self.send_control_frame(WINDOW_UPDATE, RST, stream_id)
             return None

@@ -67,7 +67,7 @@ class CompletionView:
         self._reasoning_started_at: float | None = None
         self._drawn_at = 0.0
         self._num_printed_lines = 0
-        """Lines of `_text` that are printed permanently."""
+        """How many of the rendered lines of `_text` are printed permanently."""
         self._is_first_block = True
         self._is_plain = False
         """Whether Markdown has taken too long, so that the rest is shown as it is."""
@@ -112,12 +112,14 @@ class CompletionView:
             self._redraw()
 
     def _redraw(self) -> None:
+        # A partial line cannot end a block yet: "#" looks like a heading, but may become "#1".
         complete_lines, _, _ = self._text.rpartition("\n")
         self._print_finished_blocks(complete_lines)
         lines = self._render_lines(self._text)
         # Keep as many lines live as fit on the screen: they may still change, as in a table.
         num_overflowing = len(lines) - self._max_live_lines
         if num_overflowing > self._num_printed_lines:
+            # Shrink the live area first: printing redraws it, and would show these lines twice.
             self._live_lines = lines[num_overflowing:]
             self._print(lines[self._num_printed_lines : num_overflowing])
             self._num_printed_lines = num_overflowing

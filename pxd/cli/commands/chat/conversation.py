@@ -121,6 +121,7 @@ class Conversation:
                         yield text
         except CommandError as error:
             # The node's error names an image by its JSON path. Show the file name instead.
+            # Images come first in `content`, so an image's number is its index there.
             for number, image in enumerate(question.images):
                 field = f"messages[{len(request['messages']) - 1}].content[{number}]"
                 error.args = (str(error).replace(field, image.name),)
@@ -168,4 +169,5 @@ class Conversation:
                     raise
                 self.on_wait(f"waiting: {error}")
                 pause = DEFAULT_RETRY_S if error.retry_after is None else error.retry_after
+            # The node's Retry-After can only shorten the pause.
             time.sleep(max(0.0, min(pause, DEFAULT_RETRY_S, deadline - time.monotonic())))

@@ -141,7 +141,8 @@ class ChatSession:
                 _print_note(sanitize(str(error)), RED)
 
     def _select_initial_model(self, status: ClusterStatus) -> str:
-        """Fix the model for this chat if necessary, and return its name."""
+        """Return the chat's model. An unpinned default model is also written into the
+        conversation's options, so that the chat stays with it."""
         models = chat_model_states(status)
         options = self._conversation.options
         default_model = next(iter(models), "")
@@ -217,12 +218,13 @@ class ChatSession:
             return
         parsed = find_images(text)
         if find_file(text) or not parsed.paths:
+            # Take all of `text` as one path. `read_image` raises if there is no such file.
             message = UserMessage("", [read_image(text)])
             _print_note(f"Attached {message.images[0]}")
-        elif parsed.text():
+        elif parsed.text():  # Paths and a message.
             self._send_message(text)
             return
-        else:
+        else:  # Several paths, and nothing else.
             message = build_user_message(text, (), _print_note)
         self._pending_images += message.images
         self._check_vision()

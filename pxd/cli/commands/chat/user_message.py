@@ -56,6 +56,7 @@ class UserMessage(NamedTuple):
 
 
 def _format_path(path: Path) -> str:
+    # macOS puts a narrow no-break space into the names of screenshots.
     return sanitize(formats.format_path(path).replace("\u202f", " "))
 
 
@@ -93,7 +94,7 @@ def build_user_message(
 
     Args:
         typed: The user's own input. Never pass untrusted text: it could name any file.
-        note: Receives notices about which names were attached and which were not.
+        on_notice: Receives notices about which names were attached and which were not.
 
     Raises:
         UsageError: A path does not exist, or is not a usable image.

@@ -51,13 +51,16 @@ def share(
         status = client.control("sharing/on", SharingStatus, {"url": url or ""})
     sentences = describe_sharing(status)
     if off and status.shared:
-        raise CommandError(f"{sentences[0]} {sentences[-1]}")
+        # The node's `--http` option keeps the API open.
+        where_shared, how_to_close = sentences[0], sentences[-1]
+        raise CommandError(f"{where_shared} {how_to_close}")
     dir_option = data_dir_option(data_dir) if data_dir else ""
     if status.shared and status.needs_key:
         sentences += [
             "",
             f"`pxd key create NAME{dir_option}` creates a key, with a link and a QR code.",
         ]
-    if status.shared and not status.http:
+    is_shared_by_http_option = bool(status.http)
+    if status.shared and not is_shared_by_http_option:
         sentences.append(f"It stays shared after restarts, until `pxd share --off{dir_option}`.")
     print_result(status, "\n".join(sentences), as_json=as_json)

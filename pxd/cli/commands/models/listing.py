@@ -190,6 +190,7 @@ def _show_machines(status: ClusterStatus) -> None:
 
 def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     status = Client(node, data_dir).status()
+    # These are the models of `status.models` in the same order, so a column can use either list.
     models = [model for model in collect_models(status) if model.planned]
     names = machine_names(status)
     if as_json:

@@ -61,8 +61,9 @@ def resolve_model_path(value: str) -> str:
         return str(path.resolve())
     if value.endswith(GGUF) and path.is_file():
         return str(path.absolute())
-    is_file = value.endswith(GGUF) and ":" not in normalize_model_name(value)
-    if not value or value.startswith((".", "~", "/")) or is_file:
+    # With a colon, as in OWNER/REPO:FILE.gguf, it is a file on the hub.
+    names_local_file = value.endswith(GGUF) and ":" not in normalize_model_name(value)
+    if not value or value.startswith((".", "~", "/")) or names_local_file:
         raise ValueError(f"no such directory or GGUF file: {value!r}")
     return value
 

@@ -67,6 +67,7 @@ def pin(
     if no_wait:
         return
     if only and result.outgoing:
+        # The context may grow once the replaced models are gone, so report it only after that.
         check_loaded = partial(_load_progress, name=result.model, options=result.options)
         progress.poll_until_done(client, check_loaded, quiet=as_json)
         progress.poll_until_done(client, partial(_unload_progress, chosen=result), quiet=as_json)
@@ -104,7 +105,8 @@ def _print_replicas(model: ModelView, text: StatusText) -> None:
     """Say which further machines get the model, in memory or on disk."""
     num_replicas = len(model.pipelines)
     if model.options.replicas > 1:
-        is_short = num_replicas < model.options.replicas < MAX_REPLICAS
+        wants_exact_count = model.options.replicas < MAX_REPLICAS  # rather than `--replicas all`
+        is_short = wants_exact_count and num_replicas < model.options.replicas
         limit = "; the machines hold no more" if is_short else ""
         print_wrapped(f"It gets {pluralize(num_replicas, 'replica')}{limit}.")
     if names := [text.node_name(standby.node) for standby in model.standby if not standby.on_disk]:
@@ -150,6 +152,7 @@ def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
         view = find_loaded_model(status, result.model)
         if view is None:
             return None
+        # Stopping a model sets its keep-alive to 0, and a later request sets it anew.
         is_requested_again = view.on_demand and view.state != "stopping" and view.keep_alive != 0
         return None if is_requested_again else f"unloading {model}"
 
@@ -163,9 +166,8 @@ def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
             text = f"Unloaded {model}."
         else:
             text = f"A new request needs {model}, so it stays loaded until it is idle."
-    print_result(
-        result, text if result.on_demand else f"{text} It is no longer pinned.", as_json=as_json
-    )
+    was_pinned = not result.on_demand
+    print_result(result, f"{text} It is no longer pinned." if was_pinned else text, as_json=as_json)
 
 
 def _format_pin_result(result: ModelChoiceResult) -> str:
@@ -203,7 +205,7 @@ def _load_progress(
     """
     model = find_loaded_model(status, name)
     if model is None or model.options != options:
-        return status.progress.get(name, Progress())
+        return status.progress.get(name, Progress())  # The plan does not reflect the command yet.
     if model.state == "serving" and model.pipelines:
         is_starting = any(stage.state != "ready" for stage in model.pipelines[0])
         # During a reload, the old pipeline serves until the new one is ready.

@@ -69,9 +69,10 @@ def _format_details(model: FoundModel) -> Text:
     if model.runs == "no":
         return Text(f"  not supported: {sanitize(model.reason)}", RED)
     parts = [(format_size(model.size) if model.size else "size unknown", GREY)]
-    if model.missing:
-        parts.append((f"needs {format_size(model.missing)} more memory", AMBER))
-    elif model.missing == 0:
+    missing_bytes = model.missing  # None if unknown
+    if missing_bytes:
+        parts.append((f"needs {format_size(missing_bytes)} more memory", AMBER))
+    elif missing_bytes == 0:
         context = f"{model.context // 1024}k" if model.context >= 1024 else model.context
         parts.append((f"fits, {context} context" if model.context else "weights fit", GREEN))
     parts.append(("supported", GREEN) if model.runs == "yes" else ("may be supported", AMBER))

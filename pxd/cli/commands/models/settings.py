@@ -110,12 +110,13 @@ def set_settings(
     }
     values: dict[str, Any] = {field: value for field, value in options.items() if value is not None}
     if context is not None:
+        # "auto" parses as 0, and resets the setting.
         values["context"] = parse_context_option(context) or None
     try:
         validate_settings(values, lambda field: f"--{_option_name(field)}")
     except ValueError as error:
         raise UsageError(str(error)) from error
-    # In the request, None resets a setting.
+    # In the request, None resets a setting. A new value wins over `--unset`.
     values = dict.fromkeys(_parse_unset_option(unset or [])) | values
     if not (values or alias or unalias):
         raise UsageError("nothing to set; `pxd set --help` lists the settings")
@@ -242,7 +243,8 @@ def _format_change(change: SettingsChange, *, has_new_alias: bool) -> str:
         f"Updated {sanitize(change.model)}. {format_confirmations(change.confirmations)}".strip()
     ]
     lines += (
-        f"{sanitize(new)} no longer refers to {sanitize(old)}." for new, old in change.moved.items()
+        f"{sanitize(alias)} no longer refers to {sanitize(old_model)}."
+        for alias, old_model in change.moved.items()
     )
     if has_new_alias:
         lines.append(f"{_format_aliases(change.aliases, 'Aliases: ')}.")

@@ -61,6 +61,7 @@ def restart(
         timeout_s = restarting.within + EXIT_GRACE_S + START_TIMEOUT_S
         deadline = time.monotonic() + timeout_s
         while not (restarted := _poll_restart(client, restarting, show_progress)):
+            # A restart keeps the process id, so the local process must not end.
             if pid is not None and not is_process_running(pid):
                 raise CommandError(f"the local node exited; see `pxd logs{dir_option}`")
             if time.monotonic() > deadline:
@@ -88,7 +89,8 @@ def _poll_restart(
         status = client.status()
         for node in status.nodes:
             if node.id == restarting.node.id and node.state == "alive":
-                if node.started != restarting.started:
+                is_new_process = node.started != restarting.started
+                if is_new_process:
                     return node
                 text = (
                     describe_shutdown_wait(status)

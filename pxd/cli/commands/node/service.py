@@ -76,7 +76,7 @@ def install(context: typer.Context, **options: Any) -> None:
     if not manager.definition.exists():
         _check_no_node_running(settings.data_dir)
     if settings.join:
-        move_ticket_to_environment(settings.join)
+        move_ticket_to_environment(settings.join)  # May restart this command from the top.
     note = manager.install(command, settings.join)
     print_wrapped("The service is running and will start at boot. `pxd status` shows the cluster.")
     if note:

@@ -70,7 +70,7 @@ def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
         _check_restart(settings, overridden)
         return
     if settings.join:
-        move_ticket_to_environment(settings.join)
+        move_ticket_to_environment(settings.join)  # May restart this command from the top.
     if detach:
         run_detached(settings, [part for part in sys.orig_argv if part not in ("--detach", "-d")])
     else:
@@ -108,7 +108,8 @@ def move_ticket_to_environment(ticket: str) -> None:
             del arguments[-1]
         elif argument != f"--join={ticket}":
             arguments.append(argument)
-    if len(arguments) < len(sys.orig_argv):
+    was_on_command_line = len(arguments) < len(sys.orig_argv)
+    if was_on_command_line:
         os.execve(sys.executable, arguments, {**os.environ, _JOIN_ENV: ticket})
 
 

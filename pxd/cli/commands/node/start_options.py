@@ -93,7 +93,9 @@ def build_typer_parameters() -> Iterator[inspect.Parameter]:
     """Yield the Typer parameters of `pxd start`, one for each field of `Settings`."""
     fields = {field.name: field for field in msgspec.structs.fields(Settings)}
     for name, value_type, option in iter_setting_options():
+        # A field without a default is still optional here: `build_settings` computes its value.
         default = None if fields[name].required else fields[name].default
+        # `option.default` describes the default in words, and replaces Typer's own note.
         typer_option = typer.Option(
             get_flag(name, option),
             metavar=option.metavar,
@@ -162,7 +164,7 @@ def build_settings(**options: Any) -> Settings:
     for name, default in (("http", DEFAULT_HTTP), ("listen", DEFAULT_LISTEN)):
         complete = partial(complete_endpoint, default=default)
         options[name] = _parse_option(f"--{name}", complete, options.get(name))
-    _parse_option("--join", Ticket.parse, options.get("join"))
+    _parse_option("--join", Ticket.parse, options.get("join"))  # Only validates it.
     if options.get("tls_key") and not options.get("tls_cert"):
         raise UsageError("--tls-key needs --tls-cert")
     options |= {
@@ -211,7 +213,8 @@ def build_start_command(settings: Settings, explicit: Container[str] = ()) -> li
     """
     fields = {field.name: field for field in msgspec.structs.fields(Settings)}
     defaults: dict[str, object] = {"name": default_name()}
-    if not data_dir_option(settings.data_dir):
+    is_default_data_dir = not data_dir_option(settings.data_dir)
+    if is_default_data_dir:
         defaults["data_dir"] = settings.data_dir
     # Both paths stay valid after an update.
     command = [SINGLE_FILE or str(Path(sys.executable).with_name("pxd")), "start"]
