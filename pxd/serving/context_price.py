@@ -87,6 +87,7 @@ def _compare_plans(inputs: PlanInputs, tokens: int, old_tokens: int) -> ContextP
     """Plan both contexts and compare them. Cached, because clients poll the status."""
     longer = with_exact_context(inputs, tokens)
     if not can_hold_model(longer):
+        # At least 1 byte, since 0 means that it fits.
         return ContextPrice(missing_bytes=max(1, find_shortage(longer).missing_bytes))
     # Time both plans on the same conversation, which fills half of the old context.
     new_times = _estimate_step_times(inputs, tokens, depth=old_tokens / 2)

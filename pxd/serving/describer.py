@@ -126,9 +126,11 @@ class Describer:
             try:
                 spec = await self._query_node(node, query)
             except (NetworkError, ModelError, ExecutorDied, OSError) as error:
-                if not (is_first_try and isinstance(error, PeerUnreachable)):
+                may_just_have_died = is_first_try and isinstance(error, PeerUnreachable)
+                if not may_just_have_died:
                     problems.append(str(error))
                 continue
+            # A refusal has no sizes to check, so it is not `is_known`.
             is_valid = spec.cost.is_consistent or not spec.is_known
             if is_valid and [support.software for support in spec.support] == [query.software]:
                 return spec

@@ -103,7 +103,7 @@ class SelfTestResult(msgspec.Struct, frozen=True):
 
 
 class SelfTest:
-    """Tests the pipelines that begin at this node."""
+    """Tests the pipelines that begin at this node. Creating it makes new ones wait for a test."""
 
     def __init__(self, cluster: Cluster, plane: DataPlane, tokenizers: Tokenizers) -> None:
         self._cluster = cluster
@@ -195,9 +195,10 @@ class SelfTest:
         """Return whether requests need this untested pipeline because no other one is ready."""
         members = self._cluster.members
         report = head_report(pipeline, members)
-        if not (
-            self._get_usage(model).is_busy and report and report.untested and not report.warning
-        ):
+        has_requests = self._get_usage(model).is_busy
+        # A pipeline that has failed its test is `untested` too, but has a warning.
+        awaits_test = report is not None and report.untested and not report.warning
+        if not (has_requests and awaits_test):
             return False
         return not any(pipeline_status(other, members).is_ready for other in model.all_pipelines)
 

@@ -111,11 +111,8 @@ class Inventory:
         try:
             yield
         except Exception:
-            if (
-                is_new
-                and self._protected_names.count(name) == 1
-                and name not in self._needed_names()
-            ):
+            is_only_command = self._protected_names.count(name) == 1
+            if is_new and is_only_command and name not in self._needed_names():
                 await self._discard_outdated(name, wanted=set())
             raise
         finally:
@@ -262,7 +259,7 @@ class Inventory:
             name: self._scanned_at[name] for name in names if name in self._scanned_at
         }
         models = [self._build_entry(name, result) for name, result in self._results.items()]
-        # Other nodes would reject the whole record. A hub's repository chooses its files' names.
+        # Names come from the hub, and one that is too long would make others reject the record.
         models = [model for model in models if max(len(model.name), len(model.source)) <= MAX_NAME]
         cumulative_bytes = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
         num_fitting = min(bisect_right(list(cumulative_bytes), MAX_BYTES), MAX_MODELS)

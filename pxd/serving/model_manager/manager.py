@@ -1,4 +1,4 @@
-"""Builds the services that find, fetch and serve a node's models.
+"""Builds the services that manage a node's models, and runs the checks that need several.
 
 - `models` finds and fetches a model's files.
 - `specs` asks an executor whether it runs a model, and at what cost.
@@ -48,7 +48,14 @@ REPLACED_WITHIN_S = 30.0
 
 
 class ModelManager:
-    """Manages this node's models. `cache` holds files from other nodes and merged adapters."""
+    """Manages this node's models.
+
+    Args:
+        cache: The directory for files from other nodes, and for merged adapters.
+        describe: Asks this node's executor about the model in a directory.
+        set_revision: Points a model's name to a revision, on all nodes.
+        store_settings: Changes a model's settings on all nodes, as `pxd set` does.
+    """
 
     def __init__(
         self,
@@ -69,6 +76,7 @@ class ModelManager:
         )
         self._library = library
         library.clean_up()
+        # `file_digests` is a process-wide cache. With a directory, it survives restarts.
         file_digests.directory = library.digests_dir
         self._inventory = Inventory(cluster, library)
         self._fetcher = PeerFetcher(network, cluster, library.store, self._inventory)
@@ -87,17 +95,26 @@ class ModelManager:
         )
 
     async def _switch_revision(self, name: str, revision: Revision) -> None:
-        """Point `name` to `revision`. Switch to an 8-bit KV cache if the files were chosen for
-        one."""
-        if name in self.models.resolver.wants_8_bit_kv:
-            self.models.resolver.wants_8_bit_kv.remove(name)
-            try:
-                await self.check_options(name, ModelOptions(kv_bits=8), revision)
-            except ExecutorError as error:
-                log.warning("%s keeps a KV cache of 16 bits: %s", name, error)
-            else:
-                await self._store_settings(name, {"kv_bits": 8})
+        """Point `name` to `revision` on all nodes, with the KV cache setting that it needs."""
+        await self._apply_pending_8_bit_kv(name, revision)
         await self._set_revision(name, revision)
+
+    async def _apply_pending_8_bit_kv(self, name: str, revision: Revision) -> None:
+        """Set `kv_bits` to 8 if the resolver picked the model's quantization on that assumption.
+
+        The resolver only notes the name, since the executor cannot be asked before there are
+        files. This takes the name off its list again.
+        """
+        pending_names = self.models.resolver.wants_8_bit_kv
+        if name not in pending_names:
+            return
+        pending_names.remove(name)
+        try:
+            await self.check_options(name, ModelOptions(kv_bits=8), revision)
+        except ExecutorError as error:
+            log.warning("%s keeps a KV cache of 16 bits: %s", name, error)
+        else:
+            await self._store_settings(name, {"kv_bits": 8})
 
     async def _check(self, name: str, revision: Revision) -> None:
         """Forward to `specs`, which does not exist yet when `models` is given this callback."""
@@ -113,6 +130,7 @@ class ModelManager:
         models on disk, or after `FIRST_SCAN_S`."""
         async with trio.open_nursery() as nursery:
             with trio.move_on_after(FIRST_SCAN_S):
+                # The first refresh scans all models, whichever name it is given.
                 await self._inventory.refresh(DEMO_MODEL)
             task_status.started()
             nursery.start_soon(self._inventory.run)
@@ -122,16 +140,21 @@ class ModelManager:
             nursery.start_soon(publish_downloads, self._cluster)
 
     async def scrub(self, on_damage: Callable[[str], Awaitable[None]]) -> None:
-        """Run a `Scrubber` until cancelled."""
+        """Periodically verify and repair the weights on disk, until cancelled."""
         await Scrubber(self._cluster, self._library, self.models, on_damage).run()
 
     async def check_options(
         self, name: str, options: ModelOptions, revision: Revision | None = None
     ) -> None:
-        """Check that a model can be served with `options`. Raises `ModelError` and
-        `ExecutorError`."""
+        """Check that a model can be served with `options`.
+
+        Raises:
+            ModelError: No executor could serve it that way.
+            ExecutorError: This node's executor refuses, and no other node has a different one.
+        """
         # None if this node's executor refuses the model, but another node's may run it.
         model = await self.specs.check(name, revision)
+        # If it is unknown, any `--context` is checked against the configuration file.
         native_context = model.description.context if model else 0
         if options.context > native_context:
             if model and model.cost.encoder:
@@ -145,6 +168,7 @@ class ModelManager:
         try:
             spec = await self.specs.spec(name, options, revision)
             if spec.why_no_images and options.vision == "on":
+                # Another executor may run a vision encoder, but none can help a text model.
                 error_type = ExecutorError if spec.has_vision_encoder else ModelError
                 raise error_type(
                     f"--vision is not possible: {explain_cause(spec.why_no_images, name, {})}"
@@ -155,7 +179,7 @@ class ModelManager:
                 raise
 
     async def choose(self, name: str, options: ModelOptions) -> None:
-        """Check that a model can be served with `options` and the user's current files, and pin
+        """Check that a model can be served with `options` and the user's current files, and point
         its name to that revision. Raises `ModelError`, and what `ModelSpecs.check` raises."""
         async with self._inventory.protect_revisions(name):
             revision = await self.models.choose(name)
@@ -164,14 +188,18 @@ class ModelManager:
             await self._switch_revision_and_wait(name, revision)
 
     async def choose_at_start(self, name: str) -> None:
-        """Choose the files for `--model` like `choose`, but leave the checks to the leader. A
-        restart with an old copy of a directory does not replace what another machine has. Raises
-        `ModelError`."""
-        current = self._cluster.model_settings.revision_of(name).files_digest
+        """Like `choose`, for `--model`, but leave the checks to the leader. Raises `ModelError`."""
+        if self._is_original_on_another_node(name):
+            return  # This node may have restarted with an old copy, which must not replace it.
+        async with self._inventory.protect_revisions(name):
+            await self._switch_revision_and_wait(name, await self.models.choose(name))
+
+    def _is_original_on_another_node(self, name: str) -> bool:
+        """Whether the model's current revision is in a user's own directory on another node."""
+        files_digest = self._cluster.model_settings.revision_of(name).files_digest
         originals = self._fetcher.user_directories(name).values()
-        if all(original.fingerprint != current for original in originals):
-            async with self._inventory.protect_revisions(name):
-                await self._switch_revision_and_wait(name, await self.models.choose(name))
+        # Despite its name, `ModelOnDisk.fingerprint` holds the files digest.
+        return any(original.fingerprint == files_digest for original in originals)
 
     async def _switch_revision_and_wait(self, name: str, revision: Revision) -> None:
         """Adopt a revision, and wait a while for the plan to stop serving any other."""

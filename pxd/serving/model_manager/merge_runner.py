@@ -137,9 +137,8 @@ class MergeRunner:
         """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
         it ends."""
         await child.stream.send_all(encode(job, 0))
-        report_written = (
-            None  # set once the child has sent `ResourceRequest` and the disk is reserved
-        )
+        # Set once the child has sent `ResourceRequest`, and the disk space is reserved.
+        report_written = None
         with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
             while True:
                 message, _ = await read_frame(child.read_exactly, worker_message_decoder)
@@ -195,6 +194,7 @@ class MergeRunner:
         reservations = bytes_reserved_by_models(
             plan.models if plan else (), whole_cache=whole_cache
         )
+        # These are keyed by device id. That of the first device is the id of the node.
         return (usable_bytes([record]) - reservations)[record.id]
 
     async def _enforce_memory_limit(self, child: ChildProcess) -> None:

@@ -126,13 +126,16 @@ async def assign_name(
 
 
 def _claim_typed_name(cluster: Cluster, source: str, typed: str) -> str | None:
-    """Return the name for a new `source`, based on what the user `typed`, and drop any provisional
-    name that it has. Return None to use the default name, as for a source already pulled or
-    pinned."""
+    """Name a new `source` after what the user `typed`, such as "qwen3:8b" for a hub repository.
+
+    Return None to use the default name: for a path, a name that is taken, or a source that is
+    already pulled or pinned. Any provisional name is removed from `cluster.local_sources`.
+    """
     name = normalize_model_name(typed)
     known = known_sources(cluster)
     entry = find_catalog_entry(name)
-    # Ollama's `smollm2` has another size than the one in pxd's list.
+    # Use the catalog's full name, but do not expand a short one for another program's file:
+    # Ollama's `smollm2` has another size than the catalog's.
     if entry and (entry.name == name.lower() or not os.path.isabs(source)):
         name = entry.name
     elif name.endswith(GGUF) and not os.path.isabs(name):

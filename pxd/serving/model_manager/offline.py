@@ -77,6 +77,7 @@ def list_alternative_models(cluster: Cluster, name: str) -> list[str]:
         if model.name == name or "completion" not in (model.capabilities or ["completion"]):
             continue
         status = cluster.status(model.name)
+        # A model that is merely on disk counts as starting too, unless the leader refused it.
         if status.ready_pipeline_ids or (
             status.is_starting and model.complete and model.size < memory
         ):

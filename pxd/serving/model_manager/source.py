@@ -77,7 +77,7 @@ class StatusLine:
         self.text = text
 
     def report_download(self, done: float) -> None:
-        """Note the progress of weights without an index. May be called from any thread."""
+        """Show the finished fraction of a download. May be called from any thread."""
         self.text = f"downloading, {done:.0%} done"
 
 
@@ -205,7 +205,7 @@ class ModelSource:
         wanted = revision or self.revision(name)
         if await in_thread(self._library.store.find, name) is None:
             await self._merge_adapter(name)
-        # Weights without an index come with the metadata. Other models must not wait for those.
+        # This can take long: without a safetensors index file, it downloads the weights too.
         async with self._metadata_locks[name]:
             with self.show_status(name) as status:
                 path = await self._find_or_fetch_metadata(name, status, wanted)
@@ -342,7 +342,7 @@ class ModelSource:
         )
 
     def _suggest_names(self, name: str, reason: str) -> str:
-        """Suggest other names for one that nobody has chosen before."""
+        """Return `reason` with suggestions for a mistyped name; "" for a pinned model or a path."""
         [source, *_] = self._cluster.sources_of(name)
         if name in self._cluster.choice.names or os.path.isabs(source):
             return ""

@@ -169,7 +169,9 @@ class Tokenizers:
         for source in self._cluster.sources_of(name):
             if source not in trusted:
                 continue
-            if hugging_face.is_hub_id(source) and (revision.commit or not revision.files_digest):
+            # Known files without a commit cannot be looked up on the hub.
+            is_revision_on_hub = bool(revision.commit) or not revision.files_digest
+            if hugging_face.is_hub_id(source) and is_revision_on_hub:
                 fetch = partial(
                     hugging_face.fetch_metadata, source, revision=revision.commit, code=True
                 )

@@ -526,7 +526,7 @@ class AccessControl:
         for by_peer in (self._digests_at_last_pull, self._last_attempt):
             for peer in by_peer.keys() - members.keys():
                 del by_peer[peer]
-        # Try members that failed last, so that they do not keep this node from the others.
+        # Members whose pull has failed go to the back, so that they do not block the others.
         differing = [
             (self._last_attempt.get(peer, 0), peer, member.record.access_digest)
             for peer, member in members.items()

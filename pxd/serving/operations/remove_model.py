@@ -2,9 +2,16 @@
 
 A node is only told a model's name, and deletes only what pxd itself has stored for that name.
 
-The node that gets the command waits until the model is unloaded, asks all members whether they
-could delete it (`CHECK`), and only then has them do so (`DELETE`). Nodes that did not answer the
-check are listed in the replicated settings, where their own `run` finds the removal later.
+The node that gets the command:
+
+1. Waits until the model is unloaded.
+2. Asks all live members, itself included, whether they could delete it (`CHECK`).
+3. Has those that agreed delete it (`DELETE`). A failure here is not retried: the result reports it,
+   and the user repeats the command.
+4. Marks the model as removed in the replicated settings, with a list of the nodes that missed the
+   check. Their own `run` finds the removal there.
+
+A member's *record* is what it gossips about itself, including the models on its disk.
 """
 
 import logging
@@ -30,7 +37,7 @@ from pxd.serving.model_manager.name_resolution import resolve_alias
 from pxd.serving.operations.served_models import ServedModels
 from pxd.settings import DEMO_MODEL
 from pxd.views.status_types import RemovedCopy, RemovedModel
-from pxd.wire import Count, Name
+from pxd.wire import MAX_NAME, Count, Name
 
 log = logging.getLogger("pxd.serving.remove")
 
@@ -59,8 +66,10 @@ class _DeleteReply(msgspec.Struct, frozen=True):
     left: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_LEFTOVER_PATHS)] = ()
 
 
+_NOTHING_TO_REPORT = _DeleteReply(freed=0, left=())
+
 CHECK: Method[Removal, _DeleteReply] = Method("model.removable", Removal, _DeleteReply)
-"""Fails if `DELETE` would be refused."""
+"""Fails if the node has the model loaded. It deletes nothing, so its reply is always empty."""
 DELETE: Method[Removal, _DeleteReply] = Method("model.remove", Removal, _DeleteReply)
 
 
@@ -79,7 +88,7 @@ class ModelRemover:
 
         Args:
             unload: Asks for an on-demand model to be unloaded once it is idle.
-            set_revision: `AccessControl.set_revision`.
+            set_revision: Publishes a model's revision, and the nodes that missed its removal.
             kv_offload: The directory of the offloaded KV cache.
         """
         self._kv_offload = kv_offload
@@ -108,29 +117,39 @@ class ModelRemover:
         removal = Removal(name)
         online = await self._check_removable(removal)
         holders = self._find_holders(name)
-        # Membership soon drops a machine that is offline, and then nobody knows what it stores.
-        unknown = [peer for peer in cluster.node_names() if peer not in cluster.members]
-        offline = tuple(peer for peer in (*holders, *unknown) if peer not in online)[:MAX_OFFLINE]
+        offline = self._find_nodes_to_catch_up(holders, online)
         # Half a removal would be worse than none, so it goes on if the client leaves.
         with trio.CancelScope(shield=True):
             replies = await self._call_all(online, DELETE, removal, DELETE_TIMEOUT_S)
             self._served_models.forget_source(name)
             # An empty revision marks the model as removed.
             await self._set_revision(name, Revision(), offline)
-        done = {peer for peer, reply in replies.items() if isinstance(reply, _DeleteReply)}
-        with trio.move_on_after(SHOWN_WITHIN_S):
-            while done & {*self._find_holders(name)}:
-                await cluster.changed.event.wait()
+        succeeded = {peer for peer, reply in replies.items() if isinstance(reply, _DeleteReply)}
+        await self._wait_until_unlisted(name, succeeded)
         return RemovedModel(
             model=name,
             copies=[
                 self._describe_removal(peer, replies[peer])
                 for peer in sorted(online, key=cluster.name_of)
-                # Leave out nodes that had no copy and nothing to report.
-                if peer in holders or replies[peer] != _DeleteReply()
+                if peer in holders or replies[peer] != _NOTHING_TO_REPORT
             ],
             offline=sorted(cluster.node_names().get(peer, peer) for peer in offline),
         )
+
+    def _find_nodes_to_catch_up(self, holders: list[str], online: list[str]) -> tuple[str, ...]:
+        """Return the nodes that may have a copy, but cannot be told to delete it now."""
+        cluster = self._cluster
+        # Membership soon drops a machine that is offline, and then nobody knows what it stores.
+        former_members = [peer for peer in cluster.node_names() if peer not in cluster.members]
+        # The settings have space for only `MAX_OFFLINE`, so the known holders come first.
+        candidates = (*holders, *former_members)
+        return tuple(peer for peer in candidates if peer not in online)[:MAX_OFFLINE]
+
+    async def _wait_until_unlisted(self, name: str, peers: set[str]) -> None:
+        """Wait briefly until the records of `peers`, and so `pxd list`, no longer show a model."""
+        with trio.move_on_after(SHOWN_WITHIN_S):
+            while peers.intersection(self._find_holders(name)):
+                await self._cluster.changed.event.wait()
 
     async def _check_removable(self, removal: Removal) -> list[str]:
         """Return the members that agree to a removal. Raise `ChoiceError` if one uses the model."""
@@ -145,18 +164,10 @@ class ModelRemover:
     def _resolve_model(self, requested_name: str) -> str:
         """Return the exact name of a stored, downloading or pinned model. Raises `ChoiceError`."""
         cluster = self._cluster
-        known = {name: cluster.sources_of(name)[0] for name in self._downloads.names}
-        for record in (member.record for member in cluster.members.values()):
-            known |= {
-                download.model: download.model
-                for download in record.downloads
-                if download.model not in known
-            }
-            known |= {stored.name: stored.source or stored.name for stored in record.models}
-        known |= served_models(cluster.choice)
+        known = self._collect_model_sources()
         name = match_model_name(requested_name, known)
         if name is None:
-            # In Ollama, removing a second name leaves the model.
+            # Do not follow an alias: users of Ollama expect `rm` to remove only that name.
             model = resolve_alias(cluster, requested_name)
             if model != requested_name:
                 remedy = f"`pxd set {model} --unalias {requested_name}` removes the alias"
@@ -165,6 +176,21 @@ class ModelRemover:
             message = f"no machine has a model named {requested_name!r}; {suggestions}"
             raise ChoiceError("unknown_model", message)
         return name
+
+    def _collect_model_sources(self) -> dict[str, str]:
+        """Map each model's name to its source, such as a hub id. Users may type either.
+
+        Where sources differ, a pinned model's wins over a stored copy's, and that over a pull's.
+        """
+        cluster = self._cluster
+        # `sources_of` lists this node's source first.
+        sources = {name: cluster.sources_of(name)[0] for name in self._downloads.names}
+        for member in cluster.members.values():
+            for download in member.record.downloads:
+                sources.setdefault(download.model, download.model)
+            for stored in member.record.models:
+                sources[stored.name] = stored.source or stored.name
+        return sources | served_models(cluster.choice)
 
     def _find_holders(self, name: str) -> list[str]:
         """Return the members, including offline ones, whose records list the model."""
@@ -185,8 +211,18 @@ class ModelRemover:
         if name in choice.names:
             raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {name}` first")
 
+    def _refuse_if_being_replaced(self, name: str) -> None:
+        """Refuse a model that was unpinned in favor of another, and serves until that is ready."""
+        model = self._cluster.get_model_plan(name)
+        # `outgoing` also names models that stopped long ago, and may be back on demand.
+        was_replaced = name in self._cluster.choice.outgoing
+        is_kept_loaded = model is not None and not model.on_demand and model.state != "stopped"
+        if was_replaced and is_kept_loaded:
+            message = f"{name} stays loaded until its replacement is ready; `pxd stop {name}` first"
+            raise ChoiceError("in_use", message)
+
     async def _unload(self, name: str) -> None:
-        """Wait until no node runs the model. Raises `ChoiceError`."""
+        """Have the model unloaded, and wait until no node runs it. Raises `ChoiceError`."""
         cluster = self._cluster
 
         def is_loaded() -> bool:
@@ -195,16 +231,12 @@ class ModelRemover:
                 stage.model == name for stage in stages
             )
 
-        model = cluster.get_model_plan(name)
-        is_outgoing = name in cluster.choice.outgoing
-        if model and not model.on_demand and model.state != "stopped" and is_outgoing:
-            message = f"{name} stays loaded until its replacement is ready; `pxd stop {name}` first"
-            raise ChoiceError("in_use", message)
+        self._refuse_if_being_replaced(name)
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
             while is_loaded():
                 changed = cluster.changed.event
                 self._refuse_if_pinned(name)
-                # Every new request renews the keep-alive.
+                # Asking sets the keep-alive time to 0. A new request renews it, so then ask again.
                 model = cluster.get_model_plan(name)
                 use = cluster.model_uses().get(name)
                 if model and model.on_demand and use and use.keep_alive:
@@ -254,7 +286,7 @@ class ModelRemover:
             raise CallFailed(error.code, str(error)) from error
         if freed:
             log.warning("%s removed %s from this node", self._cluster.name_of(peer), removal.model)
-        return _DeleteReply(freed, tuple(path[:512] for path in left[:MAX_LEFTOVER_PATHS]))
+        return _DeleteReply(freed, tuple(path[:MAX_NAME] for path in left[:MAX_LEFTOVER_PATHS]))
 
     async def _delete_here(self, name: str) -> RemovalResult:
         self._refuse_if_pinned(name)
@@ -266,6 +298,7 @@ class ModelRemover:
     async def run(self) -> None:
         """Carry out the removals that this node has missed, until cancelled."""
         cluster = self._cluster
+        # An entry goes on listing this node after the deletion, so remember which are done.
         done: set[RevisionEntry] = set()
         while True:
             changed = cluster.changed.event
@@ -278,7 +311,7 @@ class ModelRemover:
                     done.add(removal)
                 except ChoiceError as error:
                     log.info("%s is not removed here yet: %s", removal.model, error)
-            done &= missed
+            done &= missed  # Forget the entries that the settings have dropped.
             if done == missed:
                 await changed.wait()
             else:

@@ -202,10 +202,10 @@ class Head:
         scheduler: Scheduler,
         job: ImageJob,
         active_request: _ActiveRequest,
-        session: trio.CancelScope,
+        scope: trio.CancelScope,
     ) -> None:
-        """Encode an image while steps go on. `close_session` cancels the scope `session`."""
-        with session:
+        """Encode an image while steps go on. `close_session` cancels `scope`."""
+        with scope:
             await trio.lowlevel.checkpoint_if_cancelled()
             timings = self._timings
             # Steps are slower beside the encoder, so they are not timed until it is done.

@@ -24,7 +24,7 @@ class MemoryLimits(NamedTuple):
 
 def get_memory_limits(host: StageContext, assignment: Assignment) -> MemoryLimits:
     record = host.cluster.record
-    basis = assignment.model.basis
+    basis = assignment.model.basis  # The planner's inputs, which have the model's sizes.
     index = assignment.stage.device
     if basis is None or index >= len(record.devices):
         return MemoryLimits()
@@ -40,10 +40,12 @@ def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) 
     if plan:
         # Options may change while the assignment stays.
         model = plan.model(model.name) or model
+    # The stages share the spare RAM equally. The record may not list this one yet.
     num_stages = max(1, len(host.cluster.record.stages))
     return CacheTarget(
         kv_bytes=stage.kv_bytes,
         context=stage.context,
+        # With `--context`, an allocation must fail rather than settle for less.
         min_context=stage.context if model.options.context else 0,
         host_bytes=_get_unreserved_ram_bytes(host) // num_stages,
     )

@@ -48,8 +48,10 @@ class RebuildPolicy:
         if memory.requests:
             return False
         if self._capacity_tokens < target.context:
-            gain = min(target.context / self._capacity_tokens - 1, MIN_GAIN)
-            return memory.free_bytes - self._free_bytes_at_build > gain * self._allocated_bytes
+            missing_share = target.context / self._capacity_tokens - 1
+            min_extra_bytes = min(missing_share, MIN_GAIN) * self._allocated_bytes
+            freed_bytes = memory.free_bytes - self._free_bytes_at_build
+            return freed_bytes > min_extra_bytes
         return self._has_queued and self._has_higher_limit(target)
 
     def _has_higher_limit(self, target: CacheTarget) -> bool:

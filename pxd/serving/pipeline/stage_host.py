@@ -70,7 +70,8 @@ class StageHost(StageContext):
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan. Returns at once; `run` loads the stages, and reports show progress."""
-        if self._plan is not None and not set(plan.members) <= set(self._plan.members):
+        new_members = set(plan.members) - set(self._plan.members) if self._plan else None
+        if new_members:
             self.backoff.on_member_joined()
         self._plan = plan
         for model in plan.models:

@@ -405,10 +405,8 @@ class Supervisor:
             log.warning("stage %s computes different values than at its last load", self.assignment)
             self.reload("with all checks, because its results changed", corrupt=True)
             return None
-        if (
-            info.findings.outcomes != stored_results.outcomes
-            or stored_results == ValidationResults()
-        ):
+        has_stored_results = stored_results != ValidationResults()
+        if info.findings.outcomes != stored_results.outcomes or not has_stored_results:
             await result_store.put(key, info.findings)
 
         self.executor = executor

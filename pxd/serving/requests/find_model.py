@@ -55,6 +55,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     at_least_partial = {model.name: model.source or model.name for model in stored}
     fully_stored = {model.name: at_least_partial[model.name] for model in stored if model.complete}
     fully_stored.setdefault(DEMO_MODEL, DEMO_MODEL)
+    # Where the dicts disagree on a source, the later one wins.
     name = match_model_name(
         requested_name, dict(choice.sources) | at_least_partial | fully_stored | pinned_or_planned
     )

@@ -67,8 +67,9 @@ class _Outage:
         """Run or pause the timer."""
         if self.started_at is None:
             self.started_at = now
-        # After a pause `expires_at` is infinite, so the paused time is not deducted.
-        self.seconds_left = min(self.seconds_left, self.expires_at - now)
+        was_running = self.expires_at < math.inf
+        if was_running:
+            self.seconds_left = min(self.seconds_left, self.expires_at - now)
         self.expires_at = min(self.expires_at, now + self.seconds_left) if runs else math.inf
 
 

@@ -130,8 +130,8 @@ class RequestStream:
         self.prompt_logprobs: list[TokenLogprobs] = []
         """One entry per prompt token, if requested; complete with the first output token."""
         if generation.score_prompt:
-            is_first_submission = ScoredPiece(vocabulary.piece(prompt[0]), None)
-            self.prompt_logprobs.append(TokenLogprobs(is_first_submission, ()))
+            first_token = ScoredPiece(vocabulary.piece(prompt[0]), None)
+            self.prompt_logprobs.append(TokenLogprobs(first_token, ()))
         self.embedding: Sequence[float] = ()
         self.may_reason = False
         """Whether the output is likely to begin with reasoning."""
@@ -530,7 +530,8 @@ class RequestStream:
             The delta for the client, and whether the reasoning budget has cut the output. After a
             cut the head continues from other tokens than ours, so the attempt must be dropped.
         """
-        # Skip tokens that arrive a second time, and those beyond the limit.
+        # Skip tokens that arrive a second time, and those beyond the limit. With 5 tokens so far,
+        # an output at index 3 begins with 2 duplicates.
         new = slice(self._num_generated - output.index, self._max_generated - output.index)
         tokens = output.tokens[new]
         num_top = self._prepared.sampling.logprobs

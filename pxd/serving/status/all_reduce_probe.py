@@ -117,7 +117,7 @@ class AllReduceProber:
         self._publish()
 
     def _needs_timings(self) -> bool:
-        """Return whether this node's groups span machines. Only a timed link counts as trusted."""
+        """Return whether this node's `--tp` exceeds its devices, so that groups span machines."""
         cluster = self._cluster
         has_models = bool(cluster.choice.names or (cluster.plan and cluster.plan.models))
         return has_models and cluster.record.tensor_parallel > max(1, len(cluster.record.devices))

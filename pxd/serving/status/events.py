@@ -36,7 +36,7 @@ MIN_INTERRUPTION_S = 2.0
 """A shorter interruption is no event: plans and the records of nodes arrive one by one."""
 MERGE_WINDOW_S = 60.0
 """Answers that are resumed or lost within this time make one event."""
-# How many events of each class the history keeps.
+# How many events the history keeps: notable ones, and routine ones.
 MAX_NOTABLE = 300
 MAX_ROUTINE = 100
 MAX_MACHINES = 1024
@@ -91,6 +91,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     machines_known: bool = False
     """Whether `history.machines` is from a moment ago, and not from before a restart."""
     models_known: bool = False
+    """The same for `history.models`. These two flags say what is *watched*."""
 
 
 def record_start(
@@ -141,7 +142,8 @@ def observe(before: Observation, status: ClusterStatus, now: float) -> Observati
         events += _make_response_events(after, status, now)
         history = replace(history, machines=machines, models=models)
         # Keep waiting for a first contact, or all members would be reported as having just joined.
-        seeks = after.seeks_cluster and len(machines) == 1
+        knows_only_itself = len(machines) == 1
+        seeks = after.seeks_cluster and knows_only_itself
         planned = after.models_known or status.epoch is not None
         after = replace(after, seeks_cluster=seeks, machines_known=True, models_known=planned)
     return replace(after, history=_append_events(history, events))
@@ -361,6 +363,7 @@ def _ready_pipelines(pipelines: list[list[PipelineStageView]]) -> list[list[Pipe
 
 
 def _ready_nodes(model: ModelView) -> tuple[str, ...]:
+    """Return the nodes that serve a model; empty until one of its current pipelines is ready."""
     ready = _ready_pipelines(model.pipelines)
     if 0 < len(ready) < len(model.pipelines):
         ready += _ready_pipelines(model.retiring)  # They serve until all the others do.

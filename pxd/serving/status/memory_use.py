@@ -22,7 +22,9 @@ def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
         for pipeline in model.all_pipelines:
             for stage in pipeline.stages:
                 # llama.cpp allocates its whole `context` at load, which may exceed the reservation.
-                if stage.context and stage.start < stage.end <= sizes.model.layers:
+                is_llama_cpp = stage.context > 0
+                has_valid_layers = stage.start < stage.end <= sizes.model.layers
+                if is_llama_cpp and has_valid_layers:
                     allocated = min(
                         stage.kv_bytes, sizes.kv_bytes(stage.start, stage.end, stage.context)
                     )

@@ -51,7 +51,8 @@ class Planning(msgspec.Struct, frozen=True):
 
 def export_planner_inputs(plan: Plan | None, members: Members) -> Planning | None:
     """Return the current inputs of a plan; None if the cluster has none yet."""
-    # Prefer a text model to an encoder.
+    # Take the first model whose plan has the inputs that it was made from (`basis`). Prefer a text
+    # model to an encoder.
     models = sorted(plan.models if plan else (), key=lambda model: bool(model.encoder))
     model = next((model for model in models if model.basis), None)
     if model is None or model.basis is None:

@@ -50,7 +50,7 @@ def find_essential_nodes(
     essential = []
     for node_id in model.critical_nodes:
         # Copies may be partial. All are of the same files, so any one can name the model to
-        # `is_complete`, which checks that together they have all layers.
+        # `has_all_layers`, which checks that together they have all layers.
         other_copies = [stored for holder, stored in copies.items() if holder != node_id]
         if not can_hold_model(without_machine(inputs, node_id)):
             essential.append(EssentialNode(node_id, "memory"))

@@ -52,8 +52,10 @@ BytesProgress = Callable[[int, str], None]
 
 
 class PeerFetcher:
-    """Fetches models from members. If members' files differ and tie on count and modification time,
-    the leader's win. Requests on this node take priority."""
+    """Fetches models from members. Transfers slow down while this node serves requests.
+
+    If members' files differ, the majority wins, then the older file, and then the leader's.
+    """
 
     def __init__(
         self,

@@ -50,7 +50,7 @@ class DigestsResponse(msgspec.Struct, frozen=True):
 
 class ReadRequest(msgspec.Struct, frozen=True):
     """Asks for bytes [offset, offset + size) of a file. They arrive in a `Weights` frame with this
-    `number` before the call returns."""
+    `number`, before or after the response."""
 
     number: Count
     ref: FileRef

@@ -94,6 +94,7 @@ async def encode_embedding_input(
     Raises `PromptTooLong`, and what `TokenizerProcess.encode` raises.
     """
     embedding = tokenizer.vocabulary.embedding
+    # `generation.truncate` is a length in tokens. With 0 or None, a text that is too long fails.
     truncate = bool(generation.truncate)
     # A decoder's context can be longer than the texts that its makers embed.
     if embedding.max_tokens:
@@ -101,7 +102,7 @@ async def encode_embedding_input(
     if generation.truncate:
         max_tokens = min(max_tokens, generation.truncate)
     prefix = embedding.prompts.get(generation.prompt_name, "")
-    if isinstance(prompt, tuple):
+    if isinstance(prompt, tuple):  # The client sent token ids.
         ids = [token for token in prompt if isinstance(token, int)]
         leading_ids, trailing_ids = await _detect_special_tokens(tokenizer, tenant)
         _check_ids_match_tokenizer(ids, leading_ids, trailing_ids)

@@ -3,7 +3,7 @@
 Clients send the whole conversation again in each turn, so an error for an old image would end it
 for good. Only what a person has just sent is refused. For all else the model reads a note.
 
-An image is identified by its `field`, the path to it in the request's JSON. Its `at` is the
+An image is identified by its `field`, the path to it in the request's JSON. Its `offset` is the
 character offset in its message's text at which it appears.
 """
 

@@ -1,8 +1,10 @@
 """Turns a reasoning effort into variables of the chat template, or else into a budget.
 
-Templates differ: some read the switch `enable_thinking`, some `thinking`, and some a level in
-`reasoning_effort`. An effort is a level such as "low", a boolean for on or off, or None if
-unspecified.
+An effort is a level such as "low", a boolean for on or off, or None if unspecified.
+
+Some templates read the switch `enable_thinking`, some `thinking`, and some a level in
+`reasoning_effort`. They ignore variables that they do not know, so pxd sets all that apply.
+`options` are a request's variables. A client can also set single ones, in `chat_template_kwargs`.
 """
 
 from typing import Any
@@ -14,30 +16,40 @@ LOW_EFFORT_TOKENS = 1024
 
 
 def thinking_options(effort: str | bool | None) -> dict[str, Any]:
-    """Return the chat template variables for an effort. Most templates know one of them."""
+    """Return the chat template variables for an effort.
+
+    "low" gives {"enable_thinking": True, "thinking": True, "reasoning_effort": "low"}. True, False
+    and "none" give only the two switches.
+    """
     if effort is None:
         return {}
     is_enabled = effort not in (False, "none")
     switches = {"enable_thinking": is_enabled, "thinking": is_enabled}
-    if not is_enabled or not isinstance(effort, str):
-        return switches
-    return switches | {"reasoning_effort": effort}
+    if is_enabled and isinstance(effort, str):
+        return switches | {"reasoning_effort": effort}
+    return switches
 
 
 def apply_reasoning_setting(options: dict[str, Any], setting: Reasoning | None) -> dict[str, Any]:
-    """Add a model's reasoning setting to a request's template variables, which take precedence.
+    """Fill in what a request leaves open from the model's `setting`: "on", "off" or a level.
 
-    A request that only turns reasoning on gets the model's effort.
+    The request always wins. If it only turns reasoning on, it still gets the setting's level.
     """
     switches = [options[name] for name in ("enable_thinking", "thinking") if name in options]
-    request_turns_off = not all(switches)
-    if setting is None or "reasoning_effort" in options or request_turns_off:
+    request_turns_off = any(not switch for switch in switches)
+    request_turns_on = any(switches)
+    request_has_level = "reasoning_effort" in options
+    if setting is None or request_has_level or request_turns_off:
         return options
     if setting == "off":
-        # Any switch left here is on, and overrides the setting.
-        return options if switches else thinking_options(False) | options
-    effort: str | bool = True if setting == "on" else setting
-    return thinking_options(effort) | options
+        if request_turns_on:
+            return options
+        defaults = thinking_options(False)
+    elif setting == "on":
+        defaults = thinking_options(True)
+    else:
+        defaults = thinking_options(setting)
+    return defaults | options
 
 
 def get_default_reasoning_budget(
@@ -45,8 +57,8 @@ def get_default_reasoning_budget(
 ) -> int | None:
     """Return the token budget of a request that sets none. None means no limit.
 
-    That is the model's `setting`, or less if `options` ask for little or no reasoning and the chat
-    template does not support efforts.
+    `setting` is the model's own budget. If the chat template cannot pass a level on to the model,
+    a smaller budget stands in for a low effort, and a budget of 0 for none.
     """
     if supports_reasoning_effort:
         return setting

@@ -204,10 +204,9 @@ class Router:
     def _estimate_load(self, candidate: PipelineCandidate) -> int:
         """The load that the head reported, plus the requests sent from here since then."""
         state = self._pipelines[candidate.id]
-        return max(
-            state.num_in_flight,
-            candidate.load + max(0, state.num_in_flight - state.num_in_flight_at_report),
-        )
+        num_sent_since = max(0, state.num_in_flight - state.num_in_flight_at_report)
+        # A report may be stale, but this router's own requests are there for certain.
+        return max(state.num_in_flight, candidate.load + num_sent_since)
 
     def _select_healthiest(
         self, candidates: Sequence[PipelineCandidate], hints: RoutingHints, now: float
@@ -266,8 +265,9 @@ def _choose_by_prefix_hash(
 def _excess_loads(
     candidates: Sequence[PipelineCandidate], loads: Mapping[str, float]
 ) -> dict[str, float]:
-    """Return each pipeline's excess load, by id. A quarter above the lowest load is tolerated.
+    """Return each pipeline's excess load, by id.
 
+    A quarter above the lowest load is tolerated: loads of 8 and 13 give excesses of -2 and 3.
     Pipelines that are short of KV blocks are left out if others have more. At least one remains.
     """
     max_pressure = max(HIGH_KV_PRESSURE - 1, min(candidate.kv_pressure for candidate in candidates))
