@@ -146,7 +146,7 @@ def _call_shard(
     slice_weight: Callable[[mx.array, int], mx.array],
 ) -> None:
     """Call the model's `shard()` on `layer_range` only, with a custom way to slice weights."""
-    shardable = _find_shardable_module(model, model_files.architecture)
+    shardable = _find_shardable(model, model_files.architecture)
     layers = find_layers(model).layers
     all_layers = list(layers)
 
@@ -169,7 +169,7 @@ def _call_shard(
         shardable.shard(group)
 
 
-def _find_shardable_module(model: nn.Module, architecture: str) -> Any:
+def _find_shardable(model: nn.Module, architecture: str) -> Any:
     """Return the part of the model that has `shard()`. Raises `ModelRefused`."""
     shardable = model if hasattr(model, "shard") else getattr(model, "language_model", None)
     if not hasattr(shardable, "shard"):
