@@ -166,7 +166,7 @@ class FakeTokenizer:
     def finish(self) -> str:
         return ""
 
-    def knows(self, token: int) -> bool:
+    def has_token(self, token: int) -> bool:
         return token < VOCABULARY
 
     def reasoning_parser(self, prompt: list[int]) -> ReasoningParser:

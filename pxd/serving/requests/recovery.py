@@ -151,7 +151,6 @@ class RequestStream:
         self._tokens = prompt[: prepared.output_start]
         """The prompt, followed by all tokens that heads have sent."""
         self._max_generated = prepared.max_generated
-        self._quota_holder = request.tenant.id or self.id
         self._logprob_bytes = 0
         """How much of the quota `Dispatch.buffer_quota` the prompt's log probabilities use."""
         salt = request.tenant.cache_salt
@@ -186,6 +185,10 @@ class RequestStream:
     @property
     def prompt_ids(self) -> Sequence[int]:
         return self._prepared.tokens
+
+    @property
+    def _quota_holder(self) -> str:
+        return self._request.tenant.id or self.id
 
     @property
     def _num_generated(self) -> int:
