@@ -469,7 +469,9 @@ def resolve_fake(wanted: str) -> NodeRef:
 
 class FakeDaemon:
     def __init__(self, **settings: Any) -> None:
-        self.settings = Settings(**{"data_dir": Path("/nonexistent"), "name": "anna"} | settings)
+        self.settings = Settings(
+            **{"data_dir": Path("/nonexistent/fake"), "name": "anna"} | settings
+        )
         self.sharing = Sharing(self.settings)
         self.access = FakeAccessControl()
         self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.access)
