@@ -83,8 +83,11 @@ class LocalAddress(msgspec.Struct, frozen=True):
         return bool(HOST_INTERNAL_INTERFACE.match(self.interface))
 
     def subnet_contains(self, host: str) -> bool:
-        """Return whether the IP address `host` lies in this interface's subnet."""
-        ip = ipaddress.ip_address(host)
+        """Return whether `host` is an IP address in this interface's subnet."""
+        try:
+            ip = ipaddress.ip_address(host)
+        except ValueError:
+            return False  # Peers may also announce DNS names.
         network = ipaddress.ip_network(self.network)
         return ip.version == network.version and ip in network
 

@@ -147,3 +147,10 @@ def test_a_cable_in_the_same_subnet_replaces_wi_fi_at_either_end() -> None:
     assert faster("192.0.2.8", wifi.host, cable, wifi)[0] == "192.0.2.8"
     assert faster("192.0.2.8", wifi.host, wifi) == []
     assert faster("", "", cable, wifi) == []  # through a relay
+
+
+def test_a_dns_name_that_the_peer_lists_first_is_not_a_faster_path() -> None:
+    cable = LocalAddress("192.0.2.1", "en5", "192.0.2.0/24")
+    hosts = ("anna.example", "192.0.2.8", "192.0.2.9")
+    faster = find_faster_addresses("192.0.2.9", cable.host, _at(*hosts), hosts, [cable])
+    assert faster == _at("192.0.2.8")
