@@ -33,9 +33,12 @@ def thinking_options(effort: str | bool | None) -> dict[str, Any]:
 def apply_reasoning_setting(options: dict[str, Any], setting: Reasoning | None) -> dict[str, Any]:
     """Fill in what a request leaves open from the model's `setting`: "on", "off" or a level.
 
-    The request always wins. If it only turns reasoning on, it still gets the setting's level.
+    The request always wins. If it only turns reasoning on, it still gets the setting's level. If
+    it sets only one of the two switches, the other one follows.
     """
     switches = [options[name] for name in ("enable_thinking", "thinking") if name in options]
+    if len(switches) == 1 and isinstance(switches[0], bool):
+        options = thinking_options(switches[0]) | options
     request_turns_off = any(not switch for switch in switches)
     request_turns_on = any(switches)
     request_has_level = "reasoning_effort" in options

@@ -105,3 +105,9 @@ def test_reasoning(request_says: str | bool | None, setting: Reasoning, result: 
     assert apply_reasoning_setting(thinking_options(request_says), setting) == thinking_options(
         result
     )
+
+
+@pytest.mark.parametrize("switch", ["thinking", "enable_thinking"])
+@pytest.mark.parametrize("setting", [None, "off", "high"])
+def test_either_switch_alone_turns_reasoning_off(switch: str, setting: Reasoning | None) -> None:
+    assert apply_reasoning_setting({switch: False}, setting) == thinking_options(False)
