@@ -46,11 +46,13 @@ class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The size of what the request only refers to, such as a stored response."""
     keep_alive: float | None = None
     """How many seconds the model is to stay loaded afterwards; None for the default."""
+    supports_unload: bool = False
+    """Whether the route can also unload a model, as Ollama's do."""
 
     @property
     def is_unload(self) -> bool:
         """Whether to unload the model. Ollama's API spells that as no prompt and `keep_alive` 0."""
-        return not self.prompts and self.keep_alive == 0
+        return self.supports_unload and not self.prompts and self.keep_alive == 0
 
 
 class Choice:

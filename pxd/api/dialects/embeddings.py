@@ -120,6 +120,7 @@ def _build_request(
         generation=Generation(embeds=True, max_tokens=1, **generation_fields),
         user=user,
         keep_alive=request.keep_alive_s(),
+        supports_unload=not isinstance(request, EmbeddingRequest),
     )
 
 

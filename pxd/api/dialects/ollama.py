@@ -270,7 +270,11 @@ def _build_load_request(
 ) -> tuple[ApiRequest, ResponseFormatter]:
     """Build the request for an empty prompt, which only loads or unloads the model."""
     parsed = ApiRequest(
-        model=request.model, prompts=(), generation=Generation(), keep_alive=request.keep_alive_s()
+        model=request.model,
+        prompts=(),
+        generation=Generation(),
+        keep_alive=request.keep_alive_s(),
+        supports_unload=True,
     )
     reason = "unload" if parsed.is_unload else "load"
     return parsed, OllamaLoadFormatter(

@@ -35,9 +35,10 @@ def test_the_best_documents_come_first_with_their_indices() -> None:
     assert answer(texts=["a", "bb"]) == [{"index": 1, "score": 2}, {"index": 0, "score": 1}]
 
 
-def test_no_documents_give_no_results(server: LiveServer) -> None:
-    body = {"model": "demo", "query": "q", "documents": []}
+def test_no_documents_give_no_results_and_are_no_unload_request(server: LiveServer) -> None:
+    body = {"model": "demo", "query": "q", "documents": [], "ttl": 0}
     assert httpx.post(f"{server.url}/v1/rerank", json=body).json()["results"] == []
+    assert {"unload": "demo"} not in server.daemon.loader.calls
 
 
 @pytest.mark.parametrize(
