@@ -112,27 +112,28 @@ class Sharing:
         """Open the API if it was shared before. Call it once the server runs."""
         if self._state.network:
             try:
-                await self._change_state(self._state)
+                await self._change_state()
             except ApiError as error:
                 log.error("%s; `pxd share` tries again", error.message)
 
     async def share(self, url: str = "") -> SharingStatus:
         """Listen for other machines, or record the `url` of a proxy. Raises `ApiError`."""
         if url:
-            await self._change_state(_SharingState(self._state.network, _parse_base_url(url)))
+            await self._change_state(url=_parse_base_url(url))
         elif not self._is_exposed_by_flag:
-            await self._change_state(_SharingState(network=True, url=self._state.url))
+            await self._change_state(network=True)
         return self.status()
 
     async def stop(self) -> SharingStatus:
         """Stop sharing, and let running responses finish. Raises `ApiError`."""
-        await self._change_state(_SharingState())
+        await self._change_state(network=False, url="")
         return self.status()
 
-    async def _change_state(self, new_state: _SharingState) -> None:
-        """Apply and save a new state, and roll back if either step fails."""
+    async def _change_state(self, **changes: bool | str) -> None:
+        """Apply and save the state with `changes` to its fields. Roll back if either step fails."""
         async with self._lock:
             old_state = self._state
+            new_state = msgspec.structs.replace(old_state, **changes)
             # A client that hangs up must not leave the change half done.
             with trio.CancelScope(shield=True):
                 try:

@@ -1,5 +1,6 @@
 """`pxd share` against a real socket. Linux's 127.0.0.2 stands for an address in the network."""
 
+import json
 import socket
 import sys
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Any
 import httpx
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from pxd.api.access.sharing import Sharing
 from pxd.p2p.address.own_addresses import LocalAddress
@@ -107,3 +109,21 @@ def test_a_proxy_does_not_get_around_keys(tmp_path: Path, http: httpx.Client) ->
         assert (status["network"], status["urls"]) == (False, ["https://example.org/pxd"])
         assert http.get(models).status_code == 401
         assert http.get(models, headers={"x-api-key": make(server, "laura")}).status_code == 200
+
+
+async def test_a_change_that_waits_for_its_turn_does_not_reopen_the_port(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sharing = Sharing(Settings(data_dir=tmp_path, name="anna"))
+    port_closed = trio.Event()
+    monkeypatch.setattr(sharing.listener, "open", trio.lowlevel.checkpoint)
+    monkeypatch.setattr(sharing.listener, "close", port_closed.wait)
+    await sharing.share()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(sharing.stop)
+        await wait_all_tasks_blocked()
+        nursery.start_soon(sharing.share, "https://anna.example")
+        await wait_all_tasks_blocked()
+        port_closed.set()
+    saved = json.loads((tmp_path / "sharing.json").read_text())
+    assert saved == {"network": False, "url": "https://anna.example"}
