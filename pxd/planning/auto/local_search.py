@@ -221,7 +221,10 @@ def group_nodes_by_latency(problem: Problem, nodes: Sequence[int]) -> list[list[
 
 
 def _rtt(problem: Problem, a: int, b: int) -> float:
-    return problem.links.rtt(problem.node_ids[a], problem.node_ids[b])
+    # Links know only devices. A TP group's offer is that of its rank 0.
+    offer_a = problem.offers[problem.node_ids[a]]
+    offer_b = problem.offers[problem.node_ids[b]]
+    return problem.links.rtt(offer_a.id, offer_b.id)
 
 
 def _connected_components(
