@@ -6,10 +6,10 @@ The node that gets the command:
 
 1. Waits until the model is unloaded.
 2. Asks all live members, itself included, whether they could delete it (`CHECK`).
-3. Has those that agreed delete it (`DELETE`). A failure here is not retried: the result reports it,
+3. Has those that agreed delete it (`DELETE`). If one replies with an error, the result reports it,
    and the user repeats the command.
-4. Marks the model as removed in the replicated settings, with a list of the nodes that missed the
-   check. Their own `run` finds the removal there.
+4. Marks the model as removed in the replicated settings, with a list of the nodes that missed
+   either call. Their own `run` finds the removal there.
 
 A member's *record* is what it gossips about itself, including the models on its disk.
 """
@@ -121,6 +121,11 @@ class ModelRemover:
         # Half a removal would be worse than none, so it goes on if the client leaves.
         with trio.CancelScope(shield=True):
             replies = await self._call_all(online, DELETE, removal, DELETE_TIMEOUT_S)
+            lost = [
+                peer for peer in online if not isinstance(replies[peer], _DeleteReply | CallFailed)
+            ]
+            online = [peer for peer in online if peer not in lost]
+            offline = (*lost, *offline)[:MAX_OFFLINE]
             self._served_models.forget_source(name)
             # An empty revision marks the model as removed.
             await self._set_revision(name, Revision(), offline)

@@ -16,7 +16,13 @@ from pxd.p2p.network import NetworkError
 from pxd.serving.model_manager.downloads import Downloads
 from pxd.serving.model_manager.inventory import RESCAN_S, Inventory
 from pxd.serving.model_manager.stored import stored_models
-from pxd.serving.operations.remove_model import DELETE, UNLOAD_TIMEOUT_S, ModelRemover, Removal
+from pxd.serving.operations.remove_model import (
+    CHECK,
+    DELETE,
+    UNLOAD_TIMEOUT_S,
+    ModelRemover,
+    Removal,
+)
 from pxd.serving.operations.served_models import ServedModels
 from pxd.views.stored import describe_removal
 from tests.models.files import du, flip, keep_part, write_model
@@ -191,3 +197,22 @@ async def test_a_peer_cannot_have_other_paths_deleted(
         for name in (path, "x"):
             await nodes.call("ben", DELETE, Removal(name), timeout=1)
     assert sorted(tmp_path.rglob("*")) == before
+
+
+async def test_a_node_that_dies_after_the_check_deletes_its_copy_when_it_returns(
+    clock: MockClock, tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    nodes = Nodes(tmp_path, nursery)
+    check = nodes.handlers["carl", CHECK.name]
+
+    async def agree_and_die(peer: str, removal: Removal) -> Any:
+        nodes.members["carl"].state = "dead"
+        return await check(peer, removal)
+
+    nodes.handlers["carl", CHECK.name] = agree_and_die
+    await trio.sleep(RESCAN_S + 1)
+    removed = await nodes.removers["anna"].remove("tiny")
+    assert removed.offline == ["carl"]
+    assert [copy.name for copy in removed.copies] == ["anna", "ben"]
+    await nodes.become("carl", "alive")
+    assert nodes.files("carl") == []
