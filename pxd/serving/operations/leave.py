@@ -101,12 +101,16 @@ class GracefulShutdown:
                 if not pending:
                     self._clients.refuse_new()
                     pending = _describe_pending_requests(self._clients.count)
-                if not pending:
+                waits_only_for_disk = not pending
+                if waits_only_for_disk:
                     pending = _describe_pending_offload(cluster.record)
                 self._report_waiting(pending)
                 if not pending:
                     break
-                if not _another_node_stays(cluster.me, cluster.members):
+                if waits_only_for_disk:
+                    # An agent's conversation is gigabytes, and a hybrid can use only all of it.
+                    self._wait_scope.deadline = started_at + self._timeout_s
+                elif not _another_node_stays(cluster.me, cluster.members):
                     grace_ends_at = started_at + CLIENTS_GRACE_S
                     self._wait_scope.deadline = min(self._wait_scope.deadline, grace_ends_at)
                 await changed.wait()

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.control.rollout import LEAVE_GRACE_S
@@ -193,3 +194,13 @@ async def test_without_anybody_else_clients_have_a_moment(clock: MockClock) -> N
     endless = Asking(b, 0)
     assert await asked(b, endless) == pytest.approx(CLIENTS_GRACE_S)
     assert endless.told is not None
+
+
+async def test_the_last_node_waits_for_its_kv_cache_to_reach_the_disk(clock: MockClock) -> None:
+    b = await serving(a=0.1, b=16)
+    b.leader.cluster.members["a"].state = "dead"
+    [stage] = b.view.record.stages
+    b.view.update(stages=(replace(stage, offloading=True),))
+    written_at = CLIENTS_GRACE_S + 5
+    took = await b.leave((written_at, lambda: b.view.update(stages=(stage,))))
+    assert took == pytest.approx(written_at)
