@@ -2,7 +2,7 @@
 
 All stages and ranks of a pipeline get the same number of tokens. Pipelines that share a node rise
 together until it is full (max-min fairness): first to their contexts, then beyond, for concurrent
-requests and the prefix cache. Spares and encoders keep what they reserve.
+requests and the prefix cache. Encoders and most spares keep only what they reserve.
 
 For llama.cpp the result is only a limit. It allocates two contexts at most, and some state.
 """
@@ -66,16 +66,39 @@ def divide_kv(models: Sequence[ModelPlan], usable: BytesByDevice) -> list[ModelP
     # not be rebuilt for memory that nobody uses.
     preallocated = [cache for cache in all_caches if cache.is_preallocated]
     free = _grow_caches(preallocated, free, num_contexts=2)
+    spares = {}
+    for model in models:
+        spares[model.name], free = _size_spares(model, free)
     _grow_caches(all_caches, free, num_contexts=MAX_RUNNING)
     return [
         replace(
             model,
             pipelines=tuple(_apply_cache_size(pipeline, caches) for pipeline in model.pipelines),
             retiring=tuple(_apply_cache_size(pipeline, caches) for pipeline in model.retiring),
-            spares=tuple(shrink_to_reserved_kv(model, spare) for spare in model.spares),
+            spares=spares[model.name],
         )
         for model in models
     ]
+
+
+def _size_spares(
+    model: ModelPlan, free: BytesByDevice
+) -> tuple[tuple[StagePlan, ...], BytesByDevice]:
+    """Return the model's spares with their `kv_bytes`, and the bytes that stay free.
+
+    While a GGUF model waits for a lost node, its other stages are spares. They keep their caches if
+    memory allows. Shrunk ones would serve slowly after the return, until they are rebuilt again.
+    """
+    keeps_caches = model.spec.cost.gguf and not model.pipelines
+    spares = []
+    for spare in model.spares:
+        sized = shrink_to_reserved_kv(model, spare)
+        if keeps_caches:
+            extra_bytes = min(spare.kv_bytes - sized.kv_bytes, free[spare.device_id])
+            free = free - BytesByDevice({spare.device_id: extra_bytes})
+            sized = sized.with_kv_bytes([sized.kv_bytes + extra_bytes])
+        spares.append(sized)
+    return tuple(spares), free
 
 
 def _collect_caches(models: Sequence[ModelPlan]) -> dict[str, _PipelineCache]:
