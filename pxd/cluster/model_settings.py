@@ -53,7 +53,7 @@ _Window = Annotated[int, Meta(ge=-1, le=MAX_CONTEXT)]
 _Tokens = Annotated[int, Meta(ge=1, le=MAX_CONTEXT)]
 _Budget = Annotated[int, Meta(ge=0, le=MAX_CONTEXT)]
 _Context = Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)]
-_Replicas = Annotated[int, Meta(ge=1, lt=MAX_REPLICAS)]
+_Replicas = Annotated[int, Meta(ge=1, le=MAX_REPLICAS - 1)]
 _Stop = Annotated[str, Meta(min_length=1, max_length=MAX_STOP_LENGTH)]
 _Stops = Annotated[tuple[_Stop, ...], Meta(max_length=MAX_STOPS)]
 
