@@ -10,7 +10,7 @@ import pytest
 from tests.simulated_card.card import SimulatedCard, skip_without_card
 from tests.simulated_card.shapes import random_text, write_shape
 
-from .daemons import DEADLINE_S, Daemon, pipelines, serving_on
+from .daemons import DEADLINE_S, Daemon, serving_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
@@ -120,16 +120,12 @@ def test_wide_hidden_states_cross_between_two_cards(
     options = ("--executor", "llama.cpp", "--max-layers", "23", "--model", str(model))
     with ExitStack() as stack:
         ticket = None
-        cards = {}
         for name in ("anna", "ben"):
             card = SimulatedCard(tmp_path / f"{name}-card", 4000, computes=False, ms_per_graph=6)
             daemon = Daemon(tmp_path, name, *options, join=ticket, environment=card.environment())
             stack.callback(daemon.end)
             ticket = daemon.ticket()
-            cards[daemon.id] = card
-        status = daemon.wait_status(serving_on(2), "the model is split")
-        # Only on the first stage is the first RoPE of a graph that of its tokens.
-        card = cards[pipelines(status)[0][0]["node"]]
+        daemon.wait_status(serving_on(2), "the model is split")
         card.new_events()
         chat = Conversation(daemon, card)
         for message_tokens in (MAX_MESSAGE_TOKENS, *LAST_MESSAGES):

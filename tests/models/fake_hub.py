@@ -6,6 +6,7 @@ import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -14,11 +15,21 @@ import pytest
 COMMIT = "c0ffee" * 6 + "c0ff"
 
 
+def _digest(file: Path) -> str:
+    return _cached_digest(file, file.stat().st_ctime_ns)
+
+
+@cache
+def _cached_digest(file: Path, _change_time: int) -> str:
+    with file.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
+
+
 class Hub(ThreadingHTTPServer):
     """Serves repositories from directories and remembers which files were asked for."""
 
-    def __init__(self, repositories: dict[str, Path]) -> None:
-        super().__init__(("127.0.0.1", 0), HubHandler)
+    def __init__(self, repositories: dict[str, Path], host: str = "127.0.0.1") -> None:
+        super().__init__((host, 0), HubHandler)
         self.repositories = repositories
         self.fetched: list[str] = []
         self.paths: list[str] = []
@@ -32,9 +43,15 @@ class Hub(ThreadingHTTPServer):
         self.supports_ranges = True
         self.commit = COMMIT
 
+    def publish(self, repository: str, directory: Path) -> None:
+        """Add a repository, and hash its files now. A client would time out on a large one."""
+        for file in filter(Path.is_file, directory.rglob("*")):
+            _digest(file)
+        self.repositories[repository] = directory
+
     @property
     def endpoint(self) -> str:
-        return f"http://127.0.0.1:{self.server_address[1]}"
+        return f"http://{self.server_address[0]}:{self.server_address[1]}"
 
 
 class HubHandler(BaseHTTPRequestHandler):
@@ -85,10 +102,12 @@ class HubHandler(BaseHTTPRequestHandler):
             if with_body and file.suffix == ".safetensors":
                 self._send_weights(file.read_bytes())
                 return
-            if with_body and file.suffix == ".gguf":
-                self._send_range(file.read_bytes())
-                return
-            self._send(file.read_bytes(), with_body=with_body)
+            if not with_body:
+                self._send_headers(file.stat().st_size, _digest(file))
+            elif file.suffix == ".gguf":
+                self._send_range(file)
+            else:
+                self._send(file.read_bytes())
 
     def _send_weights(self, data: bytes) -> None:
         start, end = int(self.headers.get("Range", "bytes=0-")[6:-1]), self.server.breaks_at
@@ -101,19 +120,23 @@ class HubHandler(BaseHTTPRequestHandler):
         self.server.sent += self.wfile.write(data[start:end])
         self.close_connection = end is not None
 
-    def _send_range(self, data: bytes) -> None:
+    def _send_range(self, file: Path) -> None:
         hub = self.server
-        allowed = len(data) if hub.fails_after is None else hub.fails_after - hub.sent
+        size = file.stat().st_size
+        allowed = size if hub.fails_after is None else hub.fails_after - hub.sent
         if allowed <= 0:
             self._fail(503, "")
             return
         self.send_response(206 if hub.supports_ranges else 200)
-        self.send_header("ETag", f'"{hashlib.sha256(data).hexdigest()}"')
+        self.send_header("ETag", f'"{_digest(file)}"')
         self.send_header("X-Repo-Commit", hub.commit)
+        first, last = 0, size - 1
         if hub.supports_ranges:
             first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
-            self.send_header("Content-Range", f"bytes {first}-{last}/{len(data)}")
-            data = data[first : last + 1]
+            self.send_header("Content-Range", f"bytes {first}-{last}/{size}")
+        with file.open("rb") as stream:
+            stream.seek(first)
+            data = stream.read(last + 1 - first)
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         hub.sent += min(allowed, len(data))
@@ -141,14 +164,16 @@ class HubHandler(BaseHTTPRequestHandler):
             for path in sorted(self.server.repositories[name].iterdir())
         ]
 
-    def _send(self, data: bytes, *, with_body: bool = True) -> None:
+    def _send(self, data: bytes) -> None:
+        self._send_headers(len(data), hashlib.sha256(data).hexdigest())
+        self.wfile.write(data)
+
+    def _send_headers(self, size: int, digest: str) -> None:
         self.send_response(200)
-        self.send_header("Content-Length", str(len(data)))
-        self.send_header("ETag", f'"{hashlib.sha256(data).hexdigest()}"')
+        self.send_header("Content-Length", str(size))
+        self.send_header("ETag", f'"{digest}"')
         self.send_header("X-Repo-Commit", COMMIT)
         self.end_headers()
-        if with_body:
-            self.wfile.write(data)
 
     def _fail(self, status: int, code: str) -> None:
         self.send_response(status)

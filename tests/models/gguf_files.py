@@ -63,7 +63,8 @@ def write_gguf(
 
 def split_gguf(file: Path, count: int) -> Path:
     """Replace a file with so many parts, and return the first. As on the hub, it has no tensors."""
-    header, data = read_header(file), file.read_bytes()
+    header = read_header(file)
+    data = memoryview(file.read_bytes())
     parts = [file.with_stem(f"{file.stem}-{n + 1:05}-of-{count:05}") for n in range(count)]
     for number, names in enumerate([(), *np.array_split([*header.tensors], count - 1)]):
         encoded = {

@@ -9,13 +9,15 @@
 // CARD_NAME    Vulkan0 (default), CUDA0, ROCm0 or MTL0.
 // CARD_ENGINE  "cpu" (default) computes with ggml's CPU kernels. "none" computes nothing and invents
 //              logits. The path of libggml-vulkan.so computes with that backend.
-// CARD_MS      The milliseconds that "none" takes for a graph and for each token, as in "6,0.2".
+// CARD_MS      The milliseconds that "none" takes for a pass and for each token, as in "6,0.2".
 //
 // A line of CARD_DIR/trace has a process id, its CPU time, an event, and four numbers:
 //
 // alloc, refused          bytes, bytes that the process holds afterwards
 // pinned                  bytes of a buffer on the host
 // graph                   tokens, nodes, the graph's id, KV cells under the attention mask
+// pass                    tokens that enter the first layer. With experts on the host, ggml splits
+//                         one forward pass into many graphs.
 // kv_get[_n], kv_set[_n]  bytes, tensors
 // context                 (a backend was created)
 
@@ -45,8 +47,6 @@ using Device = ggml_backend_dev_t;
 // Invented tokens are in this range. The vocabulary of shapes.py has whole words there.
 constexpr int FIRST_WORD = 1000;
 constexpr int NUM_WORDS = 8000;
-// A graph with fewer nodes is taken for an MTP head's.
-constexpr int MIN_MODEL_NODES = 300;
 
 struct Card {
     fs::path directory;
@@ -229,6 +229,13 @@ const ggml_tensor *find_node(const ggml_cgraph *graph, ggml_op op) {
     return nullptr;
 }
 
+const ggml_tensor *find_node(const ggml_cgraph *graph, std::string_view name_prefix) {
+    for (int i = 0; i < graph->n_nodes; i++) {
+        if (std::string_view(graph->nodes[i]->name).starts_with(name_prefix)) return graph->nodes[i];
+    }
+    return nullptr;
+}
+
 ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     // The Vulkan backend throws this, too.
     if (is_lost()) throw std::runtime_error("vk::Queue::submit: ErrorDeviceLost");
@@ -238,16 +245,21 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     const ggml_tensor *mask = attention ? attention->src[3] : nullptr;
     size_t num_tokens = rope ? rope->ne[2] : 0;
     trace("graph", num_tokens, graph->n_nodes, graph->uid, mask ? mask->ne[0] : 0);
+    const ggml_tensor *first_norm = find_node(graph, "attn_norm-0");
+    if (first_norm) trace("pass", ggml_nrows(first_norm));
     if (card.computes) return engine.graph_compute(backend, graph);
 
     if (num_tokens > 0) {
         const auto *positions = static_cast<const int32_t *>(rope->src[1]->data);
         card.last_position = positions[num_tokens - 1];
     }
-    card.last_graph_was_mtp = graph->n_nodes < MIN_MODEL_NODES;
-    float ms = card.ms_per_graph + card.ms_per_token * num_tokens;
-    if (card.last_graph_was_mtp) ms /= 10;
-    usleep(ms * 1000);
+    card.last_graph_was_mtp = !first_norm && find_node(graph, "mtp_");
+    bool is_speed_test = graph->n_nodes == 1;
+    if (first_norm) {
+        usleep(1000 * (card.ms_per_graph + card.ms_per_token * ggml_nrows(first_norm)));
+    } else if (card.last_graph_was_mtp || is_speed_test) {
+        usleep(100 * (card.ms_per_graph + card.ms_per_token * num_tokens));
+    }
     return GGML_STATUS_SUCCESS;
 }
 
@@ -367,6 +379,21 @@ ggml_backend_reg_t wrap_engine(const std::string &name) {
     return registry;
 }
 
+// With the engine "none", the CPU does not compute the experts in the host's RAM either.
+void skip_experts_on_host() {
+    static ggml_backend_device_i &cpu = ggml_backend_reg_dev_get(ggml_backend_cpu_reg(), 0)->iface;
+    static auto init_cpu = cpu.init_backend;
+    cpu.init_backend = [](Device device, const char *options) {
+        ggml_backend_t backend = init_cpu(device, options);
+        static auto compute = backend->iface.graph_compute;
+        backend->iface.graph_compute = [](ggml_backend_t backend, ggml_cgraph *graph) {
+            bool skips = !card.computes && find_node(graph, GGML_OP_MUL_MAT_ID);
+            return skips ? GGML_STATUS_SUCCESS : compute(backend, graph);
+        };
+        return backend;
+    };
+}
+
 // Configures `card` from the environment. Returns false if this process sees no card.
 bool configure() {
     std::string visible = getenv_or("GGML_VK_VISIBLE_DEVICES", "0");
@@ -405,6 +432,7 @@ ggml_backend_reg_t card_registry = nullptr;
 // Removes the card from ggml's devices.
 extern "C" void card_unplug() {
     if (card_registry) ggml_backend_unload(card_registry);
+    card.computes = true;
 }
 
 // Adds the card that the environment describes to ggml's devices. Returns whether there is one.
@@ -412,6 +440,7 @@ extern "C" bool card_plug_in() {
     card_unplug();
     if (!configure()) return false;
     if (!card_registry) card_registry = wrap_engine(getenv_or("CARD_ENGINE", "cpu"));
+    if (!card.computes) skip_experts_on_host();
     ggml_backend_register(card_registry);
     return true;
 }

@@ -16,8 +16,6 @@ from tests.simulated_card.build import build_card
 
 COMPUTING_ENGINE = os.environ.get("CARD_ENGINE", "cpu")
 """`scripts/test-vulkan` sets this to llama.cpp's Vulkan backend."""
-MIN_MODEL_NODES = 300
-"""As in `card.cpp`: a graph with fewer nodes is taken for an MTP head's."""
 
 
 def skip_without_card() -> None:
@@ -32,14 +30,13 @@ class Event(NamedTuple):
     """A line of the card's trace."""
 
     name: str
-    size: int  # tokens of a graph, otherwise bytes
+    size: int  # tokens of a graph or pass, otherwise bytes
     detail: int  # the second number of the line, such as the nodes of a graph
 
     @property
     def is_prefill(self) -> bool:
         """Whether the model's layers ran more tokens than a decode step can have."""
-        is_model = self.name == "graph" and self.detail >= MIN_MODEL_NODES
-        return is_model and self.size > MAX_DRAFT_TOKENS + 1
+        return self.name == "pass" and self.size > MAX_DRAFT_TOKENS + 1
 
 
 class SimulatedCard:
@@ -51,6 +48,7 @@ class SimulatedCard:
         mib: int = 8192,
         *,
         computes: bool = True,
+        integrated: bool = False,
         ms_per_graph: float = 0,
         ms_per_token: float = 0,
     ) -> None:
@@ -64,9 +62,10 @@ class SimulatedCard:
         self.directory = directory.resolve()
         self.directory.mkdir(parents=True, exist_ok=True)
         self._trace_offset = 0
+        (self.directory / "trace").touch()
         self._settings = {
             "CARD_DIR": str(self.directory),
-            "CARD_MIB": str(mib),
+            "CARD_MIB": f"{mib}i" if integrated else str(mib),
             "CARD_ENGINE": COMPUTING_ENGINE if computes else "none",
             "CARD_MS": f"{ms_per_graph},{ms_per_token}",
         }

@@ -6,13 +6,20 @@ a model, so the weights are kept small: few bits, few experts, and few MLPs of f
 
 import itertools
 import random
+import re
 import string
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pxd.models.catalog import catalog
 from pxd.weights.gguf import GgufHeader, GgufTensor, encode_header, encode_metadata
 from tests.executors.llama_cpp.tiny import BYTES, DEEPSEEK4, SPECIAL, TEMPLATE, Shapes
 
+Config = dict[str, Any]
+
+NUM_EXPERTS = 16
+MAX_DENSE_MLP = 8192
+"""All MLPs of a dense Qwen have one width. The 27B's own would make a file of 4 GB."""
 I32 = 26
 F32, Q4_0, Q1_0 = 0, 2, 41  # of `ggml_type`
 WORDS = [
@@ -58,83 +65,113 @@ def _experts(width: int, inner: int, count: int) -> Shapes:
     return stacked | {"ffn_gate_inp": (width, count)}
 
 
-def _gemma4_31b() -> ModelShape:
-    width = 5376
-    has_window = [index % 6 < 5 for index in range(60)]
-    kv_heads = [16 if is_windowed else 4 for is_windowed in has_window]
-    mlp_widths = [21_504] * 2 + [128] * 58
-    norms = _vectors("attn_norm ffn_norm post_attention_norm post_ffw_norm", width)
-    layers = []
-    for index in range(60):
-        head = 256 if has_window[index] else 512
-        attention = _attention(width, 32 * head, kv_heads[index] * head)
-        attention |= _vectors("attn_q_norm attn_k_norm", head)
-        layers.append(norms | attention | _mlp(width, mlp_widths[index]))
+def _gemma4(config: Config) -> ModelShape:
+    width = config["hidden_size"]
+    heads = config["num_attention_heads"]
+    has_window = [kind == "sliding_attention" for kind in config["layer_types"]]
+    kv_heads = [
+        config["num_key_value_heads" if is_windowed else "num_global_key_value_heads"]
+        for is_windowed in has_window
+    ]
+    mlp_widths = [config["intermediate_size"]] * 2 + [128] * (len(has_window) - 2)
     settings = {
-        "context_length": 262_144,
+        "context_length": config["max_position_embeddings"],
         "feed_forward_length": mlp_widths,
         "embedding_length_per_layer_input": 0,
-        "attention.head_count": 32,
+        "attention.head_count": heads,
         "attention.head_count_kv": kv_heads,
         "attention.key_length": 512,
         "attention.value_length": 512,
         "attention.key_length_swa": 256,
         "attention.value_length_swa": 256,
-        "attention.sliding_window": 1024,
+        "attention.sliding_window": config["sliding_window"],
         "attention.sliding_window_pattern": has_window,
         "rope.dimension_count_swa": 256,
     }
-    return ModelShape("gemma4", width, 262_144, settings, layers, {"rope_freqs": (256,)})
+    common = _vectors("attn_norm ffn_norm post_attention_norm post_ffw_norm", width)
+    if config.get("enable_moe_block"):
+        inner = config["moe_intermediate_size"]
+        common |= _experts(width, inner, NUM_EXPERTS)
+        common |= _vectors("ffn_gate_inp.scale pre_ffw_norm_2", width)
+        common |= _vectors("post_ffw_norm_1 post_ffw_norm_2", width)
+        settings |= _expert_settings(inner, config["top_k_experts"])
+    layers = []
+    for index, is_windowed in enumerate(has_window):
+        head = 256 if is_windowed else 512
+        attention = _attention(width, heads * head, kv_heads[index] * head)
+        attention |= _vectors("attn_q_norm attn_k_norm", head)
+        layers.append(common | attention | _mlp(width, mlp_widths[index]))
+    vocab_size = config["vocab_size"]
+    return ModelShape("gemma4", width, vocab_size, settings, layers, {"rope_freqs": (256,)})
 
 
-def _qwen36_35b(*, mtp: bool) -> ModelShape:
-    width = 2048
-    vocab_size = 248_320
-    common = _vectors("attn_norm post_attention_norm ffn_gate_inp_shexp", width)
-    common |= _experts(width, 512, 16) | _mlp(width, 512, "_shexp")
-    full = common | _attention(width, 4096, 512) | _vectors("attn_q_norm attn_k_norm", 256)
-    full["attn_q"] = (width, 8192)  # Half of it is a gate.
-    linear = common | {
-        "attn_qkv": (width, 8192),
-        "attn_gate": (width, 4096),
-        "ssm_conv1d": (4, 8192),
-        "ssm_dt.bias": (32,),
-        "ssm_a": (32,),
-        "ssm_norm": (128,),
-        "ssm_out": (4096, width),
-        "ssm_alpha": (width, 32),
-        "ssm_beta": (width, 32),
+def _expert_settings(inner: int, num_active: int) -> dict[str, int]:
+    return {
+        "expert_count": NUM_EXPERTS,
+        "expert_used_count": num_active,
+        "expert_feed_forward_length": inner,
     }
-    layers = [linear, linear, linear, full] * 10
+
+
+def _qwen35(config: Config, *, mtp: bool = True) -> ModelShape:
+    """Qwen3.5 and its successors, dense or with experts."""
+    width = config["hidden_size"]
+    vocab_size = config["vocab_size"]
+    queries = 256 * config["num_attention_heads"]
+    linear_heads = config["linear_num_value_heads"]
+    linear_values = 128 * linear_heads
+    linear_qkv = linear_values + 2 * 128 * config["linear_num_key_heads"]
+    inner = config.get("moe_intermediate_size") or min(config["intermediate_size"], MAX_DENSE_MLP)
     settings = {
-        "context_length": 262_144,
-        "feed_forward_length": 512,
-        "attention.head_count": 16,
-        "attention.head_count_kv": 2,
+        "context_length": config["max_position_embeddings"],
+        "feed_forward_length": inner,
+        "attention.head_count": config["num_attention_heads"],
+        "attention.head_count_kv": config["num_key_value_heads"],
         "attention.key_length": 256,
         "attention.value_length": 256,
-        "expert_count": 16,
-        "expert_used_count": 8,
-        "expert_feed_forward_length": 512,
         "ssm.conv_kernel": 4,
-        "ssm.inner_size": 4096,
+        "ssm.inner_size": linear_values,
         "ssm.state_size": 128,
-        "ssm.time_step_rank": 32,
-        "ssm.group_count": 16,
+        "ssm.time_step_rank": linear_heads,
+        "ssm.group_count": config["linear_num_key_heads"],
         "rope.dimension_count": 64,
         "rope.dimension_sections": [11, 11, 10, 0],
     }
+    common = _vectors("attn_norm post_attention_norm", width)
+    if "num_experts" in config:
+        architecture = "qwen35moe"
+        common |= _experts(width, inner, NUM_EXPERTS) | _mlp(width, inner, "_shexp")
+        common |= _vectors("ffn_gate_inp_shexp", width)
+        settings |= _expert_settings(inner, config["num_experts_per_tok"])
+    else:
+        architecture = "qwen35"
+        common |= _mlp(width, inner)
+    full = common | _attention(width, queries, 256 * config["num_key_value_heads"])
+    full |= _vectors("attn_q_norm attn_k_norm", 256)
+    full["attn_q"] = (width, 2 * queries)  # Half of it is a gate.
+    linear = common | {
+        "attn_qkv": (width, linear_qkv),
+        "attn_gate": (width, linear_values),
+        "ssm_conv1d": (4, linear_qkv),
+        "ssm_dt.bias": (linear_heads,),
+        "ssm_a": (linear_heads,),
+        "ssm_norm": (128,),
+        "ssm_out": (linear_values, width),
+        "ssm_alpha": (width, linear_heads),
+        "ssm_beta": (width, linear_heads),
+    }
+    layers = [full if kind == "full_attention" else linear for kind in config["layer_types"]]
     if mtp:
         settings["nextn_predict_layers"] = 1
         norms = _vectors("nextn.enorm nextn.hnorm", width)
         layers.append(full | norms | {"nextn.eh_proj": (2 * width, width)})
     output: Shapes = {"output": (width, vocab_size)}
-    return ModelShape("qwen35moe", width, vocab_size, settings, layers, output)
+    return ModelShape(architecture, width, vocab_size, settings, layers, output)
 
 
 def _small_hybrid() -> ModelShape:
     """Eight layers of Qwen3.6-35B, with a small vocabulary and context, for quick tests."""
-    qwen = _qwen36_35b(mtp=False)
+    qwen = _qwen35(_text_config("qwen3.6:35b"), mtp=False)
     vocab_size = 20_000
     return qwen._replace(
         vocab_size=vocab_size,
@@ -144,7 +181,7 @@ def _small_hybrid() -> ModelShape:
     )
 
 
-def _gpt_oss_20b() -> ModelShape:
+def _gpt_oss(config: Config) -> ModelShape:
     width = 2880
     vocab_size = 201_088
     experts = 4
@@ -165,7 +202,8 @@ def _gpt_oss_20b() -> ModelShape:
         "expert_feed_forward_length": width,
     }
     output: Shapes = {"output": (width, vocab_size)}
-    return ModelShape("gpt-oss", width, vocab_size, settings, [layer] * 24, output)
+    layers = [layer] * config["num_hidden_layers"]
+    return ModelShape("gpt-oss", width, vocab_size, settings, layers, output)
 
 
 def _compressor(prefix: str, width: int, ratio: int, head: int) -> Shapes:
@@ -236,11 +274,32 @@ def _deepseek_v4_flash() -> ModelShape:
     return ModelShape("deepseek4", width, vocab_size, settings, layers, output)
 
 
+def _text_config(name: str) -> Config:
+    """Return the config.json of a catalog model's language model."""
+    [config] = (entry.config for entry in catalog() if entry.name == name)
+    return config.get("text_config", config)
+
+
+def catalog_shape(name: str) -> ModelShape | None:
+    """Return the shape of a model of pxd's catalog; None if its family is not written here."""
+    config = _text_config(name)
+    match config["model_type"]:
+        case "qwen3_5_text" | "qwen3_5_moe_text":
+            return _qwen35(config)
+        case "gemma4_text" if not config["num_kv_shared_layers"]:
+            return _gemma4(config)
+        case "gpt_oss":
+            return _gpt_oss(config)
+        case "deepseek_v4":
+            return _deepseek_v4_flash()
+    return None
+
+
 SHAPES = {
-    "gemma4-31b": _gemma4_31b(),
-    "qwen3.6-35b": _qwen36_35b(mtp=False),
-    "qwen3.6-35b-mtp": _qwen36_35b(mtp=True),
-    "gpt-oss-20b": _gpt_oss_20b(),
+    "gemma4-31b": _gemma4(_text_config("gemma4:31b")),
+    "qwen3.6-35b": _qwen35(_text_config("qwen3.6:35b"), mtp=False),
+    "qwen3.6-35b-mtp": _qwen35(_text_config("qwen3.6:35b")),
+    "gpt-oss-20b": _gpt_oss(_text_config("gpt-oss:20b")),
     "deepseek-v4-flash": _deepseek_v4_flash(),
     "small-hybrid": _small_hybrid(),
 }
@@ -251,20 +310,22 @@ def random_text(num_tokens: int, seed: int = 0) -> str:
     return "".join(f" {word}" for word in random.Random(seed).choices(WORDS, k=num_tokens))
 
 
-def _tokenizer_metadata(vocab_size: int) -> dict[str, Any]:
-    """Describe a byte-level BPE tokenizer with the ChatML template. `Ġ` stands for a space."""
-    tokens = [*SPECIAL, *BYTES, *(f"Ġ{word}" for word in WORDS)]
+def _tokenizer_metadata(vocab_size: int, template: str) -> dict[str, Any]:
+    """Describe a byte-level BPE tokenizer with the template's markers. `Ġ` stands for a space."""
+    markers = set(re.findall(r"<[|\uff5c][^<>\s]+>|<\w+\|>|</?think>", template)) - set(SPECIAL)
+    special = {*SPECIAL, *markers}
+    tokens = [*SPECIAL, *BYTES, *(f"Ġ{word}" for word in WORDS), *sorted(markers)]
     tokens += [f"[{index}]" for index in range(len(tokens), vocab_size)]
     return {
         "tokenizer.ggml.model": "gpt2",
         "tokenizer.ggml.pre": "smollm",
         "tokenizer.ggml.tokens": tokens,
-        "tokenizer.ggml.token_type": [3 if token in SPECIAL else 1 for token in tokens],
+        "tokenizer.ggml.token_type": [3 if token in special else 1 for token in tokens],
         "tokenizer.ggml.merges": [f"Ġ{word[:-1]} {word[-1]}" for word in WORDS],
         "tokenizer.ggml.bos_token_id": tokens.index("<|endoftext|>"),
         "tokenizer.ggml.eos_token_id": tokens.index("<|im_end|>"),
         "tokenizer.ggml.add_bos_token": False,
-        "tokenizer.chat_template": TEMPLATE,
+        "tokenizer.chat_template": template,
     }
 
 
@@ -277,14 +338,19 @@ def _smallest_type(name: str, shape: tuple[int, ...]) -> int:
 
 
 def write_shape(name: str, directory: Path) -> Path:
-    """Write `directory/NAME.gguf` for one of `SHAPES`. Only its header takes disk space."""
-    model = SHAPES[name]
+    """Write `directory/NAME.gguf` for one of `SHAPES`, with the ChatML template."""
+    return write_sparse_gguf(SHAPES[name], directory / f"{name}.gguf")
+
+
+def write_sparse_gguf(model: ModelShape, path: Path, template: str = TEMPLATE) -> Path:
+    """Write a GGUF file of which only the header takes disk space. Returns `path`."""
     settings = model.settings | {
         "block_count": len(model.layers),
         "embedding_length": model.width,
         "attention.layer_norm_rms_epsilon": 1e-6,
     }
-    metadata = {"general.architecture": model.architecture} | _tokenizer_metadata(model.vocab_size)
+    metadata = {"general.architecture": model.architecture}
+    metadata |= _tokenizer_metadata(model.vocab_size, template)
     metadata |= {f"{model.architecture}.{key}": value for key, value in settings.items()}
 
     shapes: Shapes = {"token_embd": (model.width, model.vocab_size), "output_norm": (model.width,)}
@@ -293,12 +359,11 @@ def write_shape(name: str, directory: Path) -> Path:
         shapes |= {f"blk.{index}.{tensor}": shape for tensor, shape in layer.items()}
     tensors = {}
     for tensor, shape in shapes.items():
-        suffix = "" if tensor.endswith(("bias", "ssm_a")) else ".weight"
+        suffix = "" if tensor.endswith(("bias", "ssm_a", ".scale")) else ".weight"
         tensors[tensor + suffix] = GgufTensor(shape, _smallest_type(tensor, shape))
 
     header, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
-    directory.mkdir(parents=True, exist_ok=True)
-    path = directory / f"{name}.gguf"
+    path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("wb") as file:
         file.write(header)
         file.truncate(offsets[-1])

@@ -101,7 +101,7 @@ MODELS = {
 
 def tiny_seeing_gguf(name: str, layers: int, directory: Path) -> Path:
     """Write `model.gguf` and its mmproj file. Returns the former."""
-    family, image, special, settings, shapes = MODELS[name]
+    family, image, special, _, _ = MODELS[name]
     template = (
         "{% for m in messages %}<|im_start|>{{ m.role }}\n{% if m.content is string %}"
         "{{ m.content }}{% else %}{% for part in m.content %}{% if part.type == 'image' %}"
@@ -109,9 +109,22 @@ def tiny_seeing_gguf(name: str, layers: int, directory: Path) -> Path:
         + "{% else %}{{ part.text }}{% endif %}{% endfor %}{% endif %}<|im_end|>\n{% endfor %}"
         "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
     )
+    write_projector(name, directory / "mmproj-model.gguf")
+    deepstack = {"n_deepstack_layers": 1} if family == "qwen3vl" else {}
+    text_settings = deepstack | short_window(family)
+    return tiny_gguf(family, layers, directory, text_settings, tuple(special.split()), template)
+
+
+def write_projector(name: str, path: Path, width: int = WIDTH) -> None:
+    """Write the mmproj file of one of `MODELS`, for a language model of this `width`."""
+    settings = MODELS[name].settings
+    shapes = MODELS[name].shapes
+    if width != WIDTH:
+        outputs = {"mm.2", "mm.2.bias", "mm.input_projection"} & shapes.keys()
+        shapes = shapes | {tensor: (*shapes[tensor][:-1], width) for tensor in outputs}
     sizes = {
         "embedding_length": HIDDEN, "feed_forward_length": 2 * HIDDEN, "block_count": 1,
-        "attention.head_count": 2, "attention.layer_norm_epsilon": 1e-6, "projection_dim": WIDTH,
+        "attention.head_count": 2, "attention.layer_norm_epsilon": 1e-6, "projection_dim": width,
         "image_size": 32, "patch_size": PATCH, "image_mean": [0.5] * 3, "image_std": [0.5] * 3,
     }  # fmt: skip
     metadata = {
@@ -125,7 +138,4 @@ def tiny_seeing_gguf(name: str, layers: int, directory: Path) -> Path:
         "v.blk.0.ln1": (HIDDEN,), "v.blk.0.ln2": (HIDDEN,), "v.blk.0.ffn_up": (HIDDEN, 2 * HIDDEN),
         "v.blk.0.ffn_down": (2 * HIDDEN, HIDDEN),
     }  # fmt: skip
-    write_gguf(directory / "mmproj-model.gguf", metadata, common | shapes)
-    deepstack = {"n_deepstack_layers": 1} if family == "qwen3vl" else {}
-    text_settings = deepstack | short_window(family)
-    return tiny_gguf(family, layers, directory, text_settings, tuple(special.split()), template)
+    write_gguf(path, metadata, common | shapes)
