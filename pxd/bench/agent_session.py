@@ -85,7 +85,7 @@ def _parse_functions(file: Path) -> Iterator[_Function]:
         )
 
 
-def write_session(context: int, chars_per_token: float) -> list[Turn]:
+def write_session(context: int, chars_per_token: float, max_rounds: int = MAX_ROUNDS) -> list[Turn]:
     """Write a session that fits `context` tokens.
 
     For a small context, it first drops rounds and shortens the first prompt, and then the turns.
@@ -93,7 +93,7 @@ def write_session(context: int, chars_per_token: float) -> list[Turn]:
     usable_tokens = USABLE_CONTEXT_FRACTION * context
     # The rounds get half of the context. If even the fewest exceed three quarters, `scale` shrinks
     # their turns. The first prompt gets the rest.
-    num_rounds = max(MIN_ROUNDS, min(MAX_ROUNDS, int(usable_tokens / 2 / ROUND_TOKENS)))
+    num_rounds = max(MIN_ROUNDS, min(max_rounds, int(usable_tokens / 2 / ROUND_TOKENS)))
     scale = min(1.0, 0.75 * usable_tokens / (num_rounds * ROUND_TOKENS))
     first_tokens = min(FIRST_PROMPT_TOKENS, usable_tokens - scale * num_rounds * ROUND_TOKENS)
     functions = _stdlib_functions()

@@ -29,10 +29,13 @@ from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.models.read_cost import scale_cost
 from pxd.models.vision import add_vision_cost
 from pxd.planning.cost.encoders import encoder_cost, max_positions
+from pxd.planning.cost.llama_cpp_cache import add_cache_reserves
 from pxd.planning.model import ExecutorRefusal, ModelCost
 
 NON_EXPERT_BITS = 8.5
 """About how many bits per weight the GGUF file of an MoE model uses outside its experts."""
+_FIRST_GGUF_CUTS = {"deepseek_v4": 3, "gpt_oss": 1}
+"""The families whose shortest first stage differs from their other stages."""
 _PER_LAYER_FIELDS = (
     "layer_bytes",
     "kv_bytes_per_token",
@@ -145,6 +148,9 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
             cost = _estimate_gguf_cost(self.cost(self.repositories[0]), repository.size)
+            # llama.cpp cannot cut DeepSeek V4's compressed KV into blocks.
+            cost = add_cache_reserves(cost, is_paged=self.config["model_type"] != "deepseek_v4")
+            cost = replace(cost, splits=_estimate_gguf_cuts(cost, self.config["model_type"]))
             width = cost.hidden_size * self.config.get("hc_mult", 1)  # hyper-connections
             return replace(
                 cost, gguf=True, hidden_size=width, expansion=1.0, refusals=(), shardings=()
@@ -160,6 +166,30 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     def cost_with_vision(self, repository: Repository) -> ModelCost | None:
         """Return the cost with the vision encoder; None if the model does not support images."""
         return add_vision_cost(self.cost(repository), self.config)
+
+
+def _estimate_gguf_cuts(cost: ModelCost, model_type: str) -> tuple[int, ...]:
+    """Estimate the layers at which llama.cpp's executor will find that a stage can begin.
+
+    If a model has sliding windows or recurrent state, a stage needs two layers. That of a hybrid
+    also needs a recurrent layer and one with attention.
+    """
+    if not any(cost.state_bytes):
+        return cost.splits
+
+    def is_valid_stage(start: int, end: int) -> bool:
+        has_both_kinds = any(cost.state_bytes[start:end]) and any(
+            cost.kv_bytes_per_token[start:end]
+        )
+        return end - start >= 2 and (has_both_kinds or any(cost.windows))
+
+    start = _FIRST_GGUF_CUTS.get(model_type, 0)
+    cuts = [start] if start else []
+    for cut in range(start + 1, cost.layers):
+        if is_valid_stage(start, cut) and is_valid_stage(cut, cost.layers):
+            cuts.append(cut)
+            start = cut
+    return tuple(cuts)
 
 
 def _estimate_gguf_cost(cost: ModelCost, size: int) -> ModelCost:

@@ -210,11 +210,18 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     """None if no vision encoder is loaded."""
     mtp_bytes: Size = 0
     """What an MTP head takes on the last stage. A plain step does not read it."""
+    reserve_bytes: Size = 0
+    """How much of `total_bytes` is not weights, but llama.cpp's fixed overhead for them."""
 
     def sharding_on(self, executor: str) -> Sharding:
         """How a kind of executor divides it."""
         known = dict(self.shardings)
         return known.get(executor) or known.get("") or NO_SHARDING
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of the language model's weights in its files."""
+        return self.total_bytes - self.reserve_bytes
 
     @property
     def vision_bytes(self) -> int:

@@ -61,7 +61,7 @@ class PlanView:
         yield Text.assemble(
             ("pxd plan ", f"bold {BLUE}"),
             (sanitize(self._query.model), "bold"),
-            f"  {pluralize(model.layers, 'layer')}, {format_size(model.total_bytes)} of weights",
+            f"  {pluralize(model.layers, 'layer')}, {format_size(model.file_bytes)} of weights",
         )
         if settings.has_ratios:
             ratios = f"weights {settings.weight_share:.0%} and KV {settings.kv_share:.0%} of memory"

@@ -199,7 +199,7 @@ def _model_json(query: PlanQuery) -> dict[str, Any]:
         "name": query.model,
         "files": query.files or None,
         "layers": model.layers,
-        "weight_gib": model.total_bytes / GIB,
+        "weight_gib": model.file_bytes / GIB,
         "vision": vision,
         "why_no_images": why_no_images,
     }

@@ -6,6 +6,7 @@ adjust it to the command's options. A vision model has two costs, with and witho
 """
 
 import os
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import resolve_model_name
@@ -241,11 +243,16 @@ def _read_costs_from_metadata(name: str) -> _ModelCosts:
     from pxd.models.gguf.hub_copy import read_headers, store_headers
     from pxd.models.gguf.linked_directory import temporary_model_directory
     from pxd.models.hub.hugging_face import fetch_metadata, hub_gguf_source
-    from pxd.models.read_cost import read_cost, read_cost_with_vision
+    from pxd.models.read_cost import read_cost_with_vision
     from pxd.models.store.model_store import ModelStore
+    from pxd.serving.model_manager.planned_cost import read_planned_cost
 
     try:
         with ExitStack() as stack:
+            show_progress = stack.enter_context(
+                progress.open_spinner(quiet=not sys.stderr.isatty())
+            )
+            show_progress("reading the model's sizes")
             if os.path.isfile(name):
                 directory = stack.enter_context(temporary_model_directory(Path(name).absolute()))
             elif hub_gguf_source(name):
@@ -253,7 +260,7 @@ def _read_costs_from_metadata(name: str) -> _ModelCosts:
                 directory = store_headers(store, name, read_headers(name))
             else:
                 directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
-            cost = read_cost(directory)
+            cost = read_planned_cost(directory)
             cost_or_reason = read_cost_with_vision(directory, cost)
             if isinstance(cost_or_reason, str):
                 return _ModelCosts(cost, why_no_images=cost_or_reason)

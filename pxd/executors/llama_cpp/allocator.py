@@ -34,9 +34,7 @@ from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_dedicate
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.shared_cells import MAX_BRANCHES, MAX_REQUESTS
 from pxd.executors.llama_cpp.sizes import (
-    CPU_BATCH,
     MIN_BATCH,
-    LayerSizes,
     max_batch,
     pad_cells,
     simulate_context_bytes,
@@ -50,6 +48,7 @@ from pxd.executors.loading.stage_memory import (
 from pxd.executors.protocol import CacheTarget, NoMemory
 from pxd.executors.runner import CacheSpec
 from pxd.planning.context import bisect_max_tokens
+from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, LayerSizes
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.scheduler.capabilities import Capabilities

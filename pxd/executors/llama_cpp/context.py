@@ -29,8 +29,6 @@ from pxd.wire import Buffer
 Floats = NDArray[np.float32]
 Integers = NDArray[np.int32]
 
-CELL_PADDING = 256
-"""llama.cpp rounds the size of a KV cache up to a multiple of this."""
 _STATE_HEADER_BYTES = 8
 """The bytes before the content of a saved sequence."""
 _STATE_ONLY = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY

@@ -13,10 +13,10 @@ import numpy as np
 from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, Floats, LlamaContext
 from pxd.executors.llama_cpp.library import capture_log, llama
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
-from pxd.executors.llama_cpp.sizes import LayerSizes
 from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.worker.mtp import MAX_MTP_BATCH
+from pxd.planning.cost.llama_cpp_cache import LayerSizes
 from pxd.weights.gguf import GgufHeader
 from pxd.wire import MTP_CONTEXT
 

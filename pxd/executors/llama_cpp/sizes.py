@@ -10,7 +10,6 @@ from collections import Counter
 from typing import NamedTuple
 
 from pxd.executors.llama_cpp.context import (
-    CELL_PADDING,
     ContextCreationFailed,
     ContextOptions,
     ContextSize,
@@ -21,50 +20,12 @@ from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.tensor_names import is_cache_name, parse_layer_index
 from pxd.executors.loading.model_files import kv_bits_error
 from pxd.executors.protocol import ModelRefused
+from pxd.planning.cost.llama_cpp_cache import CELL_PADDING, CPU_BATCH, LayerSizes
 from pxd.units import cdiv
 
-# The tokens of one call. llama.cpp's default is 512; experts on a GPU gain from more.
-CPU_BATCH = 512
+# The tokens of one call. Experts on a GPU gain from more than llama.cpp's default.
 GPU_BATCH = 2048
 MIN_BATCH = 32
-
-
-class LayerSizes(NamedTuple):
-    """The bytes of cache that a model needs. Each tuple has one entry per layer.
-
-    The fields are measured. The `planned_*` properties are what the cluster's planner is told to
-    set aside: they add checkpoints and a context's fixed costs.
-    """
-
-    kv_bytes_per_token: tuple[int, ...]
-    state_bytes: tuple[int, ...]  # per sequence: recurrent state, or a full sliding window
-    window_bytes_per_token: tuple[int, ...]  # only in sliding-window layers
-    is_paged: bool  # whether a sequence's KV can be cut into blocks
-    can_snapshot: bool  # whether llama.cpp can roll back recurrent state
-
-    @property
-    def planned_kv_bytes_per_token(self) -> tuple[int, ...]:
-        """The bytes that plans count per position. Unpaged KV is also in a checkpoint."""
-        return (
-            self.kv_bytes_per_token
-            if self.is_paged
-            else tuple(2 * size for size in self.kv_bytes_per_token)
-        )
-
-    @property
-    def planned_state_bytes(self) -> tuple[int, ...]:
-        """What plans count for a request: its state, and one checkpoint of that."""
-        return tuple(2 * size for size in self.state_bytes)
-
-    @property
-    def planned_overhead_bytes(self) -> tuple[int, ...]:
-        """What a context of any length takes: padding, the spare sequence, and a step's windows."""
-        overheads = []
-        for layer, spare_sequence_bytes in enumerate(self.state_bytes):
-            padding_bytes = CELL_PADDING * self.kv_bytes_per_token[layer]
-            window_bytes = (CPU_BATCH + CELL_PADDING) * self.window_bytes_per_token[layer]
-            overheads.append(padding_bytes + spare_sequence_bytes + window_bytes)
-        return tuple(overheads)
 
 
 class _CacheTensor(NamedTuple):

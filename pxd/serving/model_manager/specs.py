@@ -192,7 +192,11 @@ def combine_costs(description: ModelDescription, file_cost: ModelCost | None) ->
     }
     if file_cost is None or file_cost.layers != description.layers:
         return ModelCost(**sizes)
-    return msgspec.structs.replace(file_cost, **sizes)
+    cost = msgspec.structs.replace(file_cost, **sizes)
+    if not cost.gguf:
+        return cost
+    reserve_bytes = max(0, cost.total_bytes - cost.mtp_bytes - file_cost.file_bytes)
+    return msgspec.structs.replace(cost, reserve_bytes=reserve_bytes)
 
 
 def _disable_vision(variant: ModelVariant, vision: Vision | None) -> ModelVariant:

@@ -339,7 +339,7 @@ def _weight_bytes(model: ModelPlan) -> int:
     if model.basis is None:
         return 0
     cost = model.basis.inputs.model
-    return cost.total_bytes + (cost.vision.weight_bytes if cost.vision else 0)
+    return cost.file_bytes + (cost.vision.weight_bytes if cost.vision else 0)
 
 
 def _self_test_warnings(model: ModelPlan, members: Members) -> str:

@@ -1,0 +1,76 @@
+"""Counts the memory that plans reserve for llama.cpp's KV cache and recurrent state.
+
+That is more than one request's cache. A stage also keeps a checkpoint, from which the next turn of
+a chat resumes, and a spare sequence for copying. The executor measures `LayerSizes` from a GGUF
+file; for a model of the catalog they follow from its config.
+"""
+
+import operator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from pxd.planning.model import ModelCost
+
+CELL_PADDING = 256
+"""llama.cpp rounds the positions of a KV cache up to a multiple of this."""
+CPU_BATCH = 512
+"""llama.cpp's default for the tokens of one call."""
+
+
+class LayerSizes(NamedTuple):
+    """The bytes of cache that a model needs. Each tuple has one entry per layer."""
+
+    kv_bytes_per_token: tuple[int, ...]
+    state_bytes: tuple[int, ...]  # per sequence: recurrent state, or a full sliding window
+    window_bytes_per_token: tuple[int, ...]  # only in sliding-window layers
+    is_paged: bool  # whether a sequence's KV can be cut into blocks
+    can_snapshot: bool  # whether llama.cpp can roll back recurrent state
+
+    @property
+    def planned_kv_bytes_per_token(self) -> tuple[int, ...]:
+        """The bytes that plans count per position. Unpaged KV is also in a checkpoint."""
+        return (
+            self.kv_bytes_per_token
+            if self.is_paged
+            else tuple(2 * size for size in self.kv_bytes_per_token)
+        )
+
+    @property
+    def planned_state_bytes(self) -> tuple[int, ...]:
+        """What plans count for a request: its state, and one checkpoint of that."""
+        return tuple(2 * size for size in self.state_bytes)
+
+    @property
+    def planned_overhead_bytes(self) -> tuple[int, ...]:
+        """What a context of any length takes: padding, the spare sequence, and a step's windows."""
+        overheads = []
+        for layer, spare_sequence_bytes in enumerate(self.state_bytes):
+            padding_bytes = CELL_PADDING * self.kv_bytes_per_token[layer]
+            window_bytes = (CPU_BATCH + CELL_PADDING) * self.window_bytes_per_token[layer]
+            overheads.append(padding_bytes + spare_sequence_bytes + window_bytes)
+        return tuple(overheads)
+
+
+def add_cache_reserves(cost: ModelCost, *, is_paged: bool) -> ModelCost:
+    """Turn a cost with the bare sizes of one request's cache into the cost that plans use."""
+    zeros = (0,) * cost.layers
+    state_bytes = cost.state_bytes or zeros
+    window_bytes_per_token = tuple(
+        state // window if window else 0
+        for state, window in zip(state_bytes, cost.windows or zeros, strict=True)
+    )
+    sizes = LayerSizes(
+        kv_bytes_per_token=cost.kv_bytes_per_token,
+        state_bytes=state_bytes,
+        window_bytes_per_token=window_bytes_per_token,
+        is_paged=is_paged,
+        can_snapshot=False,
+    )
+    return replace(
+        cost,
+        kv_bytes_per_token=sizes.planned_kv_bytes_per_token,
+        state_bytes=sizes.planned_state_bytes,
+        layer_bytes=tuple(map(operator.add, cost.layer_bytes, sizes.planned_overhead_bytes)),
+        reserve_bytes=sum(sizes.planned_overhead_bytes),
+    )

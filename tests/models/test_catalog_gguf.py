@@ -1,0 +1,26 @@
+"""The catalog's estimates for GGUF files agree with what llama.cpp finds in such a file."""
+
+from pathlib import Path
+
+import pytest
+
+from pxd.models.catalog import find_catalog_entry
+from pxd.models.gguf.linked_directory import temporary_model_directory
+from pxd.serving.model_manager.planned_cost import read_planned_cost
+from tests.simulated_card.shapes import catalog_shape, write_sparse_gguf
+
+pytest.importorskip("llama_cpp")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["qwen3.5:9b", "gemma4:26b", "gpt-oss:20b", "deepseek-v4:flash"])
+@pytest.mark.extended("qwen3.5:9b")
+def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path: Path) -> None:
+    entry = find_catalog_entry(name)
+    estimate = entry.cost(entry.gguf[0])
+    file = write_sparse_gguf(catalog_shape(name), tmp_path / "model.gguf")
+    with temporary_model_directory(file) as directory:
+        actual = read_planned_cost(directory)
+    assert estimate.splits == actual.splits
+    assert sum(estimate.kv_bytes_per_token) == pytest.approx(sum(actual.kv_bytes_per_token), 0.06)
+    assert sum(estimate.state_bytes) == pytest.approx(sum(actual.state_bytes), abs=40 << 20)
