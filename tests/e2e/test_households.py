@@ -1,0 +1,16 @@
+"""The smallest of the households that `scripts/households` simulates."""
+
+import pytest
+
+from scripts import netns
+from scripts.households import parse_household, simulate
+from tests.simulated_card.card import skip_without_card
+
+pytestmark = [pytest.mark.slow, pytest.mark.clusters, pytest.mark.extended]
+
+
+def test_an_rtx_3060_serves_an_agent_and_a_guest_for_an_afternoon() -> None:
+    skip_without_card()
+    if reason := netns.why_not():
+        pytest.skip(reason)
+    assert simulate(parse_household("rtx-3060:64")).problems == []
