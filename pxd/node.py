@@ -7,6 +7,11 @@
 - `plans`: receives the leader's plan, which says which node runs which layers.
 - `data_plane`: runs this node's layers, and takes requests through them.
 - `access`: the cluster key and the bans.
+
+Order matters in `run`. Keys and bans apply before the network listens, and the models on disk are
+known before the API answers. At the end, the goodbye is sent before the nursery is cancelled.
+`_on_gossip_event` runs inside gossip, and must not block. `tests/e2e/test_cluster.py` tests the
+wiring with real daemons.
 """
 
 import logging

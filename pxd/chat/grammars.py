@@ -13,6 +13,9 @@ Two more kinds of marker appear below. A *lead* is what some models write before
 
 When editing, keep in mind that llguidance's lexer is greedy and never backtracks, so it matters
 which text forms one lexeme. `pxd.executors.sampling.structured_output` enforces the result.
+
+`ToolCallParser` must be able to read every call that a grammar allows.
+`tests/chat/test_grammars.py` checks that, and matches right and wrong outputs byte by byte.
 """
 
 import json
@@ -154,7 +157,22 @@ def build_trial_token_table(vocabulary: Vocabulary) -> LLTokenizer:
 
 
 class _OutputGrammarBuilder:
-    """Builds the grammar for `write_grammar`. The private methods return Lark expressions."""
+    """Builds the grammar for `write_grammar`.
+
+    Each `_match_` method returns a Lark expression, and adds the rules that it needs to `_rules`.
+    In an f-string, expressions with a space between them match one after the other.
+
+    For a model with `<think>`, a constraint and no tools, `write` gives the following. The real
+    rules are named r1, r2 and so on, and trivial ones are inlined here:
+
+        start: content | begin reasoning space content
+        content: @constraint                // _match_content
+        begin[lazy]: "" "<think>"           // _match_leading_marker
+        reasoning[lazy]: TEXT "</think>"    // rules.up_to(markers.end)
+        space: (" " | "\\n"){0,8}            // rules.space()
+
+    With tools, `content` also has the alternatives with calls from the module's docstring.
+    """
 
     def __init__(
         self, vocabulary: Vocabulary, constraint: Constraint | None, calls: ToolConstraint | None
@@ -216,6 +234,8 @@ class _OutputGrammarBuilder:
             # No free text can begin here, so the marker competes only with other markers.
             return f'(" " | "\\n")? {rules.literal(marker)}'
         # It must be one lexeme, or the greedy lexer would take it for content.
+        # The second argument is what may precede the marker: nothing if there is a constraint, and
+        # otherwise up to two spaces or line breaks.
         return rules.up_to(marker, '""' if self._constraint else r"/[ \n]{0,2}/")
 
     def _match_content(self, text_begin: str, lead: str) -> str:
@@ -271,9 +291,14 @@ class _OutputGrammarBuilder:
     def _match_tool_calls(self, lead: str, match_through: Callable[[str], str]) -> str:
         """Match all calls of a message.
 
-        Args:
-            lead: What the model writes before its calls, such as "<|end|><|start|>assistant".
-            match_through: Given the calls' first marker, matches it and whatever may precede it.
+        `lead` is what the model writes before its calls, such as "<|end|><|start|>assistant".
+
+        `match_through` takes the first marker, such as "<tool_call>", and returns an expression for
+        all output up to its end. The caller supplies it, because what precedes the marker may have
+        to be in the same lexeme:
+        - `_match_leading_marker` if the calls begin the content: at most some white space precedes.
+        - `rules.literal` after an empty text: nothing precedes.
+        - `rules.up_to` with free text, if the calls follow a text: all of that text precedes.
         """
         rules = self._rules
         tool_format = self._tool_format

@@ -60,7 +60,11 @@ class LarkRules:
         return self._rules_by_literal.get(text, "")
 
     def up_to(self, marker: str, text: str = "TEXT") -> str:
-        """Match the terminal `text`, and then the first occurrence of `marker`."""
+        """Match everything up to and including the first occurrence of `marker`.
+
+        `text` is a Lark terminal expression for what may precede the marker: `TEXT` for anything,
+        `""` for nothing, or a /regular expression/.
+        """
         # Split the marker at its first control token. No lexeme runs past such a token.
         plain_prefix = self._split_at_control_tokens(marker)[0]
         rest = self.literal(marker.removeprefix(plain_prefix))

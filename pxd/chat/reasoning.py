@@ -4,6 +4,8 @@ mlx-lm has the same markers, but importing it needs MLX, which a node that takes
 
 *Markers* are the texts around the reasoning, such as `<think>` and `</think>`. *Content* is the
 response that follows it.
+
+The result must not depend on how the text is cut into pieces (`tests/chat/test_reasoning.py`).
 """
 
 import re

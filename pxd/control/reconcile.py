@@ -2,6 +2,14 @@
 
 The leader calls `reconcile`, and `_plan_models` lists the steps. Models in `snapshot.choice` are
 pinned and stay loaded. All others are loaded on demand. README.md has the numbered rules.
+
+Invariants:
+- While nothing changes, plans come to rest. A field that varies by itself, such as a measurement,
+  belongs in `_strip_volatile_fields`.
+- `ReconcilerState` is not replicated, so a new leader must be able to go on without it.
+
+`tests/control/test_reconcile.py` tests both, and `tests/control/test_histories.py` the numbered
+rules.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -8,6 +8,11 @@ takes a bounded share of the time, and no model starves. Rule numbers refer to R
 A pinned model is one that the owner chose to keep loaded. Each call first grants memory to the
 loaded models that are still wanted, and then goes through those that requests wait for. A model is
 evicted by leaving it out of the result. Contexts are in tokens.
+
+Only `timers` and the published plan carry over between calls. A timer resets unless every call
+polls it, so an early return can restart one. `tests/control/test_histories.py` checks in random
+histories that no model starves or is evicted needlessly; `tests/control/test_on_demand.py` has
+single cases.
 """
 
 import math

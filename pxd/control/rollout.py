@@ -13,6 +13,10 @@ serves, and "stopped" once it takes no new ones.
 Throughout, `model` is a model's entry in the new plan, and `old` its entry in the current one. A
 *variant* is a way to load it, such as with or without its vision encoder. `timers.has_lasted`
 starts a timer on first use, and the timer resets unless every call of `roll_out` polls it.
+
+Retiring pipelines and spares get only the memory that the new pipelines leave, so each must pass
+`_MemoryLedger.try_reserve`. `tests/control/test_plan_schedules.py` checks that no node is
+overcommitted, and `tests/control/test_rollout.py` what stays for how long.
 """
 
 import math

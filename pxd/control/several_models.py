@@ -4,9 +4,22 @@
 possible. Then it plans each model in full, with the memory that is neither planned for nor
 guaranteed to the others. So every model gets its first pipeline before any gets a second one.
 
-If memory is short, all models aim at the same context, unless a user or a request asked for more.
-A request's settings allow a range of contexts, from `min_kv_tokens` to `max_kv_tokens`. In the
-`basis` of a finished plan, both are the chosen context.
+A *request* here is always a `PlanRequest`: one model to plan. Its settings allow a range of
+contexts, from `min_kv_tokens` to `max_kv_tokens`. In the `basis` (the planner's inputs) of a
+finished plan, both are the chosen context. If memory is short, all models aim at the same context,
+unless a user's setting or a client's long prompt has raised a model's minimum.
+
+Memory, in bytes by device:
+- `reserved`: what the caller has set aside, such as for models that are still unloading.
+- `taken`: all that one model cannot use, which is `reserved` plus what the other models reserve.
+
+Pipelines:
+- *kept*: existing ones that can stay as they are (`keep_existing_pipelines`).
+- *guaranteed*: the result of the first phase. They are kept ones, or else one new pipeline.
+
+Results are cached, so planning must depend on its arguments alone. No device may get more than it
+offers (`tests/control/test_plan_schedules.py`). `tests/control/test_rollout.py` tests how models
+share nodes.
 """
 
 import math
@@ -78,6 +91,7 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
         guaranteed = _guarantee_pipelines(requests, reserved)
     # A model without a guaranteed pipeline may be waiting for a lost node to return. Its other
     # stages stay loaded, unless another model needs their memory for its first pipeline.
+    # `loaded` has the current plans of such models, and `kept_for_recovery` their memory.
     loaded = [
         request.current_plan for request, kept in zip(requests, guaranteed, strict=True) if not kept
     ]
@@ -139,7 +153,10 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
 
 
 def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
-    """Raise the request's minimum context to `tokens`, but not beyond its maximum."""
+    """Raise the request's minimum context to `tokens`, but not beyond its maximum.
+
+    This changes the planner's input. `with_min_kv` instead grows the KV caches of a finished plan.
+    """
     settings = request.basis.inputs.settings
     low = max(settings.min_kv_tokens, min(round_up_to_blocks(tokens), settings.max_kv_tokens))
     return _with_settings(request, min_kv_tokens=low)
@@ -261,7 +278,8 @@ def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> Mo
     inputs = with_memory_taken(request.basis.inputs, reserved)
     constraints = request.grouping
     if constraints is not None:
-        # This keeps the planner from forming new TP groups across nodes.
+        # "loading" is only a switch here, whether or not stages load: with it, the planner forms no
+        # new TP group across nodes. The reason that it then reports is discarded below.
         constraints = replace(constraints, wait_reason="loading")
     basis, _ = _choose_context_and_groups(
         replace(request.basis, inputs=inputs, rebalance=False), constraints
@@ -269,14 +287,14 @@ def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> Mo
     problem = Problem(basis.inputs)
     kept = tuple(pipeline for pipeline in existing if can_serve(problem, pipeline.placement))
     plan = replace(request.model, basis=basis, pipelines=kept)
+    # Kept stages still have the old plan's KV bytes, which may be too few for the new minimum.
     return with_min_kv(plan, request.basis.inputs.settings.min_kv_tokens) if kept else None
 
 
 def _plan_model(
     request: PlanRequest, taken: BytesByDevice, guaranteed: ModelPlan | None = None
 ) -> ModelPlan:
-    """Plan a model beside the reservations of others. `guaranteed` holds the pipelines reserved for
-    it."""
+    """Plan a model without the memory that is `taken`, starting from its `guaranteed` pipelines."""
     return _plan_model_cached(request, frozenset(taken.items()), guaranteed)
 
 

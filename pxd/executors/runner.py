@@ -9,6 +9,26 @@ Terms:
 - A block holds the KV of `BLOCK_TOKENS` positions.
 - State is what recurrent or sliding-window layers keep per request. A checkpoint is a copy of it
   for the prefix cache, and a snapshot is a copy for rolling back draft tokens.
+
+A checkpoint normally takes blocks of the KV cache. With `Capabilities.host_checkpoints`, it is a
+*host checkpoint* instead: the engine keeps it in RAM, under block ids that the cache does not have.
+
+A backend chooses how its cache changes size:
+- In place (MLX, PyTorch, SGLang): it sets `CacheSpec.sizes`, and implements `KVCache.resize`.
+  Requests go on. Before the cache shrinks, the head has it `move` the blocks beyond the new size.
+- By a rebuild (llama.cpp): it sets `CacheSpec.allocated_bytes` and `RunnerConfig.rebuild_cache`.
+  The cache's requests and prefixes are lost, but the weights stay loaded.
+- Not at all: it sets none of these. The cache never grows, and the stage is reloaded to shrink it.
+
+Data leaves and enters a cache through four pairs of methods:
+- `read`, `write`: the KV of full blocks, for offloading to disk. `write` lengthens a request.
+- `read_state`, `write_state`: a request's state as bytes, for a checkpoint.
+- `read_blocks`, `write_blocks`: blocks as plain storage, which holds those bytes. `PagedKVCache`
+  also builds `read` and `write` on them.
+- `snapshot`, `restore`: a request's state in the backend's own form, for draft tokens.
+
+`tests/executors/contract/` runs the same tests on several backends. Resizing and state are tested
+in `tests/executors/kv_cache/`.
 """
 
 import math
@@ -139,7 +159,7 @@ class CacheSpec(NamedTuple):
     block_bytes: int = 0
     """The size of one block, if there is state; see `CacheSizes`."""
     sizes: CacheSizes | None = None
-    """How the cache divides a budget; None if it cannot be resized."""
+    """How the cache divides a budget; None if it cannot be resized in place."""
     allocated_bytes: int | None = None
     """How much of its budget the cache has taken. Only set if changing its size needs
     `RunnerConfig.rebuild_cache`."""
@@ -177,8 +197,9 @@ class CannotOffload(Exception):
 class KVCache(Protocol):
     """Stores a stage's KV in the blocks that the head's `KVCacheManager` allocates.
 
-    Each step calls `free`, `check`, `open` and, for each row, `truncate` before the forward pass
-    and `commit` after it. Backends with a pool of blocks extend `PagedKVCache`.
+    Before a step's forward pass, the engine calls `free` and `move` if needed, then `check` and
+    `open`. After it, it calls `commit` for each row. Backends with a pool of blocks extend
+    `PagedKVCache`.
     """
 
     @property
@@ -201,7 +222,12 @@ class KVCache(Protocol):
         """The request's blocks, in order; empty if the cache is not addressed by block."""
 
     def truncate(self, request: int, length: int) -> None:
-        """Roll a request back to its first `length` tokens."""
+        """Drop a request's KV after its first `length` tokens. It keeps its blocks.
+
+        This undoes draft tokens, between forward passes. `length` may be the current length. State
+        is left to `StatefulKVCache.restore`, unless `RunnerConfig.keep_draft_states` returned True
+        for the last batch: then this rolls it back too.
+        """
 
     def commit(self, request: int, start: int, end: int) -> None:
         """Record that a forward pass has written positions [start, end)."""
@@ -252,9 +278,9 @@ class StatefulKVCache(KVCache, Protocol):
     """A `KVCache` that also has state for each request, which every token overwrites.
 
     A request's state is empty after `open`, and is dropped by `free`, `discard` and `clear`.
-    `scratch` must hide it, too. `truncate` only concerns KV. The engine does the rest with the
-    methods below (`kv_cache/state_checkpoints.py`), and never runs a row on a state of another
-    position.
+    `scratch` must hide it, too. The engine saves and rolls back state with the methods below
+    (`kv_cache/state_checkpoints.py`, `worker/draft_rollback.py`), and never runs a row on a state
+    of another position.
     """
 
     def read_state(self, request: int) -> Buffer:
@@ -273,7 +299,7 @@ class StatefulKVCache(KVCache, Protocol):
         """Return to a snapshot, after `truncate` to its length. Each is restored at most once."""
 
     def read_blocks(self, blocks: Sequence[int]) -> Sequence[Buffer]:
-        """The bytes that `write_blocks` has put into each block."""
+        """The bytes that `write_blocks` has put into each block. Host checkpoints use neither."""
 
     def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
         """Put `spec.block_bytes` arbitrary bytes into each block, which is in no block table."""

@@ -6,6 +6,11 @@ the time. After each input, `_dispatch` sends their messages and reports their e
 Two counters must survive a restart. The *incarnation* grows when this node starts or refutes a
 report of its death. The *term* grows when a leader takes office. A *record* is what a node gossips
 about itself.
+
+Invariants (`tests/p2p/test_gossip.py`):
+- `_dispatch` never awaits or nests. So handlers see events in order, even if they call `update`.
+- This node announces that it leads only after it has tried to store the term: publish `leads`, and
+  not `_leadership.leads`.
 """
 
 import logging

@@ -2,6 +2,10 @@
 
 The caller writes an `RpcRequest` and reads the response. If it gives up, it resets the stream,
 which cancels the handler. A message is a big-endian 32-bit length and a msgpack struct.
+
+A call that times out or loses its connection may still have run. Neither cancellation nor a
+handler's error may harm other calls (`tests/p2p/test_rpc_calls.py`). A request's size is charged to
+its peer before its body is read (`tests/p2p/test_memory_bounds.py`).
 """
 
 import contextlib

@@ -5,6 +5,10 @@ storage. Modeled on vLLM's block pool and prefix cache.
 
 A block without references is free. If a free block is still in the prefix cache it is evictable,
 and otherwise it is empty. Allocation takes empty blocks first, and then evicts in LRU order.
+
+Invariants (`tests/scheduler/test_blocks.py`):
+- A block is in at most one of `_ref_counts`, `_evictable` and `_empty_heap`.
+- `_block_by_hash` and `_hash_by_block` are inverses, and include every evictable block.
 """
 
 import hashlib

@@ -6,6 +6,10 @@ end inside an image. Modeled on vLLM's `EncoderCacheManager`.
 
 An encoding is the vision encoder's output for one image. The first stage stores it; this module
 tracks only its key and size.
+
+`ImageCache.sizes` must list only what the first stage holds, so keys are added after the encoding,
+and evicted only with a job. Sequences share that dict: change it in place.
+`tests/scheduler/test_image_cache.py` tests the memory bound and the turns.
 """
 
 import hashlib

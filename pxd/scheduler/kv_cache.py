@@ -10,6 +10,13 @@ finally `free`. The scheduler brackets the planning of each step with `begin_ste
 caching to models with recurrent or sliding-window state.
 
 Unless named otherwise, positions and lengths in this module count blocks, not tokens.
+
+Invariants, beside those of `KVCacheManager`:
+- `Sequence.referenced_block_lists` has all blocks that a sequence holds. `resize` relies on it.
+- `commit` or `free` releases each claim in `_claimed_by`, or other sequences would wait forever.
+
+`tests/scheduler/test_scheduler_machine.py` and `tests/scheduler/test_offload_machine.py` look for
+wrong outputs and leaks under random orders of events.
 """
 
 from collections import Counter, defaultdict

@@ -10,6 +10,15 @@ The scheduler is a state machine without I/O or a clock.
 A step is one batch, with a row of consecutive tokens for each request in it. Several steps are in
 flight at once, one per stage. Steps also tell the stages which requests to open (announce) and to
 free (release). A request's `source` is its tenant, and tenants get fair shares.
+
+Invariants:
+- A request that has not ended is in either `_waiting` or `_running`.
+- It stops running only through `_stop_running`, which frees its blocks and queues its release.
+- Stages run steps in order. That is why freed blocks can be reused while earlier steps are in
+  flight, and why every step that `schedule` returns must be sent.
+
+`tests/scheduler/test_scheduler.py` tests the policies. `tests/scheduler/test_scheduler_machine.py`
+looks for lost requests and leaked blocks under random orders of events.
 """
 
 import math

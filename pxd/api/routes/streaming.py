@@ -7,6 +7,10 @@ While a request waits, server-sent events say why in a comment, which clients sk
 it: `: waiting: ben is not responding`, and `: waiting:` when that is over. A comment begins the
 response only if the request has the header `X-Pxd-Notices`, as those of `pxd run` and the page do.
 These get `: progress: JSON` instead while there is a bar to show; each comment replaces the last.
+
+Three tasks write the body: deltas, keep-alive events and notices. Each passes whole events to
+`_BodyWriter.write`, and the first write commits the response to status 200.
+`tests/api/routes/test_streaming.py` checks the bytes, and failures before and after that point.
 """
 
 from collections.abc import Callable

@@ -8,6 +8,10 @@ This is the daemon's side. The public methods turn a call into a job for the poo
 needs a new worker, `_fork` sends a `_ForkRequest` to the task `run`, which alone talks to that
 first process, the *fork server*. If a request finds the server dead, `run` starts another one and
 retries the request once.
+
+`_fork` waits without a timeout. So `run` must resolve every request that it has taken and whose
+caller still waits, even when it is cancelled. `tests/chat/tokenization/test_tokenizer_process.py`
+tests the limits, and the restart of a process that has died.
 """
 
 import logging

@@ -4,6 +4,10 @@ The parser alternates between two states. Outside of a call, it passes text on, 
 what could still become a marker such as `<tool_call>`. Once it has found a call's *opening*, it
 holds back everything until the call's end marker, and has a `CallReader` parse that. *Markup* is a
 marker that belongs to neither text nor a call, and is dropped.
+
+The result must not depend on how the text is cut into pieces
+(`tests/chat/tools/test_tool_calls.py`). `_OpenCall` holds offsets into `_buffer`, so nothing may be
+consumed until that call is settled.
 """
 
 import secrets

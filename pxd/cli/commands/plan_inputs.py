@@ -3,6 +3,13 @@
 `query_from_file` and `query_from_daemon` create a `PlanQuery`, and the `apply_` functions then
 adjust it to the command's options. A vision model has two costs, with and without its encoder:
 `query.inputs.model` is the one being planned, and `query.other_cost` is the alternative.
+
+Memory is budgeted in one of two ways:
+- In bytes, as the leader does (`apply_byte_budget`). This is the default.
+- *By ratios* (`apply_memory_ratios`): fixed fractions of it go to weights and to the KV cache.
+  `--param-ratio`, `--kv-ratio` and any `--strategy` but auto select this. So does the key
+  "water_fill_only" of a cluster file, which lists the nodes of one pipeline in order, and leaves
+  only the division of layers to the planner.
 """
 
 import os
@@ -51,7 +58,7 @@ def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQu
         cluster = parse_cluster(_read_limited(path))
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
-    has_fixed_pipeline = bool(cluster.order)  # "water_fill_only", which also plans by ratios
+    has_fixed_pipeline = bool(cluster.order)  # `order` is the file's "water_fill_only".
     if by_ratios or has_fixed_pipeline:
         # Use the file's figures as they are, instead of simulating nodes with devices.
         query = _build_query(model, [], all_mlx=cluster.all_mlx)
@@ -71,6 +78,7 @@ def _make_node_records(cluster: ClusterSpec) -> list[NodeRecord]:
             "dp treats each node's GPUs as one"
         )
     nodes = [make_hypothetical_node(name, *node) for name, node in cluster.nodes.items()]
+    # The planner calls the second device of node "a" "a#1", which could also be a node's id.
     ambiguous = [node.id for node in nodes if "#" in node.id]
     if ambiguous and any(len(node.devices) > 1 for node in nodes):
         raise UsageError(f"{ambiguous[0]!r}: ids cannot contain # when a node has several devices")
@@ -78,7 +86,10 @@ def _make_node_records(cluster: ClusterSpec) -> list[NodeRecord]:
 
 
 def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> PlanQuery:
-    """Build the query for a model. A catalog name gets the files that `pxd pull` would choose."""
+    """Build the query for a model. A catalog name gets the files that `pxd pull` would choose.
+
+    `all_mlx` says that every node of a cluster file runs MLX. Only `_read_costs_from_json` uses it.
+    """
     entry = find_catalog_entry(model)
     if entry is None:
         costs = _read_model_costs(model, all_mlx=all_mlx)
@@ -120,6 +131,8 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     query = _build_query(source, live.nodes)
     if stored_name in live.kv_8_bit and query.kv_bits == 16:
         query = _with_8_bit_kv(query)
+    # There are no measured speeds for this model. The default, None, would tell the report that the
+    # machines come from a cluster file.
     return replace(query, model=model, names=names, measured={})
 
 
@@ -270,7 +283,10 @@ def _read_costs_from_metadata(name: str) -> _ModelCosts:
 
 
 def _read_costs_from_json(path: Path, all_mlx: bool) -> _ModelCosts:
-    """Read a Hugging Face config.json or plain cost fields."""
+    """Read a Hugging Face config.json or plain cost fields.
+
+    Cost fields have a separate size of weights on MLX, which applies if `all_mlx` is set.
+    """
     from pxd.models.vision import add_vision_cost
     from pxd.planning.cost.config import cost_from_config
     from pxd.planning.cost.reference import read_cost_fields, to_model_cost

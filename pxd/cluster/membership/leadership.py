@@ -14,6 +14,10 @@ plan carries its term, and only the derived leader keeps taking greater terms.
 A node has *settled* once it has had time to meet the others and has taken its seniority. The
 derived leader *takes office* by beginning a new *term*, a counter as in Raft. A member has
 *vanished* if its port refuses connections, so that it is certainly dead.
+
+Invariants (`tests/cluster/membership/test_leadership.py`):
+- `term` never decreases, and a node takes office in a term above all that it has accepted.
+- The leader does not depend on the order of `members`.
 """
 
 import math

@@ -8,6 +8,13 @@ A *record* is a node's signed description of itself, and a *claim* is a report t
 suspect, dead or has left. A node goes in three steps. `mark_gone` marks it as dead or left, but
 keeps it listed. Later it is *dropped*, which leaves only a tombstone. Finally the tombstone
 expires. Times are in seconds on a monotonic clock.
+
+Invariants:
+- `members` and `signed_records` have the same keys.
+- Every member but this node is either in `live_peers`, once, or in `_drop_times`.
+
+`tests/cluster/membership/test_member_list.py` tests `live_peers`, and `test_membership.py` beside
+it tombstones and that the order of records does not matter.
 """
 
 import math

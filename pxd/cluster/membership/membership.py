@@ -16,6 +16,11 @@ A *record* is a node's signed description of itself. A *claim* says that a node 
 has left. A node *refutes* a claim by publishing a record with a greater *incarnation*. Its
 *counters* are the incarnation and term that it stores on disk. In arguments, `peer` is the id of
 the other end of a connection, and `node` that of the member that an update is about.
+
+Every timer must be part of `next_wakeup`. Time comes only from `now`, and randomness from `_rng`,
+so that simulations can be repeated. In `tests/cluster/`, `membership/test_membership.py` tests
+single rules, `membership/test_membership_forgery.py` forgeries, and `test_schedules.py` that views
+agree after random faults.
 """
 
 import math

@@ -4,6 +4,10 @@
 uses it to find a model's sizes and split points, and then keeps it for loading that model.
 
 A *kind* is an executor's backend, such as "mlx" or "torch".
+
+Invariants (`tests/executors/client/test_ready_executors.py`):
+- There is no lock. Whoever takes or closes the spare clears `_spare` before its next await.
+- A process that has run a stage, or has failed to describe a model, never becomes the spare.
 """
 
 import logging

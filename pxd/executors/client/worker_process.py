@@ -12,6 +12,11 @@ The worker replies in the order of the commands, so each reply belongs to the ol
 `_read_replies` hands out replies, `_write_unsent` sends what the socket did not take at once, and
 `_watch_for_hang` kills a hung worker. When `_read_replies` ends, `_reap` fails all calls that still
 wait.
+
+Invariants (`tests/executors/client/test_worker_process.py`):
+- `_enqueue` never awaits, so `_pending` has the order of the frames on the socket.
+- While `_write_unsent` has a frame left, all later frames go through its queue too.
+- A call stays in `_pending` if its caller is cancelled, or later replies would go to wrong calls.
 """
 
 import logging

@@ -7,6 +7,10 @@ which request's table each block is in, and how many positions it holds. See
 The head is the pipeline's scheduler. A request's *table* lists its blocks in order. Its *hits* are
 blocks of earlier requests that hold its prefix. Blocks keep their content after their request ends,
 so that they can become hits.
+
+A block is a valid hit only if it is full, and only at the table index for which it was written. So
+whatever reassigns, truncates or loses a block must update `_contents`
+(`tests/executors/kv_cache/test_block_tables.py`).
 """
 
 from collections.abc import Iterable, Mapping, Sequence

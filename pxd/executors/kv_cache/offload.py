@@ -9,6 +9,11 @@ block holds either KV, or a part of a *checkpoint*: a saved copy of a request's 
 
 This module moves bytes in and out of the cache, and `OffloadThread` does the disk I/O. A slot that
 cannot be copied is no error: it is reported as failed, and the head has its tokens computed again.
+
+Invariants (`tests/executors/kv_cache/test_offload.py`):
+- Every copy is reported, even if all of its slots fail: the head holds its blocks until then.
+- Only the engine's thread touches the cache. A request may end while its blocks are read from disk,
+  so `finish_loads` checks it again.
 """
 
 import logging

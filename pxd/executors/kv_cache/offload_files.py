@@ -6,6 +6,10 @@ recently used files, even those of other stages. A block without a file is compu
 The layout is ROOT/MODEL-KEY/SLOT-BLOCKHASH, where MODEL and KEY are hashed. A slot is a number that
 the scheduler assigns. A file holds the block's bytes and then a checksum. Its modification time is
 its last use.
+
+No lock spans processes, so any file may vanish at any time. `read` must return exactly what was
+written for that block, or raise. `tests/executors/kv_cache/test_offload_files.py` tests misplaced
+files and the shared limit.
 """
 
 import hashlib

@@ -7,6 +7,11 @@ others leaves the last of these blocks empty; one without any only keeps track o
 The head is the pipeline's scheduler. A checkpoint's *position* is the number of tokens that its
 state has seen. A request with a cached prefix must restore the checkpoint at the prefix's end
 before it runs.
+
+`_part_by_block` must follow every reuse, move or loss of a block, or other bytes could be restored
+as state. `HostCheckpoints` subclasses the store.
+`tests/executors/kv_cache/test_state_checkpoints.py` runs it with the real scheduler, through prefix
+hits, resizing and offloading.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -8,6 +8,14 @@ nothing is allocated here.
 *State* is what layers overwrite with each token: recurrent state and sliding windows. It cannot be
 shared in blocks, and is saved and restored as a whole. `pxd.executors.runner.KVCache` documents the
 methods.
+
+Invariants:
+- A sequence in `_free_ids` is empty, except while it is lent out.
+- A block that the scheduler reassigns or evicts gives up its cells in that step. Otherwise
+  llama.cpp could run out of cells while the scheduler still counts free blocks.
+
+`tests/executors/llama_cpp/test_kv_cache.py` checks outputs after prefix hits, drafts and
+offloading.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

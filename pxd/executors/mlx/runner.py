@@ -6,6 +6,10 @@ each prefill chunk, and one for each group of decodes. Their outputs are then pu
 MLX is lazy, so where arrays are evaluated decides both peak memory and waiting. Attention's scratch
 memory grows with a chunk's query-key pairs (tokens times context). The limit on those starts low,
 and rises as prefills show how much memory they really take.
+
+`MlxShardedRunner` overrides `_run`, `_plan_passes` and `_merge_into_batch` to keep the ranks of a
+tensor-parallel group in lockstep. So only the last two may decide which passes run, and in what
+order their rows are (`tests/executors/mlx/test_shards.py`).
 """
 
 from collections import defaultdict

@@ -8,6 +8,11 @@ rare rows that a first attempt leaves undecided, need further waits.
 A token is the argmax of the processed logits (`scores`) plus Gumbel noise. To avoid sorting, top-k
 and top-p first look at only a few candidates. If those cannot decide a row's token, the row is
 flagged, and `finish` retries it in a loop that synchronizes with the device.
+
+Invariants (`tests/executors/sampling/test_sampler.py`, which compares with the reference):
+- Noise depends only on seed, position and token id. So neither a retry nor the other rows of a
+  batch change a row's token.
+- `start` never reads from the device, and only `finish` advances a request's state.
 """
 
 import math

@@ -2,6 +2,10 @@
 
 One server process holds the vocabulary, and forks a worker for each request with a grammar.
 `GrammarMask.add` sends that worker a token without waiting, and `allowed` collects the next mask.
+
+Each message to a worker gets one reply, and only the latest mask is valid. A worker's failure must
+become a `ConstraintError`, which fails one request; any other exception fails the whole step
+(`tests/executors/sampling/test_structured_output.py`).
 """
 
 import weakref

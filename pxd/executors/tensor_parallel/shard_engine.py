@@ -10,6 +10,10 @@ their all-reduces and logits. What happens to one rank alone must not go unnotic
 - Any other error, on any rank, breaks the group.
 - Health checks run without the collective. Each rank resizes its KV cache and offloads its blocks
   as a stage of a pipeline does, and the scheduler keeps to what all of them can do.
+
+If `Engine.admit` comes to apply another field of a step, add it to `_keep_only_applied_fields`.
+`tests/executors/tensor_parallel/test_shard_engine.py` checks that ranks stay in step after
+rejections.
 """
 
 import dataclasses

@@ -6,6 +6,10 @@ ring takes 2(N-1). A token's array has only a few kilobytes, so latency matters,
 All sockets are non-blocking. An operation sets each peer's bytes to send and buffer to fill, and
 `_transfer` then works on all peers until both are done. Every frame's header counts the all-reduces
 so far, so a rank that is out of step is noticed before its bytes are summed.
+
+Invariants (`tests/executors/tensor_parallel/test_socket_collective.py`):
+- All ranks get the same sum to the last bit, because they add in the same order.
+- Every failed transfer shuts all sockets down, so that no rank keeps waiting for this one.
 """
 
 import math

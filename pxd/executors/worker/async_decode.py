@@ -5,6 +5,10 @@ builds its graph. This needs the whole model in one stage. The scheduler is not 
 predicts that the next step is the same batch, one token further, and runs its forward pass early.
 Sampling waits for the real step, so penalties and grammars work as usual. If anything else comes
 first, the pass is undone. So the output is the same as with synchronous decoding.
+
+At most one pass runs early, and it stays within the requests' blocks. Only the real step commits
+its KV and advances the requests. `tests/executors/worker/test_async_decode.py` compares the output
+with synchronous decoding, and counts the waits for the device.
 """
 
 import os

@@ -11,6 +11,16 @@ requests and cached blocks.
 
 *State* is what recurrent or sliding-window layers keep per request, beside KV. A *checkpoint* is a
 copy of it for the prefix cache. The MTP (multi-token prediction) head is a layer that makes drafts.
+
+Invariants:
+- `_validate_step` changes nothing. `ShardEngine.lead` must know all that `admit` applies before it.
+- A step that fails in `run` loses its requests, here and in the KV cache.
+- Blocks are read for offloading before `KVCache.open` reassigns them.
+- `ShardEngine` overrides `_build_batch`, `_abort_step`, `_make_step_output` and
+  `_create_async_decoder`. Its ranks must all make the same calls of `runner.forward`.
+
+`tests/executors/worker/test_engine.py` and `tests/executors/contract/test_steps.py` test rejected
+and failed steps.
 """
 
 import copy

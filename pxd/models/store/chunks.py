@@ -15,6 +15,9 @@ An unknown digest means different things in the two kinds of weights file:
   its digest, and a digest is erased before its data.
 - An external file is the user's, or in the Hugging Face cache. All its chunks are present, and pxd
   never writes to it. Its digests are computed when they are first needed.
+
+`tests/models/store/test_chunks.py` checks that a journal promises nothing that may not be on the
+disk.
 """
 
 import errno

@@ -11,6 +11,10 @@ Weights that have matched are read again only if their file's stamp changes, and
 A stamp is a file's inode, size and times. A mark (`VerifiedMark`) stores the stamp at the last
 match. A blob is a file in the hub's cache. A chunk is up to 256 KiB of one tensor, and a file's
 journal holds the digests of its chunks.
+
+Damaged data is dropped only where pxd can fetch it again. A user's file is never changed: its
+damage raises `ChecksumError`. `tests/models/store/test_integrity.py` flips bits in each kind of
+file.
 """
 
 import errno

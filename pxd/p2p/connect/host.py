@@ -10,6 +10,11 @@ Before that, a peer can hold only a limited number of sockets, for a limited tim
 
 Steps 2 and 3 run in a task of their own, `_serve`, which lives as long as the connection. Meanwhile
 `dial_over` or `accept` waits for `handshake_done`, and aborts a connection that was not admitted.
+
+Invariants (`tests/p2p/test_strangers.py`, `tests/p2p/test_memory_bounds.py`):
+- No stream reaches `handlers` before its connection is admitted.
+- The limits for strangers are lifted only after the peer's proof.
+- A failing handshake or handler ends its own connection or stream, and never the listener.
 """
 
 import logging

@@ -5,6 +5,10 @@ nothing about the key. The dialer sends an HMAC-SHA256 over the whole exchange f
 holds. Only if one of them is right does the listener send its own, made with that key. The MACs
 cover both peer ids and the Noise session, so a proof works neither for a third party nor in another
 connection. They also cover the role, so a proof cannot be reflected.
+
+Compare MACs only with `hmac.compare_digest`. A dialer without a key must learn nothing beyond the
+hello and a refusal, not even that it is banned. `tests/p2p/connect/test_key_proof.py` tests replays
+and reflection, and `test_session_binding.py` beside it a man in the middle.
 """
 
 import contextlib

@@ -3,6 +3,11 @@
 Two nodes can have several connections for a while: if both dial at once, or if a better path
 appears. A session hides that, so the rest of pxd sees a peer come up once and go down once. A peer
 that restarts has a new `instance`, the id of its process, and gets a new session.
+
+Invariants (`tests/p2p/connect/test_sessions.py`):
+- A peer's old session is reported down before its new one is reported up.
+- `remove` may come for a session that has been replaced, and must leave the new one alone.
+- Both ends must prefer the same connection, or one would close what the other uses.
 """
 
 import logging

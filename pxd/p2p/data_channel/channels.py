@@ -8,6 +8,9 @@ There is one channel per peer and direction, opened on first use:
 3. It sends an auth token derived from the secret, which tells the receiver who is calling.
 
 If no direct connection is possible, the channel is a stream of the libp2p connection instead.
+
+Anybody can dial the data port, so no frame is read before a valid token. A token works once, and is
+sent only after the certificate has matched (`tests/p2p/data_channel/test_channels.py`).
 """
 
 import hmac

@@ -4,6 +4,11 @@ A frame is a header with a body, such as activations. A peer sends frames on one
 and a new channel replaces the old one. The handler may then still be busy with a frame of the old
 channel. So each channel holds its peer's lock for as long as it is read, and the next one waits for
 that.
+
+Replacing a channel cancels only its wait for the lock, never the handler. A frame to this node
+itself may be handled inside `send_to_self`, in the sender's task.
+`tests/p2p/data_channel/test_incoming_frames.py` tests those frames, and `test_channels.py` beside
+it order and backpressure between peers.
 """
 
 import logging

@@ -2,6 +2,10 @@
 
 A channel can move to a better path between two frames: from a relay as soon as there is a direct
 connection, from any other path once it has been quiet for a while.
+
+Frames keep their order, and are never sent again. A stream that breaks is reported once, through
+`on_frames_lost`; one that is replaced on purpose is not
+(`tests/p2p/data_channel/test_send_queue.py`).
 """
 
 import logging

@@ -11,6 +11,16 @@ So a slow or cancelled stream cannot block or corrupt the others.
 A *window* is how many more bytes a side may send on a stream. Sending shrinks it, and the receiver
 grants *credit* to widen it again as its application reads. Sizes are in bytes, and times in
 seconds.
+
+Invariants:
+- There are no locks: state changes only between awaits, and `_parse_frames` has none.
+- Streams only queue their data, for `_write_loop`. So cancelling a writer cannot cut a frame short.
+- A trio event cannot be cleared, so the waiting task replaces it, with no await between that and
+  its check of the condition. A second waiter would strand the first on the old event, which is why
+  a stream allows only one reader and one writer.
+- A reset and the connection's end both go through `abandon`, which wakes the stream's tasks.
+
+`tests/p2p/transport/test_yamux.py` covers cancelled writes, resets, full windows and hostile peers.
 """
 
 import itertools
@@ -85,26 +95,30 @@ class YamuxStream:
     A cancelled `read_some` loses nothing, but a cancelled `read` loses what it has collected. A
     cancelled write sends nothing, or all of its data later. Data that arrived before the end can
     still be read.
+
+    Received bytes leave `_receive_window` with their frame's header, count as `_buffered_bytes`
+    from their arrival until they are read, and then return to the window as credit. `_send_window`
+    is this end's copy of the peer's `_receive_window`.
     """
 
     def __init__(self, muxer: "Yamux", stream_id: int) -> None:
         self.id = stream_id
         self.window = MAX_WINDOW
-        """The cap on `_receive_window + _buffered_bytes`. The stream's user may lower it."""
+        """Credit tops `_receive_window + _buffered_bytes` up to this. The user may lower it."""
         self._muxer = muxer
         self._received: deque[bytes | bytearray] = deque()
         self._buffered_bytes = 0
         self._receive_window = INITIAL_WINDOW
         """How many more bytes the peer may send now."""
-        self._received_bytes = 0
+        self._received_bytes = 0  # in the stream's whole life
         self._receive_ended = False
-        self._arrived = trio.Event()
+        self._arrived = trio.Event()  # set by data, FIN or a reset; `read_some` renews it
         self._send_window = INITIAL_WINDOW
         self._send_ended = False
-        self._outgoing: deque[memoryview] = deque()
+        self._outgoing: deque[memoryview] = deque()  # the unsent rest of one write
         self._write_started = False
         """Whether part of the current write has been sent, so that it cannot be taken back."""
-        self._sent = trio.Event()
+        self._sent = trio.Event()  # set once `_outgoing` is written, or reset; `write` renews it
         self._is_reset = False
         self._write_aborted = False
         """Whether a reset has discarded data that was waiting to be sent."""
@@ -153,6 +167,8 @@ class YamuxStream:
         try:
             await self._sent.wait()
         except trio.Cancelled:
+            # Half a message would corrupt the stream. So a write that has begun stays queued, and
+            # the next one waits for it in `flush`.
             if not self._write_started:
                 self._outgoing.clear()
             raise
@@ -243,10 +259,15 @@ class YamuxStream:
         self._muxer.remove_stream(self)
 
     def _return_credit(self) -> None:
-        """Send a window update once at least half of the window can be granted again."""
+        """Send a window update once at least half of the window can be granted again.
+
+        With a window of 1024 KiB, of which the peer may still send 300 and 100 are unread, the
+        credit is 624 KiB.
+        """
         window = min(self.window, self._muxer.window)
         credit = window - self._receive_window - self._buffered_bytes
-        # Widen the window only for streams that use it; `window` can still be lowered before.
+        # Credit cannot be taken back. So grant none until the stream has used half of its initial
+        # window, which also gives its user time to lower `window`.
         if self._received_bytes < INITIAL_WINDOW // 2:
             return
         if credit >= window // 2 and not self._receive_ended and not self._is_reset:
@@ -295,7 +316,7 @@ class Yamux:
         self._control_frames: deque[bytes] = deque()
         self._ready_streams: deque[YamuxStream] = deque()
         """The streams that have both data and window, in the order of their turns."""
-        self._has_output = trio.Event()
+        self._has_output = trio.Event()  # wakes `_write_loop`, which renews it
         self._flushed = trio.Event()
         """Set when all control frames are written. `close` renews it and waits for it."""
         self._received_since_ping = False

@@ -3,6 +3,12 @@
 This is `pxd pull` and `pxd rm`. `add` checks a model and saves its name, so the download resumes
 after a restart. `run` starts one task for each model, which retries until all files are here. A
 model's view (`PulledModelView`) is its state as clients see it: "fetching", "failed" or "here".
+
+Invariants:
+- An update from the hub is downloaded first. Then the name switches, and then the old files go.
+- `remove` waits for the model's task to end before it deletes files.
+
+`tests/serving/model_manager/test_downloads.py` tests retries, and when the name switches.
 """
 
 import logging

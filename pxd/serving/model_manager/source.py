@@ -9,6 +9,13 @@ A model passes through these methods of `ModelSource`, in order:
 
 A `Revision` has a fingerprint (of configuration and weights), a files digest (of the tokenizer,
 too) and a commit on the hub. Empty fields match anything.
+
+Invariants:
+- A request starts no download: pass `hub` and `is_user_request` on to whatever may ask the hub.
+- Files of another revision never stand in for the wanted one, even if they are at the same path.
+- The locks are not reentrant, and `_merge_adapter` calls `choose`. Call it without holding any.
+
+`tests/serving/model_manager/test_source.py` tests the first two, and the order of sources.
 """
 
 import logging

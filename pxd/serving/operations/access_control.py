@@ -10,6 +10,10 @@ and setting has a *stamp* that orders changes, so members can merge them in any 
 
 If the disk cannot be written, a change that grants access (a new key, an unban) is refused. One
 that takes access away applies anyway, and is stored later.
+
+Storing a change and enforcing it are shielded together, so that a cancelled caller cannot separate
+them. `tests/serving/operations/test_access_control.py` tests cancellation, failing disks, and that
+a banned node never gets the new key.
 """
 
 import hashlib

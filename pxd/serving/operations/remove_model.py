@@ -12,6 +12,10 @@ The node that gets the command:
    either call. Their own `run` finds the removal there.
 
 A member's *record* is what it gossips about itself, including the models on its disk.
+
+Nothing is deleted before step 3, and steps 3 and 4 cannot be cancelled. A node may be told to
+delete twice, so that must be harmless. `tests/serving/operations/test_remove_model.py` tests models
+in use, and nodes that are offline or die halfway.
 """
 
 import logging

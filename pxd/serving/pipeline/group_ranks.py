@@ -18,6 +18,8 @@ Invariants:
 
 A *rank* holds a shard of every layer of the stage. The *collective* implements the all-reduce:
 "tls" is pxd's own, over the link's sockets, and the others are native to a backend.
+
+`tests/serving/pipeline/test_group_ranks.py` breaks groups of real worker processes.
 """
 
 import logging

@@ -14,6 +14,8 @@ the scheduler and the stages use. Every request leaves through `_remove_request`
 
 A *step* is one forward pass of a batch through all stages. The *ingress* is the node that the
 client talks to, and a *tenant* is an API key. Times are seconds on trio's clock.
+
+`tests/serving/pipeline/test_head.py` checks that every request ends once, in any order of events.
 """
 
 import logging

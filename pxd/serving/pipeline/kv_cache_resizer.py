@@ -3,6 +3,10 @@
 The plan shrinks a cache to make space for another model, and grows it when that model is unloaded.
 Most executors resize their cache in place. llama.cpp cannot, so its cache is rebuilt, which empties
 it. The weights stay loaded either way.
+
+Other stages wait for `within_budget` before they load, so set it only once the memory is free. The
+plan may change at any await: compare with its budget again before waiting for `_budget_changed`.
+`tests/serving/pipeline/test_resize.py` checks that memory is freed first, and that requests go on.
 """
 
 import logging

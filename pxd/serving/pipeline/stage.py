@@ -6,6 +6,11 @@ Steps stay in order. At most `MAX_IN_FLIGHT` are in `_running` and `_results` to
 A stage is a range of a model's layers, and its executor is the process that computes them. A step
 is one forward pass of a batch. Hidden states go to the next stage. Sampled tokens and failures
 (`Nack`) go to the head, which schedules the pipeline.
+
+Each step in those two queues holds one unit of `_in_flight_limit`, which `_forward_results` or
+`_take_lost_steps` releases. Nothing may await between adding a step to `_running` and submitting
+it, because results are matched by order. `tests/serving/pipeline/test_stage.py` tests order and
+lost steps.
 """
 
 import contextlib

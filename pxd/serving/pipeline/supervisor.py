@@ -14,6 +14,9 @@ Invariants:
 - `executor` is set only while the layers are loaded and validated.
 - `Workload.abort_steps` is called between any two cycles, so the scheduler learns of lost steps.
 - `kv_resizer.within_budget` is set whenever there is no process, as other stages wait for it.
+
+In `tests/serving/pipeline/`, see `test_executor_trouble.py` for deaths and hangs,
+`test_health_checks.py` and `test_fallbacks.py`.
 """
 
 import contextlib

@@ -3,6 +3,11 @@
 The *head* is the node that schedules a pipeline. An *attempt* is one submission of a request;
 retries are up to `recovery.py`. An *orphan* is a request that a head still runs, although its
 attempt here is closed.
+
+Open an attempt before submitting it, since output may overtake the head's reply. Never reuse its
+name, which is all that tells its output from an earlier attempt's.
+`tests/serving/requests/test_dispatch.py` tests late tokens, and `test_recovery.py` beside it
+orphans.
 """
 
 import logging

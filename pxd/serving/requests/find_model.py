@@ -3,6 +3,12 @@
 A client may use a model's full name, a short form, or its *source*, such as a Hugging Face id.
 `match_model_name` matches these. A request may cause a model on disk to be loaded, but never a
 download. A *capability* is a kind of request, such as "completion" or "embedding".
+
+A model can be known in several ways at once:
+- *pinned*: chosen with `pxd pin`. `cluster.choice` lists these, even before the plan has them.
+- *planned*: in the leader's current plan, whether pinned or loaded on demand.
+- *stored*: on the disks of online machines. It is *complete* if together they have all of it.
+- *offline*: not complete, but a machine that is away has files of it.
 """
 
 from collections.abc import Collection, Mapping
@@ -26,7 +32,8 @@ def find_model(
 ) -> str:
     """Return the full name of the model that a client calls `requested_name`.
 
-    None asks for the default model with `capability`.
+    None asks for the default model with `capability`. `may_load` says whether the client may load
+    models. Both only affect that default: a named model is not checked against them here.
 
     Raises:
         UnknownModel: No complete model has that name, or the name is ambiguous.
@@ -44,6 +51,7 @@ def find_model(
 
 
 def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
+    """Match a name against the known models. Return it if the model is usable or only offline."""
     # Each dict below maps model names to their sources.
     choice = cluster.choice
     records = cluster.live_records()
@@ -54,8 +62,9 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     stored = stored_models(records, cluster.model_settings)
     at_least_partial = {model.name: model.source or model.name for model in stored}
     fully_stored = {model.name: at_least_partial[model.name] for model in stored if model.complete}
-    fully_stored.setdefault(DEMO_MODEL, DEMO_MODEL)
-    # Where the dicts disagree on a source, the later one wins.
+    fully_stored.setdefault(DEMO_MODEL, DEMO_MODEL)  # It is built in.
+    # Match unusable models too, so that the errors below can say what they lack. `choice.sources`
+    # includes models that were once pinned. Where the dicts disagree on a source, the later wins.
     name = match_model_name(
         requested_name, dict(choice.sources) | at_least_partial | fully_stored | pinned_or_planned
     )
@@ -80,7 +89,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
             f"{at_least_partial[name]}`"
         )
     if offline := match_model_name(requested_name, offline_models(cluster)):
-        return offline  # `Obstacles` decides whether to wait for its machine.
+        return offline  # `obstacles.py` decides whether the request waits for its machine.
     if name is not None and name in at_least_partial:
         raise UnknownModel(
             f"the online machines have only part of {name}, and requests do not start downloads; "
@@ -94,16 +103,23 @@ def default_model(
 ) -> str:
     """Return the model for requests that name none; empty if there is none yet.
 
-    For chats, that is the one that the owner has set: the model with the alias `default`, or else
-    the first pinned one. Otherwise it is the one that was used last, and else `demo`.
+    It is the first of these that has `capability`, and is pinned, planned or, with `may_load`,
+    complete on disk:
+    1. The model with the alias `default`.
+    2. The pinned models.
+    3. For a chat with `may_load`, the model used last, and then `demo`. For any other request, all
+       models, the most recently used first.
     """
     records = cluster.live_records()
     uses = cluster.model_uses()
     stored = {model.name: model for model in stored_models(records, cluster.model_settings)}
     planned = cluster.plan.models if cluster.plan else ()
     capabilities = {name: model.capabilities for name, model in stored.items()}
+    # `encoder` is the one task of an encoder model, and empty for other models.
     capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}
     pinned = _list_pinned_models(cluster, planned)
+    # `usable` models are taken as they are. One that is only `fully_stored` must also mean the same
+    # model on all machines.
     usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
     fully_stored: set[str] = set()
     if may_load:

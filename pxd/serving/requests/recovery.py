@@ -28,6 +28,9 @@ Terms:
 - The *hold* keeps the model loaded while the request runs.
 - *Scored* tokens are prompt tokens whose log probabilities the client wants. The head sends them as
   if it had generated them, so they are recovered like any output.
+
+`tests/serving/requests/test_recovery.py` tests failures and waits, and `test_dispatch.py` beside it
+duplicate tokens and the choice among replicas.
 """
 
 import contextlib

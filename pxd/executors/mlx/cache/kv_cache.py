@@ -12,6 +12,9 @@ The scheduler counts only blocks. So this class maintains the following invarian
     allocated blocks + padding of batches + garbage <= capacity
 
 Garbage is prefix KV that the scheduler has evicted, but whose array has not been compacted yet.
+`tests/executors/kv_cache/test_resize.py` checks the memory that the cache really holds.
+
+The members of a batch share arrays. So `unbatch` a request before changing its caches alone.
 """
 
 import math
@@ -112,8 +115,8 @@ class MlxKVCache:
             batch.reorder(members)
         return [member.request for member in batch.members], batch.caches
 
-    # The life cycle of requests. For each step, the engine calls `free`, `check`, `open` and
-    # `truncate`, runs the forward pass, and calls `commit`.
+    # The life cycle of requests. For each step, the engine calls `free`, `check`, `open` and, after
+    # rejected drafts, `truncate`. It then runs the forward pass, and calls `commit`.
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Raise `StepRejected` if a prefix hit is missing, or the step exceeds the capacity."""

@@ -6,6 +6,17 @@ computes alone.
 
 A runner divides a batch into forward passes by its own memory and validation. Ranks must run the
 same passes, so they first agree on the smallest that any of them needs.
+
+Ranks get the same batches and run in lockstep:
+- All make the same all-reduces, in the same order and shapes; `_all_gather` is one too. So whether
+  to make one may depend on the batch and on gathered values, but not on what differs among ranks:
+  `_max_qk_pairs`, `batch_decodes` and the KV cache's padding. Otherwise the group breaks or hangs.
+- A pass has its rows in the same order on all ranks. Otherwise the shapes still match, and values
+  of different requests are summed without any error.
+
+For that, this overrides `_run`, `_plan_passes` and `_merge_into_batch` of `MlxRunner`.
+`tests/executors/mlx/test_shards.py` compares groups with one node, even if their ranks' limits
+differ.
 """
 
 from collections import defaultdict
@@ -44,6 +55,7 @@ class MlxShardedRunner(MlxRunner):
     def _run(
         self, batch: ForwardBatch, inputs: mx.array, before_pass: Callable[[Caches], None]
     ) -> ForwardOutput:
+        """Run the batch with `ShardGroup.all_sum` set, through which the sharded layers sum."""
         # All-reduce only here, and not in the KV cache's dry runs, which ranks make independently.
         lazy_collective = self._collective if isinstance(self._collective, MlxCollective) else None
         self._group.all_sum = lazy_collective.all_sum if lazy_collective else self._all_sum_on_host
@@ -70,9 +82,13 @@ class MlxShardedRunner(MlxRunner):
         return self._collective.all_reduce(rows)
 
     def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
-        max_qk_pairs = 0  # Short chunks are never split.
+        """Divide the batch as `MlxRunner` does, but with the same result on all ranks."""
+        # Short chunks are never split, so a batch of only those needs no agreed limit.
+        max_qk_pairs = 0
         if any(row.count > MIN_CHUNK_TOKENS for row in batch.rows):
             max_qk_pairs = int(self._all_gather([self._max_qk_pairs]).min())
+        # Not `self.batch_decodes`: a rank that cannot batch must still join the exchange below.
+        # Only the last pass can have several chunks, which are the decodes.
         passes = split_batch(batch, max_qk_pairs, batch_decodes=True)
         if len(passes[-1]) > 1:
             decodes = passes.pop()
@@ -80,7 +96,11 @@ class MlxShardedRunner(MlxRunner):
         return passes
 
     def _agree_on_decode_groups(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
-        """Group decodes so that two share a pass only if every rank would batch them."""
+        """Group decodes so that two share a pass only if every rank would batch them.
+
+        If one rank would run [a, b, c], and another [a, b] and [c], their group ids are (0, 0) for
+        a and b, and (0, 1) for c. So both run [a, b] and [c].
+        """
         if self.batch_decodes:
             local_groups = self._group_decodes(decodes)
         else:

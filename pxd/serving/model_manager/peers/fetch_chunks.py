@@ -8,6 +8,10 @@ Three kinds of task run concurrently:
   them. Each peer has `MAX_IN_FLIGHT` of these workers.
 
 A peer that sends damaged data, or loses a vote, is excluded from the rest of the transfer.
+
+A chunk leaves `_missing` only once it is verified and written. A worker that fails to get its run
+must `_requeue` it, or no other would fetch it.
+`tests/serving/model_manager/peers/test_fetch_model.py` tests damaged data, votes and lost sources.
 """
 
 import logging

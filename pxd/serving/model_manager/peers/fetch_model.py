@@ -7,6 +7,13 @@
 
 A revision is identified by its `fingerprint` (configuration and weights) and `files_digest` (the
 tokenizer, too). As an argument, an empty one matches any revision.
+
+Invariants:
+- Writes to a copy hold `lock(name)`, and their threads end before it is released.
+- Peers are not trusted: manifests are validated, and bytes match a digest before they are written.
+
+`tests/serving/model_manager/peers/test_fetch_model.py` tests lying sources and interrupted
+transfers.
 """
 
 import logging

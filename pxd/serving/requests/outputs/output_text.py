@@ -3,6 +3,9 @@
 Text passes through the detokenizer, the stop matcher, the reasoning parser and the tool call
 parser, in this order. Each may hold back text that is still ambiguous, and is flushed when the
 output finishes.
+
+Returned text is final, and the whole text must not depend on how the tokens were divided among
+calls (`tests/serving/requests/outputs/test_output_text.py`).
 """
 
 from collections import deque
