@@ -4,7 +4,12 @@ Also works with only config.json and the index; byte counts are then estimates.
 
 The result, `ModelFiles`, says which tensors a stage (a range of layers on one device) needs, and
 which of them are here. The index, model.safetensors.index.json, maps each tensor to its file, or
-shard. An MTP head is an optional extra layer that drafts tokens for speculative decoding.
+shard.
+
+An MTP head is an optional extra layer that drafts tokens for speculative decoding on the last
+stage. Its tensors are either numbered like layers after the last (`_is_draft_layer`), or have
+"mtp." in their names. The latter may be in a separate file, `MTP_HEAD`. `_draft_tensors` says which
+of them the last stage gets.
 
 Nodes compare models by fingerprint. Its first half hashes the configuration and the tensors'
 layout, and its second half identifies the weights. It must not depend on which parts a node has.
@@ -105,6 +110,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the model's code may use the embedding as `lm_head`, even if the files have one."""
     eos: tuple[int, ...]
     dtype: str
+    """The dtype of activations. For GGUF it is float32, as in llama.cpp, whatever the weights'."""
     upcast: bool
     """Whether weights of 16 bits are loaded as float32. Sizes then count them so."""
     fingerprint: str
@@ -169,9 +175,14 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     def is_ignorable(self, tensor: str) -> bool:
         """Return whether a tensor that the model's code does not know can be ignored: image and
         sound towers, layers for drafting, buffers, scales of activations."""
+        return self._is_draft_layer(tensor) or bool(
+            IGNORED.search(tensor) or _COMPUTED.search(tensor)
+        )
+
+    def _is_draft_layer(self, tensor: str) -> bool:
+        """Return whether a tensor is numbered like a layer after the model's last."""
         number = layer_number(tensor, self.layer_prefix)
-        is_draft_layer = number is not None and number >= self.layers
-        return is_draft_layer or bool(IGNORED.search(tensor) or _COMPUTED.search(tensor))
+        return number is not None and number >= self.layers
 
     @property
     def vision_tensors(self) -> frozenset[str]:
@@ -182,7 +193,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def mtp_tensors(self) -> frozenset[str]:
-        """Names of the tensors of an MTP head that MLX runs."""
+        """Names of the tensors of an MTP head that MLX runs: of draft layers, only the first."""
         if self.format == "gguf" or not family_of(self.architecture).has_mlx_drafter:
             return frozenset()
         return frozenset(
@@ -190,6 +201,18 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
             for tensor in self.shards
             if "mtp." in tensor or layer_number(tensor, self.layer_prefix) == self.layers
         )
+
+    @property
+    def _draft_tensors(self) -> frozenset[str]:
+        """The tensors that the last stage gets for drafting, in either format."""
+        if self.format == "gguf":
+            return frozenset(filter(self._is_draft_layer, self.shards)) - self.vision_tensors
+        return self.mtp_tensors
+
+    @property
+    def _has_mtp_head(self) -> bool:
+        """Whether there is an MTP head for MLX, or one by llama.cpp's tensor names."""
+        return bool(self.mtp_tensors) or f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards
 
     def has_data(self, tensors: frozenset[str]) -> bool:
         """Return whether all of these tensors are here."""
@@ -200,8 +223,14 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         """Return the names of the files that a stage of layers [start, end) needs, with the
         `vision` encoder if it is the first.
 
-        This is for downloads of whole files. For safetensors it is coarser than `tensors_for`: the
-        first and the last stage both get all that is outside the layers, and other stages none.
+        Use this where whole files are downloaded or opened, and `tensors_for` where single tensors
+        are fetched or checked. For safetensors, the two give what is outside the layers to
+        different stages, so neither result contains the other:
+
+                                  files_for       tensors_for
+            embedding             first and last  first; also last if `may_tie` or with an MTP head
+            lm_head               first and last  last
+            the rest (final norm) first and last  all
         """
         if self.format == "gguf":
             tensors = self.tensors_for(start, end, vision=vision)
@@ -211,7 +240,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         if vision and start == 0:
             wanted |= {self.shards[tensor] for tensor in self.vision_tensors}
         if end == self.layers:
-            wanted |= {self.shards[tensor] for tensor in self.mtp_tensors}
+            wanted |= {self.shards[tensor] for tensor in self._draft_tensors}
         for tensor, file in self.shards.items():
             layer = self.layer_of(tensor)
             if layer is None:
@@ -231,21 +260,18 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         end = self.layers if end is None else end
         is_first = start == 0
         is_last = end == self.layers
-        mlx_mtp_tensors = self.mtp_tensors if is_last else ()
-        wanted = set(mlx_mtp_tensors)
+        wanted = set(self._draft_tensors if is_last else ())
         if vision and is_first:
             wanted |= self.vision_tensors
         from_gguf = self.format == "gguf"
-        has_gguf_mtp_head = f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards
         # The last stage may use the embedding as `lm_head`, or to embed an MTP head's input.
-        last_needs_embedding = self.may_tie or bool(mlx_mtp_tensors) or has_gguf_mtp_head
+        last_needs_embedding = self.may_tie or self._has_mtp_head
         for tensor, file in self.shards.items():
             layer = layer_number(tensor, self.layer_prefix)
             if file == MMPROJ:
                 needed = False  # The vision encoder was added above, if it is wanted.
             elif layer is not None:
-                is_gguf_draft_layer = from_gguf and layer >= self.layers
-                needed = start <= layer < end or (is_last and is_gguf_draft_layer)
+                needed = start <= layer < end
             elif not from_gguf and IGNORED.search(tensor):
                 needed = False  # It is not part of the language model.
             elif EMBEDDING.search(tensor):
@@ -286,8 +312,9 @@ def describe_files(
             f"{directory} lacks {_format_files(missing)}: copy the rest of the model there"
         )
     tensors = {tensor: headers[file][tensor] for tensor, file in shards.items() if file in headers}
-    # Hash before adding the MTP head: a model has the same fingerprint with and without it.
+    # Both halves of the fingerprint leave out the file `MTP_HEAD`, which changes no output.
     layout = _layout_digest(config, index, tensors)
+    hashed_files = tuple(headers)
     if mtp_header := _read_mtp_head(directory):
         headers[MTP_HEAD] = mtp_header
         shards = dict.fromkeys(mtp_header, MTP_HEAD) | shards
@@ -324,7 +351,7 @@ def describe_files(
         eos=config.eos,
         dtype=config.dtype,
         upcast=config.upcast,
-        fingerprint=layout if layout_only else layout + _weights_digest(directory, headers),
+        fingerprint=layout if layout_only else layout + _weights_digest(directory, hashed_files),
         layer_prefix=prefix,
         shards=shards,
         has_exact_sizes=not missing,
@@ -495,7 +522,11 @@ def _layout_digest(
 
 def _weights_digest(directory: Path, files: Collection[str]) -> str:
     """Return a digest of the weights. If they may be incomplete, use what their source says: the
-    hub's commit, or the label of a copy."""
+    hub's commit, or the label of a copy.
+
+    The label is the file in which pxd notes a copy's name and fingerprint. A copy lacks it while it
+    is being created or deleted. The digest is then empty, and only the layout can be compared.
+    """
     if commit := snapshot_commit(directory):
         return _short_hash(commit.encode())
     is_made_by_pxd = (directory / BOOKKEEPING_DIR).is_dir()

@@ -6,6 +6,7 @@ import pytest
 
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import MTP_HEAD
 from pxd.models.shards import INDEX_NAME
 from tests.models.files import (
     CONFIG,
@@ -75,6 +76,13 @@ def test_the_fingerprint_tells_models_apart_but_not_paths(tmp_path: Path) -> Non
     assert fingerprint("b", config={"_name_or_path": "/somewhere/else"}) == first
     assert fingerprint("c", config={"rope_theta": 5.0}) != first
     assert fingerprint("e", shapes=model_shapes(tied=True)) != first
+
+
+def test_a_separate_mtp_head_does_not_change_the_fingerprint(tmp_path: Path) -> None:
+    plain, with_head = write_model(tmp_path / "plain"), write_model(tmp_path / "with_head")
+    write_safetensors(with_head / MTP_HEAD, {"mtp.fc.weight": ("BF16", (8, 16))})
+    assert MTP_HEAD in describe_files(with_head).present_files
+    assert describe_files(with_head).fingerprint == describe_files(plain).fingerprint
 
 
 @pytest.mark.usefixtures("hub_cache")
