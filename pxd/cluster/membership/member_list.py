@@ -2,12 +2,14 @@
 
 Records are ordered by (incarnation, version) and claims by incarnation. A claim holds until the
 node shows a greater incarnation, which only the node itself can do. Tables that have received the
-same updates therefore agree, whatever the order.
+same updates therefore agree, whatever the order. The table itself orders only records. Its caller,
+`Membership`, must discard outdated claims, because `mark_suspect` and `mark_gone` just overwrite.
 
 A *record* is a node's signed description of itself, and a *claim* is a report that a node is
 suspect, dead or has left. A node goes in three steps. `mark_gone` marks it as dead or left, but
-keeps it listed. Later it is *dropped*, which leaves only a tombstone. Finally the tombstone
-expires. Times are in seconds on a monotonic clock.
+keeps it listed. It is *dropped* after `DROP_AFTER_S`, which leaves only a tombstone; sooner if the
+table needs space, or if it is dead and a live node has its address. Finally the tombstone expires.
+Times are in seconds on a monotonic clock.
 
 Invariants:
 - `members` and `signed_records` have the same keys.
@@ -138,7 +140,11 @@ class MemberTable:
         return len(self.members) >= MAX_MEMBERS and not self._drop_times
 
     def merge_record(self, now: float, record: NodeRecord, signed: SignedRecord) -> bool:
-        """Merge another node's genuine record. Returns whether it was new."""
+        """Merge another node's genuine record. Returns whether it was new.
+
+        The caller must verify the signature, and refuse an unknown node while `is_full`: this
+        method would exceed `MAX_MEMBERS`. `GossipFilter.accept_record` does both.
+        """
         node = record.id
         member = self.members.get(node)
         if member is None:
@@ -186,7 +192,7 @@ class MemberTable:
         return tombstone is not None and incarnation <= tombstone.claim.incarnation
 
     def mark_suspect(self, now: float, node: str) -> None:
-        """Suspect a member that counted as alive."""
+        """Suspect a member in its current incarnation. The caller must check that it is "alive"."""
         self._events.append(MemberEvent("suspected", self.members[node].record))
         self._update_member(node, state="suspect", since=now)
 
@@ -200,7 +206,13 @@ class MemberTable:
         *,
         vanished: bool = False,
     ) -> None:
-        """Mark a node as dead or left. `proof` and `vanished` are as in `Member`."""
+        """Mark a node as dead or left. `proof` and `vanished` are as in `Member`.
+
+        The caller must ensure that the new state is not older, by `state_precedence`.
+
+        Afterwards the node may no longer be in `members`: a dead one is dropped at once if a live
+        node has its address. One that has left is still listed, which `expel` relies on.
+        """
         member = self.members[node]
         self._update_member(node, state=state, incarnation=incarnation, proof=proof)
         if not member.is_live:

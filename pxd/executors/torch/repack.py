@@ -6,7 +6,7 @@ configuration. transformers then loads what looks like an unquantized model.
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -38,7 +38,7 @@ class LazyTensor(Protocol):
     def get_dtype(self) -> str: ...
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        """Read the whole tensor for the index ``...``, or only some rows for a tensor index."""
+        """Read the whole tensor for the index ``...``, or part of axis 0 for a tensor index."""
 
 
 LazyTensors = Mapping[str, LazyTensor]
@@ -96,7 +96,12 @@ def wrap_quantized_weights(
 
 
 class QuantizedTensor:
-    """A quantized weight in its files. Indexing reads and dequantizes it."""
+    """A quantized weight in its files. Indexing reads and dequantizes it.
+
+    It decodes to ``(out, in)``, or to ``(experts, out, in)`` for stacked experts. Indices and
+    chunks go along axis 0. Only stacked experts can be `stored.transposed`: the model's code then
+    wants ``(experts, in, out)``, so axis 0 stays the same.
+    """
 
     def __init__(self, stored: StoredWeight, parts: list[LazyTensor], dtype: torch.dtype) -> None:
         self._stored = stored
@@ -104,35 +109,34 @@ class QuantizedTensor:
         self._dtype = dtype
 
     def get_shape(self) -> list[int]:
-        shape = self._stored.shape
-        if self._stored.transposed:
-            return [shape[0], *reversed(shape[1:])]
-        return list(shape)
+        return self._shape_in_model(self._stored.shape)
+
+    def _shape_in_model(self, decoded_shape: Sequence[int]) -> list[int]:
+        if not self._stored.transposed:
+            return list(decoded_shape)
+        *experts, out_features, in_features = decoded_shape
+        return [*experts, in_features, out_features]
 
     def get_dtype(self) -> str:
         return _DTYPE_NAMES[self._dtype]
 
-    def _is_indexed_by_row(self, part: LazyTensor) -> bool:
-        """Whether a part is indexed by the weight's rows, unlike a scale for the whole weight."""
+    def _shares_axis_0(self, part: LazyTensor) -> bool:
+        """Whether a part has the weight's axis 0, unlike a scale for the whole weight."""
         return len(part.get_shape()) > 1 and part.get_shape()[0] == self._stored.shape[0]
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        can_read_rows = self._stored.format in ("mxfp4", "nvfp4")
-        if isinstance(index, torch.Tensor) and not can_read_rows:
-            return self[...][index]  # Dequantize everything, then pick the rows.
-        parts = (part[index if self._is_indexed_by_row(part) else ...] for part in self._parts)
+        can_read_partly = self._stored.format in ("mxfp4", "nvfp4")
+        if isinstance(index, torch.Tensor) and not can_read_partly:
+            return self[...][index]  # Dequantize everything, then index.
+        parts = (part[index if self._shares_axis_0(part) else ...] for part in self._parts)
         weight = self._stored.decode(*map(_to_numpy, parts))
-        *leading_dims, rows, columns = weight.shape
-        # `as_stored` is a view of `values` in the file's layout, through which they are filled.
-        if self._stored.transposed:
-            values = torch.empty(*leading_dims, columns, rows, dtype=self._dtype)
-            as_stored = values.mT
-        else:
-            as_stored = values = torch.empty(weight.shape, dtype=self._dtype)
-        rows_per_chunk = max(1, CHUNK_ELEMENTS // max(1, math.prod(weight.shape[1:])))
-        for start in range(0, len(as_stored), rows_per_chunk):
-            chunk = slice(start, start + rows_per_chunk)
-            as_stored[chunk] = torch.from_numpy(weight.take(chunk).dequantize())
+        values = torch.empty(self._shape_in_model(weight.shape), dtype=self._dtype)
+        # `values` are filled through this view, which has the shape of `weight`.
+        as_decoded = values.mT if self._stored.transposed else values
+        chunk_length = max(1, CHUNK_ELEMENTS // max(1, math.prod(weight.shape[1:])))
+        for start in range(0, len(as_decoded), chunk_length):
+            chunk = slice(start, start + chunk_length)
+            as_decoded[chunk] = torch.from_numpy(weight.take(chunk).dequantize())
         return values
 
 

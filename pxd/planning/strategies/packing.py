@@ -4,6 +4,11 @@ This is the dynamic program of Parallax v0.1.2. Going from the largest node to t
 skipped, added to an incomplete pipeline, or starts a new one. The search is depth first. It
 memoizes failed states, and prunes those that the remaining nodes cannot complete.
 
+`_add_next_node` defines the transitions. `max_pipelines`, `fewest_stages` and `_is_hopeless` are
+bounds on what those can achieve, so change them together. A loose bound only costs time, but one
+that is too tight silently loses solutions. `test_small_clusters_by_definition_ties_and_all` in
+`tests/planning/strategies/test_dynamic.py` compares the result with a search without pruning.
+
 Sizes count pieces, the runs of layers that cannot be split. In most models, a piece is one layer.
 """
 
@@ -80,6 +85,8 @@ class PipelinePacker:
         Without a `limit`, the search is exhaustive. It prefers to skip a node, then to give it to
         the open pipeline that needs least, then to start a pipeline. With a `limit` on the states
         visited, the order is reversed, so that all pipelines close at about the same time.
+
+        `pipelines` must be from 1 to `max_pipelines`, so there is at least one node.
         """
         # For each state, the most stages with which it has failed. It also fails with fewer.
         failed: dict[tuple[int, tuple[int, ...], int], int] = {}
@@ -96,6 +103,8 @@ class PipelinePacker:
             self.steps += 1
             if not successor.incomplete and not successor.num_unstarted:
                 return successor.complete
+            if successor.next_node == len(self._capacities):
+                continue  # No node is left to add.
             if (
                 not self._is_hopeless(successor)
                 and failed.get(successor.key, -1) < successor.num_stages_left
@@ -215,7 +224,10 @@ def _find_closing_nodes(
     waste = 0 if single is None else capacities[single].as_last - missing
     if not pairs or (best and waste == 0):
         return best
-    # Two pointers over the sorted nodes find the pair with the least excess.
+    # Two pointers find the pair with the least excess: if a pair holds too little, take a larger
+    # last node, and otherwise a smaller middle one. This assumes that `as_last` descends, though
+    # the nodes are sorted only by `as_middle`. Where it does not, a pair may be missed, but any
+    # that is returned fits.
     large, small = 0, len(nodes) - 1
     while large < small:
         size = capacities[nodes[large]].as_middle

@@ -80,18 +80,30 @@ class EventHistory(msgspec.Struct, frozen=True):
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True):
-    """All that `observe` needs of the past. Times are seconds since the epoch."""
+    """All that `observe` needs of the past.
+
+    The last four fields are a state machine. Each transition is a function, and a blank means
+    unchanged:
+
+        transition      quiet for               seeks_cluster  machines_watched  models_watched
+        record_start    SEARCH_S if it joins    if it joins    no                no
+        join            SEARCH_S                yes                              no
+        _wake_up        SEARCH_S unless alone                  no
+        _first_contact  SETTLE_S                no             no
+        _watch                                  while alone    yes               once it has a plan
+    """
 
     history: EventHistory
     at: float
+    """When it was made, in seconds since the epoch."""
+    quiet_until_uptime: float
+    """Until `ClusterStatus.uptime` reaches this, changes in the cluster are not reported."""
     seeks_cluster: bool
-    """Whether it expects other nodes, and has had no contact yet."""
-    resumes_at: float
-    """Until this uptime, the node reports no changes of machines or models."""
-    machines_known: bool = False
-    """Whether `history.machines` is from a moment ago, and not from before a restart."""
-    models_known: bool = False
-    """The same for `history.models`. These two flags say what is *watched*."""
+    """Whether this node expects other nodes, and has had no contact yet."""
+    machines_watched: bool = False
+    """Whether `history.machines` is from a moment ago."""
+    models_watched: bool = False
+    """Whether `history.models` has been updated since this node started or joined."""
 
 
 def record_start(
@@ -106,14 +118,14 @@ def record_start(
         crash.append(Event(at=alive_at, kind="crashed", nodes=this_node))
     start = Event(at=now, kind="started", nodes=this_node, since=alive_at if ran_before else None)
     history = replace(_append_events(history, [*crash, start]), running=True)
-    resumes_at = status.uptime + (SEARCH_S if joins else 0.0)
-    return Observation(history=history, at=now, seeks_cluster=joins, resumes_at=resumes_at)
+    until = status.uptime + (SEARCH_S if joins else 0.0)
+    return Observation(history=history, at=now, seeks_cluster=joins, quiet_until_uptime=until)
 
 
 def join(before: Observation, status: ClusterStatus) -> Observation:
     """Note that this node, alone so far, is about to enter a cluster."""
-    resumes_at = status.uptime + SEARCH_S
-    return replace(before, seeks_cluster=True, resumes_at=resumes_at, models_known=False)
+    until = status.uptime + SEARCH_S
+    return replace(before, seeks_cluster=True, quiet_until_uptime=until, models_watched=False)
 
 
 def record_stop(before: Observation, status: ClusterStatus, now: float) -> EventHistory:
@@ -124,29 +136,58 @@ def record_stop(before: Observation, status: ClusterStatus, now: float) -> Event
 
 def observe(before: Observation, status: ClusterStatus, now: float) -> Observation:
     """Add the events that lead from `before` to `status`."""
-    after = replace(before, at=now)
+    state = replace(before, at=now)
     events = []
     if now - before.at > SLEEP_GAP_S:
         events.append(Event(at=now, kind="woke", nodes=_this_node(status), since=before.at))
-        resumes_at = status.uptime + (SEARCH_S if len(status.nodes) > 1 else 0.0)
-        after = replace(after, resumes_at=resumes_at, machines_known=False)
+        state = _wake_up(state, status)
     has_live_peer = any(node.live and node.id != status.self_id for node in status.nodes)
-    if after.seeks_cluster and has_live_peer:
-        resumes_at = status.uptime + SETTLE_S
-        after = replace(after, seeks_cluster=False, resumes_at=resumes_at, machines_known=False)
-    history = before.history
-    if status.uptime >= after.resumes_at:
-        machines, machine_events = _observe_machines(after, status, now)
-        models, model_events = _observe_models(after, status, now)
-        events += [*machine_events, *model_events]
-        events += _make_response_events(after, status, now)
-        history = replace(history, machines=machines, models=models)
-        # Keep waiting for a first contact, or all members would be reported as having just joined.
-        knows_only_itself = len(machines) == 1
-        seeks = after.seeks_cluster and knows_only_itself
-        planned = after.models_known or status.epoch is not None
-        after = replace(after, seeks_cluster=seeks, machines_known=True, models_known=planned)
-    return replace(after, history=_append_events(history, events))
+    if state.seeks_cluster and has_live_peer:
+        state = _first_contact(state, status)
+    if status.uptime >= state.quiet_until_uptime:
+        state, changes = _watch(state, status, now)
+        events += changes
+    return replace(state, history=_append_events(state.history, events))
+
+
+def _wake_up(state: Observation, status: ClusterStatus) -> Observation:
+    """Give this node time to find the others again."""
+    quiet_s = SEARCH_S if len(status.nodes) > 1 else 0.0
+    return replace(state, quiet_until_uptime=status.uptime + quiet_s, machines_watched=False)
+
+
+def _first_contact(state: Observation, status: ClusterStatus) -> Observation:
+    """End the search, and give this node time to hear of all members."""
+    return replace(
+        state,
+        quiet_until_uptime=status.uptime + SETTLE_S,
+        seeks_cluster=False,
+        machines_watched=False,
+    )
+
+
+def _watch(
+    state: Observation, status: ClusterStatus, now: float
+) -> tuple[Observation, list[Event]]:
+    """Compare `status` with what was last seen. Return the new state, and the changes."""
+    last = state.history
+    machines, events = _observe_machines(last.machines, status, now, watched=state.machines_watched)
+    # Keep waiting for a first contact, or all members would be reported as having just joined.
+    still_seeks = state.seeks_cluster and len(machines) == 1
+    models = last.models
+    has_plan = status.epoch is not None
+    if has_plan:
+        models, model_events = _observe_models(models, status, now, watched=state.models_watched)
+        events += model_events
+    events += _make_response_events(last.machines, status, now, watched=state.machines_watched)
+    new_state = replace(
+        state,
+        history=replace(last, machines=machines, models=models),
+        seeks_cluster=still_seeks,
+        machines_watched=True,
+        models_watched=state.models_watched or has_plan,
+    )
+    return new_state, events
 
 
 def _append_events(history: EventHistory, new_events: Iterable[Event]) -> EventHistory:
@@ -175,14 +216,13 @@ def _this_node(status: ClusterStatus) -> dict[str, str]:
 
 
 def _observe_machines(
-    before: Observation, status: ClusterStatus, now: float
+    last_seen: Mapping[str, SeenMachine], status: ClusterStatus, now: float, *, watched: bool
 ) -> tuple[dict[str, SeenMachine], list[Event]]:
     """Return the machines as they are now, and the events that lead there."""
-    seen = dict(before.history.machines)
+    seen = dict(last_seen)
     events = []
-    watched = before.machines_known
     listed = {node.id for node in status.nodes}
-    for peer, old in before.history.machines.items():
+    for peer, old in last_seen.items():
         if old.online and peer not in listed:
             seen[peer] = replace(old, online=False)
             kind: EventKind = "removed" if watched else "missing"
@@ -244,13 +284,13 @@ def _num_lost_answers(node: NodeView) -> int:
 
 
 def _make_response_events(
-    before: Observation, status: ClusterStatus, now: float
+    last_seen: Mapping[str, SeenMachine], status: ClusterStatus, now: float, *, watched: bool
 ) -> Iterator[Event]:
-    """Yield events for the answers that were resumed or lost since `before`."""
+    """Yield events for the answers that were resumed or lost since `last_seen`."""
     for node in status.nodes:
-        if not node.live or (not before.machines_known and node.id != status.self_id):
+        if not node.live or (not watched and node.id != status.self_id):
             continue
-        old = before.history.machines.get(node.id)
+        old = last_seen.get(node.id)
         who = {node.id: node.name}
         # A node's counters start at 0 when it restarts.
         resumed, lost = (old.resumed, old.lost) if old and old.started == node.started else (0, 0)
@@ -266,20 +306,15 @@ def _make_response_events(
 
 
 def _observe_models(
-    before: Observation, status: ClusterStatus, now: float
+    last_seen: Mapping[str, SeenModel], status: ClusterStatus, now: float, *, watched: bool
 ) -> tuple[dict[str, SeenModel], list[Event]]:
     """Return the models as they are now, and the events that lead there."""
-    known = before.history.models
-    watched = before.models_known
-    has_plan = status.epoch is not None
-    if not has_plan:
-        return known, []
     seen = {}
     events = []
     names = {node.id: node.name for node in status.nodes}
     blocked = [model for model in status.pending if model.is_blocked]
     for model in (*status.models, *blocked):
-        old = known.get(model.name)
+        old = last_seen.get(model.name)
         if old and old.state == "loaded" and not watched:
             # It was loaded before this node started or joined, so loading it now is no
             # interruption.
@@ -290,8 +325,11 @@ def _observe_models(
         new = replace(new, group=_is_tensor_parallel(old, model))
         seen[model.name] = new
         kind = _classify_model_change(old, new)
-        # Only layers on this node are sure to have been loaded since it started.
-        if kind and (watched or kind != "loaded" or status.self_id in new.nodes):
+        # A model that is found loaded may have been so for long. Only layers on this node are sure
+        # to have been loaded since it started.
+        found_loaded = kind == "loaded" and not watched
+        may_be_old_news = found_loaded and status.self_id not in new.nodes
+        if kind and not may_be_old_news:
             event = Event(
                 at=now,
                 kind=kind,
@@ -307,7 +345,7 @@ def _observe_models(
         return seen, events
     unload_events = [
         Event(at=now, kind="unloaded", model=name)
-        for name, old in known.items()
+        for name, old in last_seen.items()
         if name not in seen and old.state != "failed"
     ]
     return seen, unload_events + events
@@ -320,16 +358,16 @@ def _next_model_state(old: SeenModel | None, model: ModelView, now: float) -> Se
         return SeenModel("loaded", _ready_nodes(model) or (old.nodes if old else ()))
     if model.state == "stopping":
         return old
-    # The model does not serve. If it is blocked, it has failed. Otherwise a loaded model stays
-    # "loaded" for `MIN_INTERRUPTION_S`, and then becomes "interrupted".
-    down_at = old.down_at if old else None
-    if old and old.state == "loaded" and down_at is None:
-        down_at = now
+    if old is None or old.state != "loaded":
+        # It did not serve before either.
+        if model.is_blocked:
+            return SeenModel("failed", down_at=old.down_at if old else None)
+        return old
+    # It has stopped serving. Unless it is blocked, it stays "loaded" for `MIN_INTERRUPTION_S`.
+    down_at = now if old.down_at is None else old.down_at
     if model.is_blocked:
         return SeenModel("failed", down_at=down_at)
-    if old is None or old.state != "loaded":
-        return old
-    if down_at is None or now - down_at < MIN_INTERRUPTION_S:
+    if now - down_at < MIN_INTERRUPTION_S:
         return replace(old, down_at=down_at)
     return SeenModel("interrupted", down_at=down_at)
 
