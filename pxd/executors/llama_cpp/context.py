@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.llama_cpp.graph import Graph, GraphHook
-from pxd.executors.llama_cpp.library import capture_log, find_gpus, llama
+from pxd.executors.llama_cpp.library import capture_log, find_gpus, has_dedicated_vram, llama
 from pxd.executors.llama_cpp.memory import NULL_MEMORY, find_paged_kv
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.stage_ports import HiddenStateIO, StagePorts
@@ -295,13 +295,16 @@ class LlamaContext:
 
 
 def _parse_buffer_sizes(log_lines: list[str]) -> tuple[int, int]:
-    """Return the bytes of a new context's largest compute buffer, and of all its KV and state.
+    """Return the bytes of a new context's compute buffers on its device, and of its KV and state.
 
     llama.cpp logs them to a hundredth of a MiB, as in "CPU compute buffer size = 12.50 MiB".
     """
     text = "\n".join(line for line in log_lines if "MiB" in line)
     mib_by_device = {device: float(mib) for device, mib in _COMPUTE_BUFFER.findall(text)}
-    compute_mib = max(mib_by_device.values(), default=0)
+    # A GPU has a second, smaller buffer on the host, mostly for the attention mask. With unified
+    # memory, that takes from the same RAM.
+    sizes_mib = mib_by_device.values()
+    compute_mib = max(sizes_mib, default=0) if has_dedicated_vram() else sum(sizes_mib)
     cache_mib = sum(float(mib) for mib in _CACHE_SIZE.findall(text))
     return int(compute_mib * 2**20), int(cache_mib * 2**20)
 

@@ -108,3 +108,17 @@ def test_a_refused_allocation_is_followed_by_a_smaller_one(
     assert 0 < len(refused) == len(set(refused))
     assert pipeline.infos[0].capabilities.kv_tokens >= CONTEXT
     assert largest_batch(card, pipeline) == GPU_BATCH
+
+
+def test_unified_memory_also_holds_the_compute_buffer_of_the_host(tmp_path: Path) -> None:
+    skip_without_card()
+    file = tiny_gguf("gemma4", 6, tmp_path)
+    size = ContextSize(CONTEXT, sequences=1)
+    card = SimulatedCard(tmp_path / "card", computes=False, integrated=True)
+    with card.plugged_in():
+        model = LlamaModel([file])
+        card.new_events()
+        LlamaContext(model, size, ContextOptions()).close()
+        buffers = [event for event in card.new_events() if event.name in ("alloc", "pinned")]
+        simulated = simulate_context_bytes(simulate(read_header(file)), size, ContextOptions())
+    assert simulated == pytest.approx(sum(buffer.size for buffer in buffers), rel=0.02)
