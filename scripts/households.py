@@ -61,7 +61,7 @@ def print_table(rows: dict[str, Row]) -> None:
         table.add_column(title, overflow="fold")
     for household, row in rows.items():
         table.add_row(
-            household.replace(",", "\n+ "),
+            household.replace(",", ",\n"),
             row.model.replace(":", " "),
             "\n".join(map(str, row.stages)),
             f"{row.context:,}",

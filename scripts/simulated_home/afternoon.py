@@ -185,9 +185,10 @@ class Household:
         self._row.stages = stages
         self._row.context = context
         # Equal machines may swap places, as the links' measured times vary.
-        layout = [stage.start for stage in stages], _shares(stages)
-        foretold = [stage.start for stage in forecast.stages], _shares(forecast.stages)
-        self._expect(layout == foretold, f"`plan` foretold {_describe(forecast.stages)}")
+        self._expect(
+            _shares(stages) == _shares(forecast.stages),
+            f"`plan` foretold {_describe(forecast.stages)}",
+        )
         self._expect(
             _shares(stages) == _shares(real_plan.stages),
             f"the real model would have {_describe(real_plan.stages)}",
@@ -263,10 +264,8 @@ class Household:
         for computer in self._computers:
             computer.host.heal()
         self._wait_for_members(len(self._computers))
-        if is_needed:
-            self._check_break("the return", turn.result(), MAX_REREAD_AFTER_LOSS)
-        else:
-            self._check_break("the return", turn.result(), may_reload=False)
+        max_reread = MAX_REREAD_AFTER_LOSS if is_needed else MAX_REREAD_TOKENS
+        self._check_break("the return", turn.result(), max_reread, may_reload=False)
 
     def _check_break(
         self,

@@ -6,6 +6,7 @@ computes nothing, the daemon's first benchmark is replaced by the speeds of the 
 
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import suppress
@@ -127,6 +128,10 @@ class Computer:
             self.pxd("start", "--detach")
         else:
             self.pxd("join", invitation)
+        status = self.status()
+        [node] = (node for node in status.nodes if node.id == status.self_id)
+        if node.devices[0].name != self.gpu.name:
+            raise Failure("the daemon has measured its GPU; did pxd's version change meanwhile?")
         # A real driver takes this once an executor uses the GPU.
         self.card.take((desktop_bytes + self.gpu.gguf_overhead) >> 20)
 
@@ -199,9 +204,10 @@ class Computer:
         """Return the bytes of pxd's processes, without mapped files and the card's buffers."""
         total = 0
         for process in self._processes():
-            with suppress(psutil.NoSuchProcess):
-                memory = process.memory_info()
-                total += memory.rss - memory.shared
+            with suppress(FileNotFoundError, ProcessLookupError):
+                rollup = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+                # PSS counts the pages that forked workers share only once.
+                total += sum(int(kib) << 10 for kib in re.findall(r"Pss_Anon: *(\d+)", rollup))
         return total
 
     def _processes(self) -> list[psutil.Process]:
