@@ -187,7 +187,9 @@ def _check_full_replan_due(
         return True
     if is_loading(current, snapshot) or may_device_return:
         return False
-    if current.pipelines and not is_idle(name, snapshot, timers):
+    # While a lost node is away, the other stages are spares. Waiting requests resume on them.
+    has_stages = current.pipelines or current.spares
+    if has_stages and not is_idle(name, snapshot, timers):
         return False
 
     has_extra_replicas = not current.options.replicas and len(current.pipelines) > 1

@@ -169,9 +169,9 @@ def _finalize(
 def _update_state(
     state: ReconcilerState, models: Sequence[ModelPlan], candidates: Collection[str]
 ) -> None:
-    """Record where the on-demand models are placed, and drop stale entries from `state`."""
+    """Record where the models are placed, and drop stale entries from `state`."""
     for model in models:
-        if model.on_demand and model.pipelines:
+        if model.pipelines:  # A pinned model may be stopped, and come back on demand.
             state.placements.pop(model.name, None)  # Move it to the end, as the most recent.
             state.placements[model.name] = placements_to_keep(model)
     for name in list(state.placements)[:-MAX_PLACEMENTS]:

@@ -75,7 +75,7 @@ class ReconcilerState:
     timer_starts: dict[Hashable, float] = field(default_factory=dict)
     """When each condition that `Timers` tracks began to hold."""
     placements: dict[str, tuple[Placement, ...]] = field(default_factory=dict)
-    """Where models on demand were last. Those nodes have the files for the next load."""
+    """Where models last ran. Those nodes have the files and the KV for a load on demand."""
     full_replans: dict[str, FullReplan] = field(default_factory=dict)
 
 

@@ -83,3 +83,22 @@ async def test_stages_keep_their_caches_while_they_wait_for_a_lost_node(clock: M
     await leader.run_for(40)
     assert not leader.model().pipelines
     assert stage in leader.model().spares
+
+
+async def test_waiting_requests_get_the_same_pipeline_back_when_a_node_returns(
+    clock: MockClock,
+) -> None:
+    leader = Leader(Models(gguf_model), a=6, b=6)
+    device = Device(kind="cuda", tflops=1.0, bandwidth=10.0, executors=(LLAMA_CPP,))
+    for node in "ab":
+        leader.device(node, device)
+    await settled_context(leader)
+    [before] = leader.model().pipelines
+    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=100),))
+    leader.cluster.members["b"].state = "dead"
+    await leader.run_for(10)
+    assert not leader.model().pipelines
+    leader.cluster.members["b"].state = "alive"
+    leader.device("b", replace(device, tflops=10.0, bandwidth=100.0))  # Another split is faster.
+    await leader.run_for(10)
+    assert [pipeline.placement for pipeline in leader.model().pipelines] == [before.placement]
