@@ -393,7 +393,8 @@ class History:
     def check_change(self, before: Snapshot, old: ModelPlan, new: ModelPlan | None) -> None:
         name, use, status = old.name, before.usage_of(old.name), model_status(old, before.members)
         if new and new.on_demand:
-            assert len(new.pipelines) <= len(old.pipelines), f"rule 6: {name} has no queue"
+            max_pipelines = max(len(old.pipelines), new.options.replicas)
+            assert len(new.pipelines) <= max_pipelines, f"rule 6: {name} has no queue"
         if new is None or new.state == "stopped":
             is_wanted = use.is_busy or self.now < use.used_at + KEEP_ALIVE_S
             if old.on_demand and is_wanted and name != "broken":

@@ -11,3 +11,8 @@ from tests.control import histories
 def test_the_rules_hold(first: int) -> None:
     for seed in range(first, first + 20):
         histories.run(seed)
+
+
+@pytest.mark.parametrize("seed", [459, 630])
+def test_an_idle_model_that_one_side_waited_for_displaces_no_busy_one(seed: int) -> None:
+    histories.run(seed)
