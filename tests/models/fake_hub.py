@@ -5,7 +5,7 @@ import json
 import re
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -58,6 +58,10 @@ class HubHandler(BaseHTTPRequestHandler):
     server: Hub
     disable_nagle_algorithm = True
     protocol_version = "HTTP/1.1"
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # A client may cancel its download.
+            super().handle()
 
     def do_HEAD(self) -> None:
         self._respond(with_body=False)
