@@ -177,7 +177,7 @@ async def test_keys_and_bans_take_effect_on_a_running_network(nodes: Nodes) -> N
     assert failure_at_a.reason == "banned"
     await a.set_banned(frozenset())
     await b._host.dial(knock(a))
-    assert a.peers() == {b.peer_id}
+    await eventually(lambda: a.peers() == {b.peer_id})  # The dialer may finish first.
 
 
 async def test_pending_connections_give_up_the_oldest_of_the_busiest(
