@@ -181,7 +181,18 @@ class _Replanner:
             return len(fresh) > len(pipelines)
         fresh_s = min(map(self._session_seconds, fresh))
         current_s = min(map(self._session_seconds, pipelines))
-        return fresh_s * MOVE_GAIN < current_s
+        # Another order of the same stages gains only by the links' timings, which are noisy. It
+        # would make the nodes fetch each other's layers, and lose their KV on disk.
+        is_reordering = self._layers_by_node(fresh) == self._layers_by_node(pipelines)
+        min_gain = FETCH_GAIN if is_reordering else MOVE_GAIN
+        return fresh_s * min_gain < current_s
+
+    def _layers_by_node(self, pipelines: Sequence[ScoredPipeline]) -> dict[str, int]:
+        return {
+            node_id: end - start
+            for pipeline in pipelines
+            for node_id, start, end in as_placement(self._problem, pipeline)
+        }
 
     def _has_group(self, pipeline: ScoredPipeline) -> bool:
         return any(self._problem.node_ids[node] in self._problem.groups for node in pipeline.order)

@@ -301,3 +301,13 @@ def test_nodes_get_the_layers_that_they_hold_unless_others_are_much_better() -> 
     assert not loaded(replanned((), inputs, spares=swapped), [], swapped)
     even = [Spare("fast", 0, 10), Spare("slow", 10, 20)]
     assert replanned((), SLOW_AND_FAST, spares=even) == replanned((), SLOW_AND_FAST)
+
+
+def test_stages_do_not_swap_their_layers_for_a_somewhat_faster_link() -> None:
+    offers = [msgspec.structs.replace(offer(node, "rtx4090"), max_layers=3) for node in "abc"]
+    links = [Link("a", "b", 1e-4, 0.01), Link("a", "c", 1e-4, 1.0), Link("b", "c", 1e-4, 1.0)]
+    inputs = for_agents(inputs_of(model_of(9), offers, links))
+    previous = ((("a", 0, 3), ("b", 3, 6), ("c", 6, 9)),)
+    kept = replanned(previous, inputs, rebalance=True)
+    assert placements_of(kept) == previous
+    assert session_s(kept) / session_s(replanned((), inputs)) > MOVE_GAIN
