@@ -4,10 +4,12 @@ Format: counts, typed key-value metadata, a table of tensors, then the tensors' 
 each padded to the alignment. See docs/gguf.md in ggml's repository.
 """
 
+import hashlib
 import math
 import mmap
 import os
 import struct
+import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -161,8 +163,7 @@ def read_header(path: Path) -> GgufHeader:
     """Read a file's header. Raises `ModelError` if the file is damaged, truncated or
     unsupported."""
     try:
-        stat = path.stat()
-        return _read_header_cached(path, stat.st_ino, stat.st_size, stat.st_ctime_ns)
+        return _cached_header_of(path).read()
     except OSError as error:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
 
@@ -275,24 +276,60 @@ def _damage_error(path: Path, why: str) -> ModelError:
     return ModelError(f"{path} is damaged or incomplete ({why}); pull it again")
 
 
-@lru_cache(maxsize=8)
-def _read_header_cached(path: Path, _inode: int, size: int, _ctime: int) -> GgufHeader:
-    """Map a file and parse its header. `_inode` and `_ctime` serve only as parts of the cache
-    key."""
+class _CachedHeader:
+    """A file's header, which is parsed again only if its bytes or the file's size have changed.
+
+    A download writes to its file all the time. Parsing a vocabulary after each write would hold the
+    GIL long enough to slow down the whole node.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = threading.Lock()
+        self._header: GgufHeader | None = None
+        self._file_stamp = (0, 0, 0)
+        self._size_and_digest = (0, b"")
+
+    def read(self) -> GgufHeader:
+        with self._lock:
+            stat = self._path.stat()
+            file_stamp = (stat.st_ino, stat.st_size, stat.st_ctime_ns)
+            if self._header is None or file_stamp != self._file_stamp:
+                with _map_header(self._path, stat.st_size) as data:
+                    self._header = self._reuse_or_parse(data, stat.st_size)
+                self._file_stamp = file_stamp
+            return self._header
+
+    def _reuse_or_parse(self, data: mmap.mmap, size: int) -> GgufHeader:
+        header = self._header
+        if header and (size, _digest(data, header)) == self._size_and_digest:
+            return header
+        try:
+            header = _parse(_Reader(data, len(MAGIC)), self._path, size)
+        except struct.error as error:
+            raise _damage_error(self._path, "its header does not fit into it") from error
+        except (ValueError, OverflowError) as error:
+            raise _damage_error(self._path, str(error)) from error
+        self._size_and_digest = (size, _digest(data, header))
+        return header
+
+
+_cached_header_of = lru_cache(maxsize=8)(_CachedHeader)
+
+
+def _digest(data: mmap.mmap, header: GgufHeader) -> bytes:
+    return hashlib.sha256(data[: header.size]).digest()
+
+
+def _map_header(path: Path, size: int) -> mmap.mmap:
+    """Map as much of a GGUF file of `size` bytes as a header may take."""
     if not os.path.isfile(path):
         raise ModelError(f"{path} is not a file")
     reject_lfs_pointer(path)
     with path.open("rb") as file:
         if file.read(len(MAGIC)) != MAGIC:
             raise ModelError(f"{path} is not a GGUF file")
-        length = min(size, MAX_HEADER_BYTES)
-        with mmap.mmap(file.fileno(), length, access=mmap.ACCESS_READ) as data:
-            try:
-                return _parse(_Reader(data, len(MAGIC)), path, size)
-            except struct.error as error:
-                raise _damage_error(path, "its header does not fit into it") from error
-            except (ValueError, OverflowError) as error:
-                raise _damage_error(path, str(error)) from error
+        return mmap.mmap(file.fileno(), min(size, MAX_HEADER_BYTES), access=mmap.ACCESS_READ)
 
 
 def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
