@@ -82,6 +82,11 @@ class SessionSearch:
                 best = self._search_tight_fit(machines)
         return score_pipeline(self._problem, best.order, best.ends) if best.is_found else None
 
+    def find_in_order(self, order: Sequence[int], limit_s: float) -> ScoredPipeline | None:
+        """Return the best pipeline with its nodes in `order`, if it takes less than `limit_s`."""
+        best = self._graph.search_fixed_order(order, limit_s)
+        return score_pipeline(self._problem, best.order, best.ends) if best.is_found else None
+
     def _search_subsets(
         self, machines: tuple[Machine, ...], minimize_machines: bool
     ) -> TimedPipeline:

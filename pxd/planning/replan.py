@@ -241,10 +241,22 @@ class _Replanner:
         nodes_with_files = [node for node in nodes if self._has_files(node)]
         no_fetch = self._search.find_fastest(nodes_with_files, minimize_machines=minimize_machines)
         if no_fetch and self._session_seconds(no_fetch) <= self._session_seconds(best) * fetch_gain:
-            [pipeline] = self._reuse_loaded_layers([no_fetch], nodes_with_files)
-        else:
-            [pipeline] = self._reuse_loaded_layers([best], nodes)
+            best = no_fetch
+            nodes = nodes_with_files
+        [pipeline] = self._reuse_loaded_layers([self._keep_previous_order(best)], nodes)
         return pipeline
+
+    def _keep_previous_order(self, pipeline: ScoredPipeline) -> ScoredPipeline:
+        """Put the nodes in the order of the layers that they hold, unless that slows the session
+        by more than `MOVE_GAIN`. They then fetch only the layers around the new boundaries."""
+        node_ids = self._problem.node_ids
+        if any(node_ids[node] not in self.loaded_ranges for node in pipeline.order):
+            return pipeline
+        order = sorted(pipeline.order, key=lambda node: min(self.loaded_ranges[node_ids[node]]))
+        if tuple(order) == pipeline.order:
+            return pipeline
+        limit_s = self._session_seconds(pipeline) * MOVE_GAIN
+        return self._search.find_in_order(order, limit_s) or pipeline
 
     def _has_files(self, node: int) -> bool:
         """Whether a node has layers of the model loaded, or its machine has the model on disk."""

@@ -300,7 +300,9 @@ def test_nodes_get_the_layers_that_they_hold_unless_others_are_much_better() -> 
     swapped = [Spare(other, 0, 11), Spare(one, 11, 20)]
     assert not loaded(replanned((), inputs, spares=swapped), [], swapped)
     even = [Spare("fast", 0, 10), Spare("slow", 10, 20)]
-    assert replanned((), SLOW_AND_FAST, spares=even) == replanned((), SLOW_AND_FAST)
+    assert placements_of(replanned((), SLOW_AND_FAST, spares=even)) == (
+        (("fast", 0, 19), ("slow", 19, 20)),
+    )
 
 
 def test_stages_do_not_swap_their_layers_for_a_somewhat_faster_link() -> None:
@@ -311,3 +313,14 @@ def test_stages_do_not_swap_their_layers_for_a_somewhat_faster_link() -> None:
     kept = replanned(previous, inputs, rebalance=True)
     assert placements_of(kept) == previous
     assert session_s(kept) / session_s(replanned((), inputs)) > MOVE_GAIN
+
+
+@pytest.mark.parametrize("order", ["abc", "bca", "cab"])
+def test_stages_keep_their_order_when_the_boundaries_move(order: str) -> None:
+    offers = [msgspec.structs.replace(offer(node, "rtx4090"), max_layers=3) for node in "abc"]
+    links = [Link("a", "b", 1e-4, 0.5), Link("a", "c", 5e-4, 1.0), Link("b", "c", 2e-3, 2.0)]
+    inputs = for_agents(inputs_of(model_of(9), offers, links))
+    first, middle, last = order
+    previous = (((first, 0, 3), (middle, 3, 7), (last, 7, 9)),)
+    moved = replanned(previous, inputs, rebalance=True)
+    assert placements_of(moved) == (((first, 0, 3), (middle, 3, 6), (last, 6, 9)),)
