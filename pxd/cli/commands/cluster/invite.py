@@ -76,7 +76,7 @@ def _wait_until_used(client: Client, code: str) -> str:
                 else ""
             )
             time_left = f"{invitation.seconds // 60:.0f}:{int(invitation.seconds) % 60:02}"
-            show_progress(f"waiting; the code expires in {time_left}{attempts}")
+            show_progress(f"waiting (Ctrl-C when done); the code expires in {time_left}{attempts}")
             time.sleep(progress.POLL_INTERVAL_S)
 
 
