@@ -532,9 +532,9 @@ class Node:
     async def doctor(self) -> DoctorReport:
         return await self._doctor.examine()
 
-    def planning(self) -> Planning | None:
-        """Return the planner's current inputs, if there are any."""
-        inputs = export_planner_inputs(self.cluster.plan, self.cluster.members)
+    def planning(self, model: str) -> Planning | None:
+        model = model or default_model(self.cluster, may_load=False)
+        inputs = export_planner_inputs(self.cluster.plan, self.cluster.members, model)
         if inputs is None:
             return None
         settings = self.cluster.model_settings

@@ -64,8 +64,11 @@ class Daemon(Protocol):
     async def doctor(self) -> DoctorReport:
         """Examine this node and its connections to others; takes up to ten seconds."""
 
-    def planning(self) -> Planning | None:
-        """Return the planner's current inputs, or None while the cluster is forming."""
+    def planning(self, model: str) -> Planning | None:
+        """Return the planner's current inputs, or None while the cluster is forming.
+
+        They are for `model` if that is loaded. An empty name means the default model.
+        """
 
     async def local_models(self) -> list[LocalModelView]:
         """Return the models of other programs on this machine that the cluster does not list."""

@@ -217,7 +217,7 @@ class PlanView:
                 style="bold",
             ),
             Column("layers", bars),
-            Column("memory", memory_used, priority=2, align_right=True),
+            Column("weights + KV", memory_used, priority=2, align_right=True),
             Column(
                 "token", [format_estimated_time(time.decode_s) for time in times], align_right=True
             ),

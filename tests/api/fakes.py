@@ -488,6 +488,7 @@ class FakeDaemon:
         self.examined = report()
         self.other_programs_models: list[LocalModelView] = []
         self.plans: Planning | None = None
+        self.other_plans: dict[str, Planning] = {}
         self.stopped = threading.Event()
         self.ends_when_stopped = True
         self.at_once = False
@@ -510,8 +511,8 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return self.examined
 
-    def planning(self) -> Planning | None:
-        return self.plans
+    def planning(self, model: str) -> Planning | None:
+        return self.other_plans.get(model, self.plans)
 
     def ticket(self) -> str:
         return TICKET

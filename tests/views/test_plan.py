@@ -109,7 +109,7 @@ def test_a_plan_on_a_screen_of_80_columns() -> None:
         "",
         "pipeline 1  estimated: 4.2 min for a session",
         "  reads 2,400 and writes 30 tokens/s; first token after 12 s",
-        "  node  layers                     memory  token  prompt",
+        "  node  layers               weights + KV  token  prompt",
         "  anna  ━━─────── 1–10   14.2 of 24.0 GiB  12 ms  400 ms",
         "  ben   ──━━━━━━━ 11–40  38.9 of 48.0 GiB  20 ms  800 ms  ◀ bottleneck",
         "",

@@ -52,9 +52,9 @@ class StatusRoutes:
     async def events(self, _: Request) -> Response:
         return json_response({"events": self._daemon.events.current()}, headers=NO_STORE_HEADERS)
 
-    async def planning(self, _: Request) -> Response:
+    async def planning(self, request: Request) -> Response:
         """Respond with the planner's current inputs, for `pxd plan`."""
-        planning = self._daemon.planning()
+        planning = self._daemon.planning(request.query_params.get("model", ""))
         if planning is None:
             raise ApiError(
                 503,

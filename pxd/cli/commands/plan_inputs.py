@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 from msgspec.structs import replace
 
@@ -117,17 +118,25 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
 
     Raises `CommandError` if the daemon or the model cannot be read.
     """
-    live = client.get("/cluster/planning", Planning)
+    sources = {stored.name: stored.source or stored.name for stored in client.status().stored}
+    stored_name = None
+    if model and not os.path.exists(model):
+        stored_name = resolve_model_name(model, sources)
+    wanted = stored_name or model or ""
+    live = client.get(f"/cluster/planning?model={quote(wanted, errors='replace')}", Planning)
     names = disambiguate_names(live.names)
     if model is None and not live.model:
         raise UsageError(
             "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
         )
-    if model is None or (live.model and model == live.model):
+    if model is None or (live.model and wanted == live.model):
         return _query_for_loaded_model(live, names)
-    sources = {stored.name: stored.source or stored.name for stored in client.status().stored}
-    stored_name = None if os.path.exists(model) else resolve_model_name(model, sources)
     source = sources[stored_name] if stored_name else _resolve_local_model(model)
+    if stored_name and os.path.isabs(source) and not os.path.exists(source):
+        raise UsageError(
+            f"the files of {stored_name} are not on this machine. Run this command on the one "
+            "that `pxd list` names, or load the model first"
+        )
     query = _build_query(source, live.nodes)
     if stored_name in live.kv_8_bit and query.kv_bits == 16:
         query = _with_8_bit_kv(query)

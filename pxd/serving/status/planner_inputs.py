@@ -29,7 +29,7 @@ from pxd.wire import ModelOptions
 
 
 class Planning(msgspec.Struct, frozen=True):
-    """The current inputs for a plan of the first model. `names` are the nodes' names by id, and
+    """The current inputs for a plan of one model. `names` are the nodes' names by id, and
     `labels` those of the devices of nodes that have several, by the ids of their offers."""
 
     model: str
@@ -49,11 +49,13 @@ class Planning(msgspec.Struct, frozen=True):
     """The models that have `--kv-bits 8`."""
 
 
-def export_planner_inputs(plan: Plan | None, members: Members) -> Planning | None:
-    """Return the current inputs of a plan; None if the cluster has none yet."""
-    # Take the first model whose plan has the inputs that it was made from (`basis`). Prefer a text
-    # model to an encoder.
-    models = sorted(plan.models if plan else (), key=lambda model: bool(model.encoder))
+def export_planner_inputs(plan: Plan | None, members: Members, name: str = "") -> Planning | None:
+    """Return the current inputs for the model `name`, or for another if that one is not planned.
+    Returns None if the cluster has no plan yet."""
+    # Only a model with a `basis` has the inputs that its plan was made from.
+    models = sorted(
+        plan.models if plan else (), key=lambda model: (model.name != name, bool(model.encoder))
+    )
     model = next((model for model in models if model.basis), None)
     if model is None or model.basis is None:
         return _export_without_model(members) if plan else None

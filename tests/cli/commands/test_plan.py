@@ -371,6 +371,14 @@ def test_a_model_by_the_name_that_the_list_shows(server: LiveServer) -> None:
     assert "mine  8 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
 
 
+def test_a_model_whose_file_is_on_another_machine(server: LiveServer, live: Planning) -> None:
+    stored = [StoredModel(name="mine", source="/elsewhere/mine.gguf")]
+    server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
+    assert "not on this machine" in pxd("plan", "--node", server.url, "--model", "mine").stderr
+    server.daemon.other_plans["mine"] = msgspec.structs.replace(live, model="mine")
+    assert "mine  4 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
+
+
 def test_a_daemon_without_a_plan(server: LiveServer) -> None:
     server.daemon.plans = None
     result = pxd("plan", "--node", server.url)
