@@ -208,6 +208,10 @@ class History:
             for model in (*self.models, *away.models)
             for pipeline in model.all_pipelines
         }
+        models = (*self.models, *away.models)
+        retiring_ids = {pipeline.id for model in models for pipeline in model.retiring}
+        served = {model.name for model in models if model.pipelines}
+        is_owner_waiting = not served.issuperset(self.choice.names)
         other_plan = away.plan
         if leads:
             other_plan = self.plan
@@ -218,9 +222,13 @@ class History:
         for request in self.requests:
             if not request.pipeline or self.plan.pipeline(request.pipeline):
                 continue
-            # Only a duplicate that is too small for the other side's requests may go at once.
+            # A duplicate may go at once if it was retiring anyway, if it is too small for the other
+            # side's requests, or if a pinned model needs memory (rule 3).
+            was_retiring = request.pipeline in retiring_ids
             is_too_small = contexts[request.pipeline] < self.demands[request.model].tokens
-            assert is_too_small, f"a return unloads {request.model}"
+            assert was_retiring or is_too_small or is_owner_waiting, (
+                f"a return unloads {request.model}"
+            )
             assert self.status(request.model).state == "serving"
 
     def disturb(self, names: list[str]) -> str:
@@ -407,11 +415,13 @@ class History:
             use.is_busy and status.state != "failed" and use.context_needed <= planned_context(old)
         ):
             stays = {line.id for line in old.pipelines} & {line.id for line in new.pipelines}
-            pinned = (each for each in before.models if each.name in self.choice.names)
-            owner_needs = any(
-                before.usage_of(m.name).context_needed > planned_context(m) for m in pinned
+            # Rules 3 and 5: another model takes back the context that it has lent.
+            is_context_reclaimed = any(
+                before.usage_of(other.name).context_needed > planned_context(other)
+                for other in before.models
+                if other.pipelines or other.name in self.choice.names
             )
-            is_asked = old.options != new.options or (old.on_demand and owner_needs)  # rule 3
+            is_asked = old.options != new.options or (old.on_demand and is_context_reclaimed)
             assert stays or is_asked, f"rule 6: {name} moves while it works"
 
 
