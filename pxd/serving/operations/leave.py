@@ -171,7 +171,7 @@ def _another_node_stays(node_id: str, members: Members) -> bool:
 
 
 def _describe_pending_offload(record: NodeRecord) -> str:
-    is_offloading = not record.running and any(stage.offloading for stage in record.stages)
+    is_offloading = any(stage.offloading for stage in record.stages)
     return "its KV cache to be written to disk" if is_offloading else ""
 
 

@@ -200,7 +200,8 @@ async def test_the_last_node_waits_for_its_kv_cache_to_reach_the_disk(clock: Moc
     b = await serving(a=0.1, b=16)
     b.leader.cluster.members["a"].state = "dead"
     [stage] = b.view.record.stages
-    b.view.update(stages=(replace(stage, offloading=True),))
+    # The record counts a request for up to a second after its end.
+    b.view.update(stages=(replace(stage, offloading=True),), running=1)
     written_at = CLIENTS_GRACE_S + 5
     took = await b.leave((written_at, lambda: b.view.update(stages=(stage,))))
     assert took == pytest.approx(written_at)
