@@ -211,7 +211,6 @@ class History:
         models = (*self.models, *away.models)
         retiring_ids = {pipeline.id for model in models for pipeline in model.retiring}
         served = {model.name for model in models if model.pipelines}
-        is_owner_waiting = not served.issuperset(self.choice.names)
         other_plan = away.plan
         if leads:
             other_plan = self.plan
@@ -219,16 +218,17 @@ class History:
             self.memory = away.memory
         self.publish_demands()
         self.decide((other_plan,) if other_plan else ())
+        newly_served = {model.name for model in self.models if model.pipelines} - served
+        if newly_served & set(self.choice.names):
+            return  # Rule 3: a pinned model that fits again may take the memory of others.
         for request in self.requests:
             if not request.pipeline or self.plan.pipeline(request.pipeline):
                 continue
-            # A duplicate may go at once if it was retiring anyway, if it is too small for the other
-            # side's requests, or if a pinned model needs memory (rule 3).
+            # A duplicate may go at once if it was retiring anyway, or is too small for the other
+            # side's requests.
             was_retiring = request.pipeline in retiring_ids
             is_too_small = contexts[request.pipeline] < self.demands[request.model].tokens
-            assert was_retiring or is_too_small or is_owner_waiting, (
-                f"a return unloads {request.model}"
-            )
+            assert was_retiring or is_too_small, f"a return unloads {request.model}"
             assert self.status(request.model).state == "serving"
 
     def disturb(self, names: list[str]) -> str:
