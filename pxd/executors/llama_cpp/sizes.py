@@ -26,6 +26,8 @@ from pxd.units import cdiv
 # The tokens of one call. Experts on a GPU gain from more than llama.cpp's default.
 GPU_BATCH = 2048
 MIN_BATCH = 32
+MAX_ROUNDING_ERROR = 4
+"""In bytes per token. llama.cpp reports the sizes of its buffers to 0.01 MiB."""
 
 
 class _CacheTensor(NamedTuple):
@@ -63,6 +65,10 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
             state_bytes[tensor.layer] += row_bytes * model.window
         else:
             state_bytes[tensor.layer] += tensor.nbytes
+    allocated_per_token = (longer.cache_bytes - context.cache_bytes) / cells
+    unused_per_token = allocated_per_token - kv_bytes_per_token.total()
+    if unused_per_token > MAX_ROUNDING_ERROR:
+        kv_bytes_per_token += _assign_unused_bytes(unused_per_token, small)
     can_snapshot = False
     if model.is_recurrent:
         # Ask for one snapshot. llama.cpp grants none if the architecture cannot roll back.
@@ -76,6 +82,16 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
         is_paged=context.paged_kv is not None,
         can_snapshot=can_snapshot,
     )
+
+
+def _assign_unused_bytes(bytes_per_token: float, tensors: list[_CacheTensor]) -> Counter[int]:
+    """Divide cache bytes that no graph reads among the layers that have the most cache tensors.
+
+    An indexer, as in MiniMax M3, needs only keys. llama.cpp still allocates and saves values.
+    """
+    num_tensors = Counter(tensor.layer for tensor in tensors)
+    layers = [layer for layer, count in num_tensors.items() if count == max(num_tensors.values())]
+    return Counter({layer: round(bytes_per_token / len(layers)) for layer in layers})
 
 
 def simulate_context_bytes(model: LlamaModel, size: ContextSize, options: ContextOptions) -> int:

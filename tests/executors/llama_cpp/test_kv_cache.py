@@ -100,7 +100,7 @@ def planned_bytes(path: Path, tokens: int) -> int:
     ],
 )
 @pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.extended("llama-one", "qwen35moe-two", "gpt-oss-three")
+@pytest.mark.extended("llama-one", "qwen35moe-two", "gpt-oss-three", "minimax-m3-one")
 def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
     request: pytest.FixtureRequest,
     tmp_path: Path,
