@@ -123,7 +123,7 @@ def _split_experts(file: Path) -> None:
 class Reference:
     """Saves a random model in `path` as its makers would, and keeps transformers' model of it."""
 
-    def __init__(self, family: Family, path: Path) -> None:
+    def __init__(self, family: Family, path: Path, executor: str = "mlx") -> None:
         config = copy.deepcopy((CONFIGS | MLX_VLM_ONLY)[family.architecture])
         common = {"max_position_embeddings": 131072, "pad_token_id": 0}
         config.get("text_config", config).update(common | family.changes)
@@ -145,7 +145,7 @@ class Reference:
         saved = json.loads((path / "config.json").read_text())
         (path / "config.json").write_text(json.dumps(saved | config))
         save_tokenizer(path)
-        if family.architecture == "gpt_oss":
+        if family.architecture == "gpt_oss" and executor == "mlx":
             _split_experts(path / "model.safetensors")
         self.path, self._model = path, model
         self._known: dict[tuple[int, ...], NDArray[np.float32]] = {}

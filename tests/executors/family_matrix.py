@@ -165,13 +165,11 @@ def main() -> int:
     results = []
     for name in given.names or families:
         with tempfile.TemporaryDirectory(prefix="pxd-families-") as directory:
-            reference = Reference(families[name], Path(directory, "model"))
             daemons = name in FAMILIES and not given.no_daemons
-            results += [
-                check(name, reference, kind, stages, daemons=daemons)
-                for kind in ([given.executor] if given.executor else KINDS)
-                for stages in (1, 3)
-            ]
+            for kind in [given.executor] if given.executor else KINDS:
+                reference = Reference(families[name], Path(directory, kind, "model"), kind)
+                for stages in (1, 3):
+                    results.append(check(name, reference, kind, stages, daemons=daemons))
     return not all(results)
 
 

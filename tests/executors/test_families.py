@@ -36,6 +36,7 @@ def features(family: Family, path: Path, kind: str) -> list[bool]:
     """What an executor offers for a model, in the order of `COLUMNS`."""
     if kind == "torch" and family.architecture in MLX_VLM_ONLY:
         return [False] * len(COLUMNS)
+    Reference(family, path, kind)  # saves the model
     description = Backend(kind).describe(path)
     pipeline = load(path, kind, 1)
     (info,) = pipeline.infos
@@ -57,8 +58,7 @@ def features(family: Family, path: Path, kind: str) -> list[bool]:
 def test_the_readme_says_what_the_executors_offer(tmp_path: Path) -> None:
     rows = [("family", *COLUMNS), ("---",) * (1 + len(COLUMNS))]
     for number, (name, family) in enumerate(FAMILIES.items()):
-        path = Reference(family, tmp_path / str(number)).path
-        mlx, torch = (features(family, path, kind) for kind in KINDS)
+        mlx, torch = (features(family, tmp_path / f"{number}-{kind}", kind) for kind in KINDS)
         rows.append((name, *(CELLS[pair] for pair in zip(mlx, torch, strict=True))))
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
     paragraphs = README.read_text().split("\n\n")

@@ -2,10 +2,7 @@
 
 from pathlib import Path
 
-import pytest
-
 from pxd.cluster.records import FastPath
-from tests.executors import families
 from tests.executors.families import FAMILIES, Family, Reference
 
 KV_BYTES = 4 << 20
@@ -13,9 +10,7 @@ WITH_GRAPHS = (FastPath("cuda-graphs", ""),)
 
 
 def make_reference(family: Family, path: Path) -> Reference:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(families, "_split_experts", lambda _: None)  # as only mlx-lm stores them
-        return Reference(family, path)
+    return Reference(family, path, "sglang")
 
 
 _MINIMAX = {"scoring_func": "sigmoid", "use_routing_bias": True, "qk_norm_type": "per_layer"}
