@@ -34,7 +34,7 @@ from pxd.planning.model import ExecutorRefusal, ModelCost
 
 NON_EXPERT_BITS = 8.5
 """About how many bits per weight the GGUF file of an MoE model uses outside its experts."""
-_FIRST_GGUF_CUTS = {"deepseek_v4": 3, "gpt_oss": 1}
+_FIRST_GGUF_CUTS = {"deepseek_v4": 3}
 """The families whose shortest first stage differs from their other stages."""
 _PER_LAYER_FIELDS = (
     "layer_bytes",
