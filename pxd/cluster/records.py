@@ -298,7 +298,7 @@ class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
     source: Name = ""
     """The directory or hub id that people gave for it on this node, if it is not the name."""
     readable: bool = True
-    """Whether the node can describe it and send its files; not if a download has only begun."""
+    """Whether others may ask the node for its files; not if a download has only begun."""
     layers: Count = 0
     layer_ranges: Annotated[
         tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_LAYER_RUNS)
@@ -319,7 +319,7 @@ class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Whether it has a vision encoder whose weights are not here."""
 
     @property
-    def is_complete(self) -> bool:
+    def is_whole(self) -> bool:
         return self.layer_ranges == ((0, self.layers),)
 
 
@@ -404,7 +404,7 @@ class FormerModel(msgspec.Struct, frozen=True, array_like=True):
 
     name: Name
     source: Name
-    is_complete: bool
+    is_whole: bool
 
 
 class FormerMember(msgspec.Struct, frozen=True, array_like=True):

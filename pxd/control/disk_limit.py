@@ -31,7 +31,7 @@ def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | No
     Also returns None if the model is not GGUF, or if the node reports no free space figure.
     """
     stored = next((stored for stored in record.models if stored.name == model), None)
-    if not cost.gguf or not record.free_disk or (stored and stored.is_complete):
+    if not cost.gguf or not record.free_disk or (stored and stored.is_whole):
         return None
     # `free_disk[0]` is the disk of the data directory. The bytes that pxd already stores for this
     # model count as available.

@@ -152,7 +152,7 @@ def _machines_with_files(
         node
         for node, member in snapshot.members.items()
         for stored in member.record.models
-        if stored.is_complete
+        if stored.is_whole
         and (stored.name, stored.fingerprint) == (wanted.name, wanted.spec.files_digest)
     }
     if current is not None:

@@ -17,7 +17,7 @@ from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import drop_relayed_addresses
 from pxd.planning.links import GroupPath
-from pxd.settings import Settings
+from pxd.settings import Settings, is_loopback
 from pxd.views.formats import disambiguate_names
 from pxd.views.status_types import ClusterStatus
 
@@ -144,7 +144,7 @@ def gather_facts(
                 rtt=member.rtt,
                 bandwidth=bandwidths.get(peer),
                 relayed=peer in relayed,
-                is_local=host is not None and (host in own_hosts or host.startswith("127.")),
+                is_local=host is not None and (host in own_hosts or is_loopback(host)),
                 group=_group_path(own_record, peer).merge_pessimistically(
                     _group_path(member.record, own_record.id)
                 ),

@@ -54,6 +54,10 @@ MOVE_GAIN = 1.1
 """How many times faster a session must get for loaded layers to be moved."""
 FETCH_GAIN = 2.0
 """How many times faster it must get for interrupted requests to wait while files are fetched."""
+REORDER_GAIN = 2.0
+"""How many times faster it must get for the same stages to change their order."""
+ON_DISK_BONUS = 1.1
+"""Multiplies the score of a replica whose machines have the model's files."""
 CONTEXT_GAIN = 0.1
 """The share by which a context must grow for weights to be moved. Any growth is enough if it
 reaches the target context."""
@@ -96,7 +100,7 @@ def replan(basis: ReplanInputs) -> ClusterPlan:
     """Return the plan for `basis`, whose context must already be decided.
 
     Every node computes the same result. Pipelines that their nodes can still serve are kept
-    exactly. Only with `rebalance`, or under a heavy load, may a plan from scratch replace them.
+    exactly. They are replaced only with `rebalance`, under a heavy load, or to use a TP group.
     Raises ValueError as `planner.plan_cluster` does.
     """
     problem = Problem(basis.inputs)
@@ -138,16 +142,22 @@ class _Replanner:
     def choose_pipelines(
         self, kept: list[ScoredPipeline], broken: Sequence[Placement]
     ) -> list[ScoredPipeline]:
-        """Return the new plan's pipelines, given the previous ones that are `kept` or `broken`."""
+        """Return the new plan's pipelines, given the previous ones that are `kept` or `broken`.
+
+        1. Drop the slowest pipelines if there are too many.
+        2. If there is nothing to keep or repair, plan from scratch. `rebalance` repairs only
+           beside a kept pipeline.
+        3. Otherwise repair broken pipelines, and add replicas on free nodes.
+        4. With `rebalance` or an unused TP group, take a plan from scratch if it is clearly better.
+        5. If a heavy load still lacks a replica, split the pipelines into smaller ones.
+        """
         basis = self._basis
         if len(kept) > self._num_wanted:
             kept = sorted(kept, key=self._session_seconds)[: self._num_wanted]
         has_unused_groups = self._problem.groups and not any(map(self._has_group, kept))
-        # There is nothing to keep, and repairs are either impossible or not preferred.
         if not kept and (basis.rebalance or not broken):
             return self._plan_from_scratch()
         pipelines = self._add_replicas(self._add_repaired(kept, broken))
-        # A plan from scratch competes if it is allowed to, or if it may use the groups of `--tp`.
         if basis.rebalance or has_unused_groups:
             fresh = self._plan_from_scratch()
             if self._is_better(fresh, pipelines):
@@ -158,7 +168,11 @@ class _Replanner:
 
     def _split_into_replicas(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
         """Split the same nodes into more pipelines, or return `pipelines` if that fails or costs
-        too much throughput."""
+        too much throughput.
+
+        This may give more than the wanted number, so that no node falls idle. It cannot exceed
+        `--replicas`, because only autoscaling sets a load.
+        """
         inputs = self._problem.inputs
         if max_replicas(inputs.offers, inputs.model, inputs.settings) <= len(pipelines):
             return pipelines
@@ -184,7 +198,7 @@ class _Replanner:
         # Another order of the same stages gains only by the links' timings, which are noisy. It
         # would make the nodes fetch each other's layers, and lose their KV on disk.
         is_reordering = self._layers_by_node(fresh) == self._layers_by_node(pipelines)
-        min_gain = FETCH_GAIN if is_reordering else MOVE_GAIN
+        min_gain = REORDER_GAIN if is_reordering else MOVE_GAIN
         return fresh_s * min_gain < current_s
 
     def _layers_by_node(self, pipelines: Sequence[ScoredPipeline]) -> dict[str, int]:
@@ -200,7 +214,8 @@ class _Replanner:
     def _plan_from_scratch(self) -> list[ScoredPipeline]:
         """Return the fastest pipeline and its replicas, or no pipelines if the model does not
         fit."""
-        first = self._find_fastest_pipeline(MACHINE_GAIN)
+        # A machine without the files must gain as much as any further machine.
+        first = self._find_fastest_pipeline(fetch_gain=MACHINE_GAIN)
         if first is None:
             return []
         pipelines = self._add_replicas([first])
@@ -367,11 +382,14 @@ class _Replanner:
             ]
         return pipelines + extra_pipelines[:num_missing]
 
-    def _divide_into_replicas(self, nodes: Sequence[int], wanted: int) -> list[ScoredPipeline]:
+    def _divide_into_replicas(
+        self, nodes: Sequence[int], min_pipelines: int
+    ) -> list[ScoredPipeline]:
         """Divide `nodes` into pipelines for throughput, and return them best first.
 
         A device or machine that holds the whole model serves alone. The remaining devices form
-        pipelines across machines.
+        pipelines across machines. Throughput is given up to reach `min_pipelines`, if the nodes can
+        hold so many. There is no upper limit.
         """
         problem = self._problem
         pipelines = []
@@ -392,14 +410,15 @@ class _Replanner:
             else:
                 leftover += gpus
         if leftover:
-            divided = partition_for_throughput(problem, sorted(leftover), wanted - len(pipelines))
+            num_missing = max(min_pipelines - len(pipelines), 0)
+            divided = partition_for_throughput(problem, sorted(leftover), num_missing)
             pipelines += self._reuse_loaded_layers(divided, leftover)
 
         return sorted(pipelines, key=self._score_with_file_bonus, reverse=True)
 
     def _score_with_file_bonus(self, pipeline: ScoredPipeline) -> float:
         has_files = all(self._has_files(node) for node in pipeline.order)
-        return pipeline.score * MOVE_GAIN if has_files else pipeline.score
+        return pipeline.score * ON_DISK_BONUS if has_files else pipeline.score
 
     def _can_hold_whole_model(self, node: int) -> bool:
         """Whether a node other than a fallback holds the model without keeping experts in RAM."""

@@ -125,7 +125,8 @@ class ReplanInputs(msgspec.Struct, frozen=True, kw_only=True):
     rebalance: bool = False
     """Whether a plan from scratch may replace working pipelines, if it gains enough."""
     max_pipelines: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
-    """How many pipelines are wanted. None asks for all that fit, and for spares on other nodes."""
+    """How many pipelines are wanted. None asks for all that fit, and for spares on other nodes.
+    Only a pipeline that is split under a heavy `load` may give more."""
     load: Size = 0
     """The requests on each pipeline, if they are the reason why another one is wanted."""
     on_disk: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=1024)] = ()

@@ -16,7 +16,7 @@ from pxd.scheduler.batch import token_work_at
 
 MAX_STEP_S = 10.0
 """How long a step may occupy all stages together. A new request waits about this long."""
-MIN_OVERHEAD_SHARE = 0.01
+NEGLIGIBLE_OVERHEAD_SHARE = 0.01
 """Once the overhead is this small a share of a step, a larger step is not worth the longer wait."""
 MIN_OVERHEAD_PER_TOKEN = 0.001
 """A floor on `overhead_tokens`, for each token of the prompts. One slow step can make the overhead
@@ -85,22 +85,35 @@ class ChunkSizer:
         if not self._last_stage_s:
             # No step has been timed yet.
             return min(FIRST_CHUNK_SHARE * total_tokens / token_work_at(position), MAX_FIRST_CHUNK)
-        step_s = self._last_stage_s * self._num_stages
         bubbles = self._num_stages - 1  # the steps for which each stage idles during a prefill
-        # The tokens that fit in `MAX_STEP_S` at the last step's speed. Larger steps are no slower
-        # per token, so this errs on the safe side.
-        limit = MAX_STEP_S / step_s * self._last_work / token_work_at(position)
+        limit = self._max_tokens_in_time(position)
         if not (self._overhead_estimates or decode_s):
             # Nothing is known about the overhead yet.
             affordable_tokens = MAX_IDLE_SHARE * total_tokens / max(bubbles, 1)
             return min(limit, max(TRIAL_GROWTH * self._last_tokens, affordable_tokens))
-        # A decode is nearly all fixed cost, so it gives a second estimate.
-        overhead_tokens = max(
-            median_low(self._overhead_estimates or [0.0]), decode_s / step_s * self._last_tokens
-        )
-        overhead_tokens = max(overhead_tokens, MIN_OVERHEAD_PER_TOKEN * total_tokens)
-        limit = min(limit, overhead_tokens / MIN_OVERHEAD_SHARE)
+        overhead_tokens = self._estimate_overhead_tokens(total_tokens, decode_s)
+        limit = min(limit, overhead_tokens / NEGLIGIBLE_OVERHEAD_SHARE)
         if not bubbles:
             return limit
         # The square root minimizes (total_tokens / chunk + bubbles) * (overhead_tokens + chunk).
         return min(limit, ROUNDING_MARGIN * math.sqrt(total_tokens * overhead_tokens / bubbles))
+
+    @property
+    def _last_step_s(self) -> float:
+        """The time of the latest step on all stages together."""
+        return self._last_stage_s * self._num_stages
+
+    def _max_tokens_in_time(self, position: int) -> float:
+        """Return how many tokens at `position` fit in `MAX_STEP_S`, at the latest step's speed.
+
+        Larger steps are no slower per token, so this errs on the safe side.
+        """
+        max_work = MAX_STEP_S / self._last_step_s * self._last_work
+        return max_work / token_work_at(position)
+
+    def _estimate_overhead_tokens(self, total_tokens: int, decode_s: float) -> float:
+        """Return a step's fixed cost, as the number of tokens that take as long to prefill."""
+        from_prefill = median_low(self._overhead_estimates or [0.0])
+        # A decode step is nearly all fixed cost. The latest step's speed converts it to tokens.
+        from_decode = decode_s / self._last_step_s * self._last_tokens
+        return max(from_prefill, from_decode, MIN_OVERHEAD_PER_TOKEN * total_tokens)

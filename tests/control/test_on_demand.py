@@ -371,7 +371,7 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
     async with Household().running() as house:
         cluster = house.views["b"]
         began = trio.current_time()
-        models = (FormerModel(name, "", is_complete=True),)
+        models = (FormerModel(name, "", is_whole=True),)
         lost_at = cluster.now() - lost_s_ago
         desk = FormerMember("d", 0, "dead", lost_at, "desk", memory=64 * GIB, models=models)
         cluster.update(former_members=(desk,))

@@ -162,7 +162,11 @@ class _Union(NamedTuple):
 
 
 class _SchemaWalker:
-    """Walks a schema on a budget of steps. When none are left, any value is allowed."""
+    """Walks a schema on a budget of steps. When none are left, any value is allowed.
+
+    The budget bounds the time that a hostile schema can take. So any loop or recursion whose length
+    the schema controls must subtract from `steps_left`, and stop when that reaches zero.
+    """
 
     def __init__(self, root: Schema, *, prefers_text: bool = False) -> None:
         self._prefers_text = prefers_text
@@ -236,31 +240,41 @@ class _SchemaWalker:
         allowing_text = [
             alternative for alternative in alternatives if _allows_value(alternative, text)
         ]
-        if allowing_text and self._prefers_text:
+        if not allowing_text:
+            return _parse_leniently(text, alternatives)
+        text_schemas = [subschema for alternative in allowing_text for subschema in alternative]
+        is_listed = any("enum" in subschema or "const" in subschema for subschema in text_schemas)
+        if self._prefers_text or is_listed:
             return text, True
+        is_declared_string = any(subschema.get("type") for subschema in text_schemas)
+        return _parse_strictly(text, alternatives, keeps_digits=is_declared_string), True
+
+
+def _parse_leniently(text: str, alternatives: Sequence[Alternative]) -> tuple[Any, bool]:
+    """Parse a value that cannot be a string. Return (value, True), or else (text, False).
+
+    Python literals count, and a number beyond its bounds is still a number.
+    """
+    for value in _parse_candidates(text.strip(), allows_python=True):
         if any(
-            "enum" in subschema or "const" in subschema
-            for alternative in allowing_text
-            for subschema in alternative
+            _allows_value(alternative, value, checks_bounds=False) for alternative in alternatives
         ):
-            return text, True
-        for value in _parse_candidates(text.strip(), allows_python=not allowing_text):
-            # A number such as 3.10 would lose a digit.
-            is_lossy = type(value) in (int, float) and str(value) != text.strip()
-            # A number beyond its bounds is still a number, unless it may be a string.
-            allowing_value = [
-                alternative
-                for alternative in alternatives
-                if _allows_value(alternative, value, checks_bounds=bool(allowing_text))
-            ]
-            if not allowing_value:
-                continue
-            if is_lossy and any(
-                subschema.get("type") for alternative in allowing_text for subschema in alternative
-            ):
-                continue  # The schema explicitly allows a string, which keeps all digits.
             return value, True
-        return text, bool(allowing_text)
+    return text, False
+
+
+def _parse_strictly(text: str, alternatives: Sequence[Alternative], *, keeps_digits: bool) -> Any:
+    """Parse a value that may be a string. It stays one unless it is JSON for an allowed value.
+
+    With `keeps_digits`, so does a number that would lose a digit, such as 3.10.
+    """
+    for value in _parse_candidates(text.strip(), allows_python=False):
+        is_lossy = type(value) in (int, float) and str(value) != text.strip()
+        if is_lossy and keeps_digits:
+            continue
+        if any(_allows_value(alternative, value) for alternative in alternatives):
+            return value
+    return text
 
 
 def _step_cost(subschema: Schema) -> int:
@@ -312,10 +326,12 @@ def _parse_candidates(word: str, *, allows_python: bool) -> list[Any]:
         try:
             value = json.loads(_PYTHON_TO_JSON.get(word, word), strict=False)
         except ValueError:
+            if not allows_python:
+                return []
             reader = PythonReader(word)
-            value = reader.read_value() if allows_python else word
+            value = reader.read_value()
             if reader.position < len(word):
-                return []  # Python is not allowed, or more text follows the literal.
+                return []  # More text follows the literal.
         # Raises for NaN.
         json.dumps(value, allow_nan=False)
     except (ValueError, RecursionError):

@@ -178,7 +178,7 @@ class Membership:
             if seq is not None:
                 self._ping(peer, seq)
                 self._send_indirect_pings(now)
-            self._expected_wakeup = self.next_wakeup
+            self._finish_call()
 
     def on_connection_refused(self, now: float, peer: str) -> None:
         """Note that nobody listens any more where the peer's lost connection led.
@@ -211,9 +211,7 @@ class Membership:
         self._expelled = nodes - {self.id}
         for node in self._expelled & self._table.members.keys():
             self._table.expel(now, node)
-            self._suspicions.pop(node, None)
-            self._death_evidence.pop(node, None)
-            self._prober.cancel_probes(node)
+            self._stop_failure_detection(node)
         self._finish_call()
 
     def leave(self, now: float) -> None:
@@ -331,7 +329,8 @@ class Membership:
     def _extend_deadlines_if_frozen(self, now: float) -> None:
         """Extend all deadlines if this node was frozen: replies may be waiting unread.
 
-        Call this first in every method, or it would extend deadlines that the method itself sets.
+        Every entry point that sets or checks the deadline of a probe or a suspicion calls this
+        first, so that its own new deadlines are not extended. It then ends with `_finish_call`.
         """
         if not self._running:
             return
@@ -471,9 +470,13 @@ class Membership:
         self._table.mark_gone(
             now, claim.node, state, claim.incarnation, claim.proof, vanished=vanished
         )
-        self._death_evidence.pop(claim.node, None)
-        self._suspicions.pop(claim.node, None)
-        self._prober.cancel_probes(claim.node)
+        self._stop_failure_detection(claim.node)
+
+    def _stop_failure_detection(self, node: str) -> None:
+        """Drop the state that only live members may have. Call this whenever one is gone."""
+        self._death_evidence.pop(node, None)
+        self._suspicions.pop(node, None)
+        self._prober.cancel_probes(node)
 
     # Probes
 

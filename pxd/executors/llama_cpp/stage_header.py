@@ -61,13 +61,14 @@ def stage_header(
 ) -> GgufHeader:
     """Return the file of layers [start, end).
 
-    Before the last stage, the vocabulary has one token, as llama.cpp keeps logits for every row.
+    A stage that neither reads tokens nor is the last gets a vocabulary of one token, as llama.cpp
+    keeps logits for every row.
 
     Args:
         reads_tokens: Keep the vocabulary and the embeddings, for a first stage.
-        grids: llama.cpp addresses KV by the first of a token's four M-RoPE positions, the time,
-            which all tokens of an image share. With `grids`, it rotates by the fourth instead, so
-            that the first can be the token's index.
+        grids: Expect the four M-RoPE positions as (token index, y, x, time), the order "zyxt",
+            rather than the usual (time, y, x, unused), "tyxz". Images need this: llama.cpp
+            addresses KV by the first position, and all tokens of an image share their time.
         mtp: Add the file's MTP head, which is the block after the last layer.
     """
     is_last = end == count_layers(header)
@@ -106,18 +107,17 @@ def _select_tensors(
     tensors = {}
     is_lm_head_tied = is_last and LM_HEAD not in header.tensors
     for name, tensor in header.tensors.items():
-        # This must agree with `ModelFiles.tensors_for`, since a machine has only those tensors. The
-        # layers of other stages are dropped below, by their empty new name.
+        new_name = _renumber_tensor(name, blocks)
+        if not new_name:
+            continue  # It is in another stage.
+        # This must agree with `ModelFiles.tensors_for`, since a machine has only those tensors.
         if _LAYER.fullmatch(name):
             is_needed = True
         elif tensor_names.EMBEDDING.search(name):
             is_needed = reads_tokens or (is_lm_head_tied and name == EMBEDDING)
         else:
             is_needed = is_last or not tensor_names.LM_HEAD.search(name)
-        if new_name := _renumber_tensor(name, blocks):
-            tensors[new_name] = (
-                tensor if is_needed else _make_placeholder(header, tensor, vocab_size)
-            )
+        tensors[new_name] = tensor if is_needed else _make_placeholder(header, tensor, vocab_size)
     return tensors
 
 

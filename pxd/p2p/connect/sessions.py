@@ -53,8 +53,8 @@ class Session:
         """The connection to use. Both ends choose the same one: direct rather than through a relay,
         and then the one that the lesser peer id dialed.
 
-        A connection that may be dead is used only if there is no other. Raises `PeerUnreachable` if
-        all have ended.
+        Among direct or among relayed connections, one that may be dead comes last. Raises
+        `PeerUnreachable` if all have ended.
         """
         candidates = [conn for conn in self.connections if not conn.muxer.closed.is_set()]
         if not candidates:

@@ -12,6 +12,7 @@ its tokens/s, reduced if one request's time per token exceeds the latency bound 
 
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -38,7 +39,7 @@ _NUM_REFINED = 2
 _NUM_REFINED_THOROUGH = 4
 """How many are refined in a thorough search if the best pipeline breaks the latency bound."""
 _MAX_ELEMENTS = 1 << 20
-"""The maximum elements of one array in a batch of orders, which bounds memory."""
+"""The maximum elements of one array in a chunk of orders, which bounds memory."""
 
 
 class _RoughEstimate(NamedTuple):
@@ -71,6 +72,7 @@ def claim_equivalent_nodes(
     """Return the same pipeline on interchangeable nodes, and remove those from `unclaimed`.
 
     Each stage prefers the node that has most of its layers loaded already, then the lowest index.
+    A node with distant layers has a negative overlap, which saves it for another stage.
     """
     order = []
     for node, (_, start, end) in zip(pipeline.order, as_placement(problem, pipeline), strict=True):
@@ -95,36 +97,42 @@ def find_best_pipelines(
     pipelines that break the latency bound, at several times the cost.
     """
     orders = [order for choice in choices for order in choice]
-    choice_indices = [index for index, choice in enumerate(choices) for _ in choice]
     # Every stage ends at a different cut, so a pipeline has at most `last_cut_index` stages.
     if not orders or len(orders[0]) > problem.last_cut_index:
         return [None] * len(choices)
-    orders_per_batch = max(1, _MAX_ELEMENTS // len(problem.cuts) ** 2)
-    relaxations = _RELAXATIONS if thorough else ()
-    # First estimate all orders in vectorized batches, keeping each one's best load. Then score only
-    # the best few exactly.
-    estimates_by_choice: list[dict[Order, _RoughEstimate]] = [{} for _ in choices]
-    for offset in range(0, len(orders), orders_per_batch):
-        batch_orders = orders[offset : offset + orders_per_batch]
-        for batching, scores in _estimate_orders(problem, batch_orders, relaxations):
-            for index, order in enumerate(batch_orders):
-                estimates = estimates_by_choice[choice_indices[offset + index]]
-                best_score = estimates[order].score if order in estimates else 0.0
+    rough_estimates = _estimate_in_chunks(problem, orders, _RELAXATIONS if thorough else ())
+    pipelines = []
+    for choice in choices:
+        pairs = zip(choice, islice(rough_estimates, len(choice)), strict=True)
+        estimates = {order: estimate for order, estimate in pairs if estimate is not None}
+        pipelines.append(_refine_best_orders(problem, estimates, thorough=thorough))
+    return pipelines
+
+
+def _estimate_in_chunks(
+    problem: Problem, orders: Sequence[Order], relaxations: Sequence[float]
+) -> Iterator[_RoughEstimate | None]:
+    """Yield each order's estimate at its best batching, or None if the model does not fit."""
+    chunk_size = max(1, _MAX_ELEMENTS // len(problem.cuts) ** 2)
+    for offset in range(0, len(orders), chunk_size):
+        chunk = orders[offset : offset + chunk_size]
+        estimates: list[_RoughEstimate | None] = [None] * len(chunk)
+        for batching, scores in _estimate_orders(problem, chunk, relaxations):
+            for index, best in enumerate(estimates):
+                best_score = best.score if best else 0.0
                 if scores[index] > best_score * _TOLERANCE:
-                    estimates[order] = _RoughEstimate(float(scores[index]), batching)
-    return [
-        _refine_best_orders(problem, estimates, relaxations) for estimates in estimates_by_choice
-    ]
+                    estimates[index] = _RoughEstimate(float(scores[index]), batching)
+        yield from estimates
 
 
 def _refine_best_orders(
-    problem: Problem, estimates: dict[Order, _RoughEstimate], relaxations: Sequence[float]
+    problem: Problem, estimates: dict[Order, _RoughEstimate], *, thorough: bool
 ) -> ScoredPipeline | None:
     """Score the orders with the best estimates exactly, and return the best pipeline."""
     best: ScoredPipeline | None = None
     ranked = sorted(estimates, key=lambda order: -estimates[order].score)
-    is_thorough = bool(relaxations)
-    max_refined = _NUM_REFINED_THOROUGH if is_thorough else _NUM_REFINED
+    relaxations = _RELAXATIONS if thorough else ()
+    max_refined = _NUM_REFINED_THOROUGH if thorough else _NUM_REFINED
     for index, order in enumerate(ranked[:max_refined]):
         # The estimates rank orders well enough, unless the latency bound is broken.
         if index >= _NUM_REFINED and best and best.token_s <= problem.workload.token_limit_s:
@@ -156,7 +164,7 @@ def _estimate_orders(
         single_share = _single_request_share(problem, orders, batch_size)
         scores = np.zeros(len(orders))
         # Start with balanced stages, and allow a slower bottleneck while any order breaks the
-        # latency bound. The formula is that of `score_pipeline`.
+        # latency bound. This approximates `score_pipeline`, only to choose what that one scores.
         for factor in (_TOLERANCE, *relaxations):
             bottleneck_s = min_bottleneck_s * factor
             total_s = stage_times.min_total_seconds(bottleneck_s)
@@ -192,11 +200,12 @@ def _candidate_ends(
     requests, num_batches, batch_size = batching
     hops_s = sum(problem.hop_seconds(order))
     stage_times = _StageTimes(problem, [order], problem.balancing_times(batch_size), requests)
-    low = float(stage_times.min_bottleneck_seconds()[0])
-    total_s, ends = stage_times.min_latency_split(low * _TOLERANCE)
+    min_bottleneck_s = float(stage_times.min_bottleneck_seconds()[0])
+    total_s, ends = stage_times.min_latency_split(min_bottleneck_s * _TOLERANCE)
     yield ends
-    if num_batches * low < total_s + hops_s:
+    if num_batches * min_bottleneck_s < total_s + hops_s:
         # The round trip limits throughput. Bisect for the stage time at which both limits meet.
+        low = min_bottleneck_s
         high = (total_s + hops_s) / num_batches
         for _ in range(_BISECTION_STEPS):
             middle = (low + high) / 2
@@ -210,7 +219,7 @@ def _candidate_ends(
         yield ends
     if total_s + hops_s > problem.workload.token_limit_s:
         for factor in relaxations:
-            _, ends = stage_times.min_latency_split(low * factor)
+            _, ends = stage_times.min_latency_split(min_bottleneck_s * factor)
             yield ends
         # Finally, the lowest latency for a single request, however uneven the stages are.
         _, ends = _StageTimes(problem, [order], problem.decode_times(1), 1).min_latency_split(

@@ -57,6 +57,8 @@ class _ScanResult(NamedTuple):
     stamp: DirectoryStamp = ()
     is_original: bool = False
     """Whether the directory is the user's own, rather than a copy or a download."""
+    is_stale: bool = False
+    """Whether the files must be parsed again even if their stamp is the same."""
 
 
 class Inventory:
@@ -67,11 +69,16 @@ class Inventory:
         self._cluster = cluster
         self._library = library
         self._results: dict[str, _ScanResult] = {}
+        """The latest result for each model that has files here."""
         self._scanned_at: dict[str, float] = {}
+        """When each model was last scanned, with or without a result. One that is absent is due."""
         self._revisions: set[RevisionEntry] = set()
+        """The cluster's revisions at the last scan, to notice new ones."""
         self._stored_names: list[str] = []
+        """The models in pxd's store, as of `_listed_at`."""
         self._listed_at = -math.inf
         self._stale_names: set[str] = set()
+        """The models that were invalidated since the last scan began."""
         self._scan_lock = trio.Lock()
         """Held for a whole scan, so that an older result never overwrites a newer one."""
         self._protected_names: list[str] = []
@@ -113,7 +120,7 @@ class Inventory:
         except Exception:
             is_only_command = self._protected_names.count(name) == 1
             if is_new and is_only_command and name not in self._needed_names():
-                await self._discard_outdated(name, wanted=set())
+                await self._delete_revisions(name, keep=set())
             raise
         finally:
             self._protected_names.remove(name)
@@ -135,9 +142,17 @@ class Inventory:
             wanted.add(planned.spec.files_digest)
         return wanted
 
-    async def _discard_outdated(self, name: str, wanted: set[str]) -> None:
+    async def _delete_unused_revisions(self) -> None:
+        """Delete unused revisions from pxd's store. If a model's use is unknown, keep them all."""
+        for name in self._stored_names:
+            in_use = self._digests_in_use(name)
+            if in_use is not None:
+                await self._delete_revisions(name, keep=in_use)
+
+    async def _delete_revisions(self, name: str, *, keep: set[str]) -> None:
+        """Delete the fetched copies of a model, except those whose files digest is in `keep`."""
         try:
-            if await trio.to_thread.run_sync(self._library.store.discard_outdated, name, wanted):
+            if await trio.to_thread.run_sync(self._library.store.discard_outdated, name, keep):
                 log.info("deleted an unused revision of %s", name)
                 self.invalidate(name)
         except OSError as error:
@@ -174,9 +189,7 @@ class Inventory:
             if stale or self._listed_at <= trio.current_time() - RESCAN_S:
                 self._listed_at = trio.current_time()
                 await self._list_stores(exact=bool(stale))
-                for name in self._stored_names:
-                    if wanted := self._digests_in_use(name):
-                        await self._discard_outdated(name, wanted)
+                await self._delete_unused_revisions()
             await self._read_all(self._needed_names())
             # Models that are served must not wait for the others, of which there may be many.
             self._publish()
@@ -193,8 +206,8 @@ class Inventory:
         for name in stale:
             self._scanned_at.pop(name, None)
             if name in self._results:
-                # Keep publishing the old result, but stop `_describe` from reusing it.
-                self._results[name] = self._results[name]._replace(directory=None)
+                # The old result stays published until the new one is read.
+                self._results[name] = self._results[name]._replace(is_stale=True)
         return stale
 
     async def _list_stores(self, *, exact: bool) -> None:
@@ -229,12 +242,9 @@ class Inventory:
         for source in sources:
             if any(is_same_source(other, source) for other in cluster.local_sources.values()):
                 continue
-            known = known_sources(cluster)
-            # For a model with an adapter, the download is the adapter.
-            downloads = {name: split_adapter(other)[1] or other for name, other in known.items()}
-            names = (name for name, other in downloads.items() if is_same_source(other, source))
-            name = next(names, None) or shortest_unique_name(source, known)
-            _, adapter = split_adapter(known.get(name, ""))
+            sources_by_name = known_sources(cluster)
+            name = _name_for_download(source, sources_by_name)
+            _, adapter = split_adapter(sources_by_name.get(name, ""))
             if not adapter:
                 cluster.local_sources.setdefault(name, source)
 
@@ -253,12 +263,10 @@ class Inventory:
     def _publish(self) -> None:
         """Put as many models into the node's record as fit, the needed ones first."""
         names = [*self._needed_names(), *self._other_names()]
-        # Read a model again when it comes back: its files may have changed.
-        self._results = {name: self._results[name] for name in names if name in self._results}
-        self._scanned_at = {
-            name: self._scanned_at[name] for name in names if name in self._scanned_at
-        }
-        models = [self._build_entry(name, result) for name, result in self._results.items()]
+        self._forget_all_except(names)
+        models = [
+            self._build_entry(name, self._results[name]) for name in names if name in self._results
+        ]
         # Names come from the hub, and one that is too long would make others reject the record.
         models = [model for model in models if max(len(model.name), len(model.source)) <= MAX_NAME]
         cumulative_bytes = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
@@ -269,6 +277,13 @@ class Inventory:
         if (published, self._free_disk) != (record.models, record.free_disk):
             self._cluster.update(models=published, free_disk=self._free_disk)
         self._report_omitted(models[num_fitting:])
+
+    def _forget_all_except(self, names: list[str]) -> None:
+        """Forget other models, so that one that comes back is read again."""
+        for name in self._scanned_at.keys() - names:
+            del self._scanned_at[name]
+        for name in self._results.keys() - names:
+            del self._results[name]
 
     def _report_omitted(self, models: list[ModelOnDisk]) -> None:
         """Set or clear the node's warning about models that do not fit into its record."""
@@ -297,6 +312,7 @@ class Inventory:
             result = self._describe(name, previous)
         except (ModelError, OSError) as error:
             log.info("cannot read the revision of %s: %s", name, error)
+            # It stays `readable`, so that a node that asks for its files is told what is wrong.
             result = _ScanResult(ModelOnDisk(name))
         except Exception:
             # Every start reads all models, so one of them could keep the node from ever running.
@@ -321,6 +337,7 @@ class Inventory:
     def _describe(self, name: str, previous: _ScanResult | None) -> _ScanResult | None:
         if (
             previous
+            and not previous.is_stale
             and previous.directory
             and read_directory_stamp(previous.directory) == previous.stamp
         ):
@@ -346,6 +363,16 @@ class Inventory:
         return _ScanResult(
             entry, directory, stamp, directory == self._library.find_user_directory(name)
         )
+
+
+def _name_for_download(repository: str, sources_by_name: dict[str, str]) -> str:
+    """Return the name of the model that a hub repository was downloaded for, or a new name."""
+    for name, source in sources_by_name.items():
+        # For a model with an adapter, the download is the adapter.
+        _, adapter = split_adapter(source)
+        if is_same_source(adapter or source, repository):
+            return name
+    return shortest_unique_name(repository, sources_by_name)
 
 
 def _capabilities(directory: Path) -> tuple[str, ...]:

@@ -53,7 +53,7 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
         return None
     # Missing files are reported before missing memory.
     if name in offline_models(cluster):
-        if whole := [member for member in holders if copies[member].is_complete]:
+        if whole := [member for member in holders if copies[member].is_whole]:
             reason = f"is on {explain_offline(whole)}"
         else:
             reason = f"has layers on {explain_offline(holders)}"

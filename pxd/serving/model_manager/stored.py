@@ -66,16 +66,19 @@ def _summarize_copies(
     current = [held for held in copies.values() if revision.files_digest in ("", held.fingerprint)]
     complete = [held for held in current if has_all_layers(held, current)]
     best = max(
-        complete or current or copies.values(), key=lambda held: (held.readable, held.is_complete)
+        complete or current or copies.values(), key=lambda held: (held.readable, held.is_whole)
     )
     # Use the earliest date: later ones only say when another node fetched the files.
     identical = [held for held in copies.values() if held.fingerprint == best.fingerprint]
     modified = min(
         (held.details.modified for held in identical if held.details.modified), default=0
     )
-    unavailable = set() if vision and not is_complete_without_vision(identical) else {"vision"}
+    unavailable = set()
+    if not vision or is_complete_without_vision(identical):
+        unavailable.add("vision")
+    # Only a node that has run the chat template withdraws `tools`, so one such copy decides.
     if any(held.capabilities and "tools" not in held.capabilities for held in identical):
-        unavailable.add("tools")  # Only the node that described the model knows.
+        unavailable.add("tools")
     return StoredModel(
         name=best.name,
         source=next((held.source for held in (best, *copies.values()) if held.source), ""),
@@ -88,7 +91,7 @@ def _summarize_copies(
             StoredCopy(
                 node=node,
                 size=held.managed_bytes + held.external_bytes,
-                whole=held.is_complete,
+                whole=held.is_whole,
                 external=held.external_bytes,
             )
             for node, held in copies.items()

@@ -76,7 +76,7 @@ class ServedModels:
         self._model_manager = manager
         self._startup_model = requested or cluster.state.asked
         """None once that model is pinned, or the user has chosen something else."""
-        self._settled = trio.Event()
+        self._found_cluster = trio.Event()
         """Set once this node has found its cluster, if there is a startup model."""
         self._startup_scope = trio.CancelScope()
         """Cancels `_pin_startup_model`."""
@@ -84,13 +84,17 @@ class ServedModels:
         """How many commands are preparing a model that is to be the only one."""
 
     def on_change(self) -> None:
-        """Take over the latest choice, and the model last used, from the members' records."""
+        """Take over the latest choice, and the model last used, from the members' records.
+
+        When this node has just found its cluster, also pin a startup model that is given by a known
+        name. `_pin_startup_model` pins any other. Both end with `_forget_startup_model`.
+        """
         record = self._cluster.record
         choice = self._cluster.choice
         requested = self._startup_model
         has_found_cluster = record.seniority > 0
-        if requested is not None and has_found_cluster and not self._settled.is_set():
-            self._settled.set()
+        if requested is not None and has_found_cluster and not self._found_cluster.is_set():
+            self._found_cluster.set()
             self._publish_preparing()
             name = lookup_name(self._cluster, requested)
             # Other models are left to `_pin_startup_model`, which first determines their revision.
@@ -179,7 +183,7 @@ class ServedModels:
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 message = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
-            # With an entry in the table, a node that joins cannot bring other settings along.
+            # Store even empty settings, or those of a node that joins later would apply.
             if name not in cluster.model_settings.models:
                 # The choice must apply even if the disk is full. `_apply_choice` reports that.
                 with suppress(AccessError):
@@ -276,7 +280,7 @@ class ServedModels:
         """Prepare and pin the startup model. Report failures in the node's record, and retry."""
         pause = RETRY_S
         with self._startup_scope:
-            await self._settled.wait()
+            await self._found_cluster.wait()
             while (requested := self._startup_model) is not None:
                 before = self._cluster.choice
                 try:
@@ -289,12 +293,17 @@ class ServedModels:
                     problem = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
                 log.error("%s", problem)
                 self._cluster.report_problem("model", problem)
-                with trio.move_on_after(pause):
-                    while self._cluster.choice == before:
-                        await self._cluster.changed.event.wait()
+                if await self._wait_for_new_choice(before, timeout_s=pause):
                     break  # People have chosen something else.
                 pause = min(2 * pause, MAX_RETRY_S)
         self._forget_startup_model()
+
+    async def _wait_for_new_choice(self, before: ModelChoice, *, timeout_s: float) -> bool:
+        """Wait until the cluster's choice differs from `before`. Return False on a timeout."""
+        with trio.move_on_after(timeout_s) as scope:
+            while self._cluster.choice == before:
+                await self._cluster.changed.event.wait()
+        return not scope.cancelled_caught
 
     async def _prepare(self, name: str, source: str) -> None:
         """Prepare the files that must exist before the cluster plans the startup model."""

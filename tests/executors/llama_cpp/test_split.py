@@ -64,6 +64,7 @@ def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int
     check_exact(file, layers, [cuts], kv_bits)
 
 
+@pytest.mark.slow
 @pytest.mark.extended("gpt-oss-24")
 @pytest.mark.parametrize(
     ("family", "layers"), [(name, n) for name, family in FAMILIES.items() for n in family.depths]

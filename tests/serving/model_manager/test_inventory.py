@@ -48,7 +48,7 @@ async def test_the_record_follows_what_is_here(
     tiny.with_name("broken").mkdir()
     [held] = (await record.now("tiny", "tiny", "broken", "absent")).values()
     assert (held.name, held.fingerprint, held.source) == ("tiny", digest_files(tiny), str(tiny))
-    assert (held.is_original, held.is_complete, held.managed_bytes) == (True, True, 0)
+    assert (held.is_original, held.is_whole, held.managed_bytes) == (True, True, 0)
     assert held.external_bytes == du(*tiny.iterdir())
     write_model(tmp_path / "absent")
     await trio.sleep(RESCAN_S)

@@ -18,8 +18,8 @@ async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
     with pytest.raises(UnknownModel):
         find_model(cluster, "red")
     models = (
-        FormerModel("red", "acme/red", is_complete=True),
-        FormerModel("removed", "", is_complete=True),
+        FormerModel("red", "acme/red", is_whole=True),
+        FormerModel("removed", "", is_whole=True),
     )
     cluster.update(former_members=(FormerMember("c", 0, "dead", 0.0, models=models),))
     assert find_model(cluster, "acme/red") == "red"

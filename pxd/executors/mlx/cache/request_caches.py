@@ -54,7 +54,8 @@ class DecodeBatch:
 
     def add(self, to_add: Sequence[RequestCaches]) -> None:
         """Append requests that have caches of their own."""
-        # Each request's caches are popped as they are merged, which frees their memory.
+        # Drop every reference to a layer's old caches before `mx.eval`, which can then free them.
+        # Otherwise the whole KV cache would exist twice, rather than one layer of it.
         unmerged = [unbatch(request) for request in to_add]
         for layer in range(len(unmerged[0])):
             layer_caches = [caches.pop(0) for caches in unmerged]
@@ -114,10 +115,11 @@ class DecodeBatch:
             compact_state(new_caches)
             for member, cache in zip(to_extract, new_caches, strict=True):
                 extracted[member].append(cache)
+            states = [cache.state for cache in new_caches]
             if staying:
                 batch_cache.filter(mx.array([rows[member] for member in staying]))
-                new_caches.append(batch_cache)
-            mx.eval([cache.state for cache in new_caches])
+                states.append(batch_cache.state)
+            mx.eval(states)
         return extracted
 
 
@@ -211,6 +213,7 @@ def merge_into_batch(requests: Sequence[RequestCaches]) -> DecodeBatch:
     to_remove = [member for member in batch.members if id(member) not in wanted]
     if to_remove:
         batch.remove(to_remove, keep_caches=True)
+    # `remove` may have dissolved the batch, so only now is it known who is missing.
     to_add = [request for request in requests if request.batch is not batch]
     if to_add:
         batch.add(to_add)

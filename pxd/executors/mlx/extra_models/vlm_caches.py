@@ -101,7 +101,8 @@ class PoolingView(vlm.PoolingCache):
         for slot, new in ((_KV_INPUTS, kv), (_GATE_INPUTS, gate)):
             joined = mx.concatenate([self._read_state(slot, num_kept, new), new], axis=1)
             self._state[slot] = joined[:, -num_kept:]
-            ready.append(joined[:, num_kept - lookback :][:, :num_ready])
+            first = num_kept - lookback  # The new inputs begin at `num_kept`.
+            ready.append(joined[:, first : first + num_ready])
         ready_kv, ready_gate = ready
         return ready_kv, ready_gate, offset - lookback
 
@@ -122,15 +123,17 @@ class PoolingView(vlm.PoolingCache):
         self._state[_LATEST_ENTRY] = latest = recent[:, -1:]
         # Cut each entry into `ratio` parts, and store one part for each token of this pass.
         padded = mx.pad(recent, [(0, 0), (0, 0), (0, -width % ratio)])
-        parts = padded.reshape(1, -1, padded.shape[2] // ratio)
-        spread = _append_keys(self._kv, parts[:, self._kv.offset % ratio :][:, : self._num_tokens])
-        num_entries = self._kv.offset // ratio
+        padded_width = padded.shape[2]
+        parts = padded.reshape(1, -1, padded_width // ratio)  # (1, recent * ratio, part width)
+        num_stored = self._kv.offset % ratio  # parts of the first entry, from earlier passes
+        new_parts = parts[:, num_stored : num_stored + self._num_tokens]
+        spread = _append_keys(self._kv, new_parts)  # (1, positions, part width)
+        num_positions = self._kv.offset  # now with those of this pass
+        num_entries = num_positions // ratio
         if not num_entries:
             return new
         # Reassemble the entries. The first `ratio` positions hold only zeros.
-        earlier = spread[:, ratio : num_entries * ratio].reshape(
-            1, num_entries - 1, padded.shape[2]
-        )
+        earlier = spread[:, ratio : num_entries * ratio].reshape(1, num_entries - 1, padded_width)
         self.pooled = mx.concatenate([earlier[..., :width], latest], axis=1)
         return self.pooled
 
