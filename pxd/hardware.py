@@ -262,7 +262,7 @@ def _read_page_cache_bytes(group: Path) -> int:
 def _read_text(path: Path) -> str:
     """Return a file's text, or "" if it cannot be read."""
     try:
-        return path.read_text()
+        return path.read_text(encoding="utf-8")
     except OSError:
         return ""
 

@@ -330,3 +330,7 @@ def test_every_private_method_is_called() -> None:
     private = {name for name in methods if name.startswith("_") and not name.endswith("__")}
     # hypercorn and transformers call these.
     assert private - used == {"_check_protocol", "_convert_id_to_token", "_convert_token_to_id"}
+
+
+def test_no_file_is_read_in_the_encoding_of_the_locale() -> None:
+    assert not [path for path in MODULES if ".read_text()" in path.read_text(encoding="utf-8")]

@@ -128,7 +128,7 @@ async def _detect_ufw(ports: Sequence[Port]) -> Firewall | None:
         return _evaluate_chains("ufw", parse_ufw_chains(text), ports)
     try:
         # Without root, only the configuration file tells whether ufw is on.
-        enabled = "ENABLED=yes" in UFW_CONF.read_text()
+        enabled = "ENABLED=yes" in UFW_CONF.read_text(encoding="utf-8")
     except OSError:
         enabled = True
     return Firewall("ufw", list_command=f"sudo {list_command}") if enabled else None

@@ -107,7 +107,9 @@ def page_routes(daemon: Daemon, sign_in: SignIn, fallback: Endpoint) -> list[Rul
 def _load_templates(settings: Settings) -> Environment:
     templates = Environment(
         # Read all files now, because an update may replace them while this daemon runs.
-        loader=DictLoader({file.name: file.read_text() for file in TEMPLATES.iterdir()}),
+        loader=DictLoader(
+            {file.name: file.read_text(encoding="utf-8") for file in TEMPLATES.iterdir()}
+        ),
         autoescape=True,
         undefined=StrictUndefined,
         trim_blocks=True,
@@ -325,7 +327,7 @@ def _qr_code(text: str) -> str:
 
 
 def _static_endpoint(path: Path) -> Endpoint:
-    content = path.read_text()
+    content = path.read_text(encoding="utf-8")
     media_type = _MEDIA_TYPES[path.suffix]
 
     async def respond(request: Request) -> Response:

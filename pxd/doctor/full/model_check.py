@@ -200,7 +200,7 @@ class ModelCheck:
         depth = self._model.depth
         is_tiny = self._model.is_tiny
         if is_tiny:
-            known = json.loads(KNOWN_LOGPROBS.read_text())[f"{name} {depth}"]
+            known = json.loads(KNOWN_LOGPROBS.read_text(encoding="utf-8"))[f"{name} {depth}"]
             error = median(
                 abs(a - b) for a, b in zip(requests.score_known_prompt(), known, strict=True)
             )

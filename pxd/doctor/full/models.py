@@ -98,7 +98,9 @@ class CheckedModel(NamedTuple):
 
 def write_tiny_model(name: str, depth: int, kind: str, directory: Path) -> CheckedModel:
     """Write a tiny model's first `depth` layers, in the format of the executor `kind`."""
-    config = json.loads((DEMO_DIRECTORY / "config.json").read_text()) | {"num_hidden_layers": depth}
+    config = json.loads((DEMO_DIRECTORY / "config.json").read_text(encoding="utf-8")) | {
+        "num_hidden_layers": depth
+    }
     if name == HYBRID:
         layers = ["linear_attention", "full_attention"] * (depth // 2)
         config |= _HYBRID | {"layer_types": layers}
@@ -165,7 +167,7 @@ def _gguf_tokenizer() -> dict[str, Any]:
 
     That tokenizer has no merges. It looks words up whole, as Llama 3's does before it merges.
     """
-    settings = json.loads((DEMO_DIRECTORY / "tokenizer_config.json").read_text())
+    settings = json.loads((DEMO_DIRECTORY / "tokenizer_config.json").read_text(encoding="utf-8"))
     return gguf_vocabulary(DEMO_DIRECTORY) | {
         "tokenizer.ggml.pre": "llama3",
         "tokenizer.ggml.merges": ["i s"],

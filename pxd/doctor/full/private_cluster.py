@@ -74,7 +74,7 @@ class PrivateNode:
     def connect(self) -> None:
         """Wait until the node is up, and point `http` at it."""
         self.wait_until(self._files.daemon.exists)
-        address = json.loads(self._files.daemon.read_text())
+        address = json.loads(self._files.daemon.read_text(encoding="utf-8"))
         self.http.base_url = address["http"]
         self.http.headers["X-Pxd-Control"] = address["token"]
         if self._files.hardware.exists():

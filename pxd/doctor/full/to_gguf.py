@@ -82,11 +82,11 @@ def write_gguf(
 
 def gguf_vocabulary(directory: Path, size: int = 0) -> dict[str, Any]:
     """Return a byte-level tokenizer's vocabulary as GGUF metadata, padded to `size` tokens."""
-    tokenizer = json.loads((directory / "tokenizer.json").read_text())
+    tokenizer = json.loads((directory / "tokenizer.json").read_text(encoding="utf-8"))
     plain = sorted(tokenizer["model"]["vocab"], key=tokenizer["model"]["vocab"].get)
     special = [token["content"] for token in tokenizer["added_tokens"]]
     padding = [f"[PAD{n}]" for n in range(len(plain) + len(special), size)]
-    eos = json.loads((directory / "tokenizer_config.json").read_text())["eos_token"]
+    eos = json.loads((directory / "tokenizer_config.json").read_text(encoding="utf-8"))["eos_token"]
     return {
         "tokenizer.ggml.model": "gpt2",
         "tokenizer.ggml.tokens": [*plain, *special, *padding],

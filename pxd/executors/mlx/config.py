@@ -52,7 +52,7 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
         "quantization_config"
     )
     if quantization is None and (path / _QUANT_CONFIG_FILE).is_file():
-        quantization = json.loads((path / _QUANT_CONFIG_FILE).read_text())
+        quantization = json.loads((path / _QUANT_CONFIG_FILE).read_text(encoding="utf-8"))
     _fix_model_quirks(config, path)
     resolved = _resolve_with_transformers(config)
     config = _merge_resolved(config, resolved) if resolved else config
@@ -85,7 +85,9 @@ def _fix_model_quirks(config: Config, path: Path) -> None:
         config["text_config"] = text_settings | {"model_type": "muse_glimmer_text"}
     if config.get("model_type") == "qwen4_exp_text":
         # Its n-grams end at this token, which mlx-lm has replaced with generation_config.json's.
-        config["eos_token_id"] = json.loads((path / "config.json").read_text()).get("eos_token_id")
+        config["eos_token_id"] = json.loads((path / "config.json").read_text(encoding="utf-8")).get(
+            "eos_token_id"
+        )
 
 
 def _check_quantization(config: Config) -> None:

@@ -110,7 +110,7 @@ def _write(contents: _Contents, target: Path) -> None:
     (target / BOOKKEEPING_DIR).mkdir(parents=True)
     for name, text in contents.texts.items():
         (target / name).parent.mkdir(exist_ok=True)
-        (target / name).write_text(text)
+        (target / name).write_text(text, encoding="utf-8")
     for name, path in contents.links.items():
         (target / name).symlink_to(path)
 

@@ -106,7 +106,9 @@ def _lm_studio_roots() -> list[Path]:
     roots = []
     # Without the pointer or the settings, or with damaged ones, the usual places remain.
     with suppress(OSError, ValueError):
-        homes.insert(0, Path((Path.home() / ".lmstudio-home-pointer").read_text().strip()))
+        homes.insert(
+            0, Path((Path.home() / ".lmstudio-home-pointer").read_text(encoding="utf-8").strip())
+        )
     for home in homes:
         with suppress(ModelError, OSError):
             folder = read_json(home / "settings.json").get("downloadsFolder")

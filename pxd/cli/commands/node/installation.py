@@ -49,7 +49,7 @@ def update() -> None:
     if SINGLE_FILE:
         fail(f"replace {SINGLE_FILE} with the new file, then run `pxd restart`")
     install_dir = _find_install_dir()
-    source = (install_dir / "source").read_text().strip()
+    source = (install_dir / "source").read_text(encoding="utf-8").strip()
     script = install_dir / "install"
     if Path(source, ".git").exists():
         script = Path(source, "scripts/install")

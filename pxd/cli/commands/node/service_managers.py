@@ -153,12 +153,12 @@ class Systemd:
             remedy = "use `pxd start --detach` instead"
             raise CommandError(f"systemd is not available; {remedy}. {error}") from error
         if ticket:
-            existing = self._env_file.read_text() if self._env_file.exists() else ""
+            existing = self._env_file.read_text(encoding="utf-8") if self._env_file.exists() else ""
             lines = [line for line in existing.splitlines() if not line.startswith("PXD_JOIN=")]
             content = "\n".join([*lines, f"PXD_JOIN={ticket}\n"])
             _write_private(self._env_file, content.encode())
         self.definition.parent.mkdir(parents=True, exist_ok=True)
-        self.definition.write_text(self.unit(command))
+        self.definition.write_text(self.unit(command), encoding="utf-8")
         _run(*self._systemctl, "daemon-reload")
         _run(*self._systemctl, "enable", "pxd")
         self.restart()
