@@ -56,7 +56,12 @@ _OPTION_HINTS = {
 }
 """What to do instead of an option that a command lacks."""
 
-_THINK = {"true": "on", "false": "off", "low": "low", "medium": "medium", "high": "high"}
+_THINK = {
+    "true": "on",
+    "false": "off",
+    **{value: value for value in ("on", "off", "low", "medium", "high")},
+}
+"""The value of `--reasoning` for each value of `--think`."""
 
 
 def reject_unsupported(command: str, arguments: list[str]) -> None:

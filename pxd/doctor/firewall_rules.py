@@ -155,7 +155,9 @@ def parse_nft_chains(ruleset: str) -> list[Chain]:
     chains = []
     for table, body in re.findall(r"^table ((?:ip|inet) \S+) \{(.*?)^\}", ruleset, re.S | re.M):
         for name, text in re.findall(r"^\tchain (\S+) \{(.*?)^\t\}", body, re.S | re.M):
-            header, *rules = [line.strip() for line in text.strip().splitlines()] or [""]
+            lines = [line.strip() for line in text.strip().splitlines()]
+            # A chain's own comment comes before its header.
+            header, *rules = [line for line in lines if not line.startswith("comment ")] or [""]
             if "hook input" in header:
                 chains.append(
                     Chain(NFT, rules, drops="policy drop" in header, name=f"{table} {name}")

@@ -224,29 +224,36 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         `vision` encoder if it is the first.
 
         Use this where whole files are downloaded or opened, and `tensors_for` where single tensors
-        are fetched or checked. For safetensors, the two give what is outside the layers to
-        different stages, so neither result contains the other:
+        are fetched or checked. A safetensors file can have gigabytes, so a stage in the middle gets
+        none for the sake of a small tensor. The two results therefore differ outside the layers:
 
                                   files_for       tensors_for
             embedding             first and last  first; also last if `may_tie` or with an MTP head
             lm_head               first and last  last
+            draft layers          last            last, if an executor can run them
             the rest (final norm) first and last  all
         """
         if self.format == "gguf":
             tensors = self.tensors_for(start, end, vision=vision)
             return tuple(sorted({self.shards[tensor] for tensor in tensors}))
-        is_first_or_last = start == 0 or end == self.layers
+        is_first = start == 0
+        is_last = end == self.layers
         wanted: set[str] = set()
-        if vision and start == 0:
+        if vision and is_first:
             wanted |= {self.shards[tensor] for tensor in self.vision_tensors}
-        if end == self.layers:
+        if is_last:
             wanted |= {self.shards[tensor] for tensor in self._draft_tensors}
         for tensor, file in self.shards.items():
             layer = self.layer_of(tensor)
-            if layer is None:
-                if is_first_or_last and not IGNORED.search(tensor):
-                    wanted.add(file)
-            elif start <= layer < end:
+            if layer is not None:
+                needed = start <= layer < end
+            elif IGNORED.search(tensor):
+                needed = False  # It is not part of the language model.
+            elif self._is_draft_layer(tensor):
+                needed = is_last
+            else:
+                needed = is_first or is_last
+            if needed:
                 wanted.add(file)
         return tuple(sorted(wanted))
 

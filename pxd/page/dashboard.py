@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from pxd.cluster.records import StageReport
+from pxd.cluster.records import GPU_KINDS, StageReport
 from pxd.page.model_list import DiskItem, ModelListItem, build_disk_items, build_model_items
 from pxd.units import format_layer_range
 from pxd.views.chat_models import chat_model_states, list_vision_models
@@ -53,7 +53,7 @@ MAX_DETAILED_PIPELINES = 3
 """Up to this many pipelines, each shows its own metrics."""
 KV_FULL_THRESHOLD = 0.9
 """The KV cache usage from which it counts as the bottleneck."""
-_ICONS = {"metal": "mac", "cuda": "gpu", "rocm": "gpu"}
+_ICONS = {"metal": "mac", **dict.fromkeys(GPU_KINDS, "gpu")}
 """The icon for each kind of device. All others get the CPU icon."""
 
 

@@ -42,8 +42,10 @@ def publish_daemon_address(files: DataFiles, url: str, token: str) -> Iterator[N
     if runtime_directory := os.environ.get("RUNTIME_DIRECTORY"):
         # systemd sets this for a system-wide service. Other users get the URL, but not the token.
         address_file = Path(runtime_directory) / SERVICE_ADDRESS.name
-        address_file.write_bytes(msgspec.json.encode({"http": url}))
-        address_file.chmod(0o644)
+        unfinished_file = address_file.with_suffix(".tmp")
+        unfinished_file.write_bytes(msgspec.json.encode({"http": url}))
+        unfinished_file.chmod(0o644)
+        unfinished_file.replace(address_file)
     try:
         yield
     finally:

@@ -164,6 +164,14 @@ def test_a_stage_needs_only_the_files_of_its_layers(tmp_path: Path) -> None:
     assert len(checkpoint.files_for(0, 3)) == 6
 
 
+def test_only_the_last_stage_needs_the_files_of_a_draft_layer(tmp_path: Path) -> None:
+    draft = "model.layers.3.eh_proj.weight"
+    shapes = model_shapes() | {draft: ("BF16", (64,))}
+    checkpoint = describe_files(write_sharded(tmp_path, shapes, shards=7))
+    assert checkpoint.shards[draft] not in checkpoint.files_for(0, 2)
+    assert checkpoint.shards[draft] in checkpoint.files_for(2, 3)
+
+
 @pytest.mark.parametrize(
     "name", ["../model.safetensors", "/etc/passwd", "sub/model.safetensors", "model.bin", "evil.py"]
 )

@@ -13,7 +13,7 @@ from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
 from pxd.control.inputs import inputs_from_members
-from pxd.executors.client.executor_per_model import merge_descriptions
+from pxd.executors.client.merge_descriptions import merge_descriptions
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,

@@ -15,7 +15,7 @@ def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, s
     """Return the environment variables that restrict a process to one GPU, or to none.
 
     `gpu` counts among those that the daemon sees. If it is `required`, the process fails rather
-    than fall back to the CPU.
+    than fall back to the CPU. This assumes that CUDA, ROCm and Vulkan number the GPUs alike.
     """
     allowed = read_allowed_gpus()
     if gpu is None:
@@ -41,10 +41,7 @@ def environment_for_device(device: Device) -> dict[str, str]:
 
 def read_allowed_gpus() -> list[str] | None:
     """Return the GPU numbers or UUIDs that the user has allowed; None if all are allowed."""
-    hip, cuda = map(os.environ.get, _VISIBLE_DEVICES_VARS)
-    non_nvidia = hip or os.environ.get(_VULKAN_DEVICES_VAR)
-    # The variables of ROCm and Vulkan count only if the GPUs' maker is not NVIDIA.
-    value = non_nvidia if non_nvidia and hardware.find_gpus()[0] != "NVIDIA" else cuda
+    value = _read_visible_devices()
     if value is None:
         return None
     entries = [entry.strip() for entry in value.split(",")]
@@ -53,6 +50,17 @@ def read_allowed_gpus() -> list[str] | None:
         if not entry or entry.startswith("-"):
             return entries[:index]
     return entries
+
+
+def _read_visible_devices() -> str | None:
+    """Return the value of the variable that applies to this machine's GPUs; None if it is unset."""
+    hip, cuda = map(os.environ.get, _VISIBLE_DEVICES_VARS)
+    # ROCm treats an empty variable as unset. For Vulkan and CUDA, it hides all GPUs.
+    non_nvidia = hip or os.environ.get(_VULKAN_DEVICES_VAR)
+    if non_nvidia is None:
+        return cuda
+    maker, _ = hardware.find_gpus()
+    return cuda if maker == "NVIDIA" else non_nvidia
 
 
 def are_all_gpus_hidden() -> bool:

@@ -24,7 +24,7 @@ from pxd import hardware
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.environments import describe_versions
-from pxd.executors.client.executor_per_model import merge_descriptions
+from pxd.executors.client.merge_descriptions import merge_descriptions
 from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused
@@ -115,6 +115,11 @@ class ReadyExecutors:
     def _lacks_memory_for_spare(self) -> bool:
         return self._is_memory_limited and self._num_stages > 0
 
+    @property
+    def _may_keep_spare(self) -> bool:
+        has_kind = bool(self._spare_kind)
+        return has_kind and self._is_spare_allowed and not self._lacks_memory_for_spare
+
     async def keep_ready(self, wanted: bool) -> None:
         """Set whether a spare process may be kept. If not, wait until the current one has ended."""
         self._is_spare_allowed = wanted
@@ -128,11 +133,12 @@ class ReadyExecutors:
 
     async def prepare(self) -> None:
         """Have a process import its libraries before anybody needs it."""
-        if not (self._is_spare_allowed and self._spare_kind) or self._lacks_memory_for_spare:
+        if not self._may_keep_spare:
             return
         # Whoever uses an executor next gets the same error.
         with suppress(ExecutorDied, ExecutorError):
             executor = await self._take_spare_or_start(self._spare_kind, self._spare_device)
+            # A stage may take it during the imports: its commands then wait behind this one.
             self._keep_as_spare(executor)
             await executor.memory()  # This command makes the worker import its libraries.
 
@@ -196,7 +202,8 @@ class ReadyExecutors:
             try:
                 description = await self._describe_cached(kind, device, path, files_digest, variant)
                 by_executor[kind] = description
-                self._split_proofs[files_digest] = description.outcomes
+                if kind == LLAMA_CPP:
+                    self._split_proofs[files_digest] = description.outcomes
             except ExecutorError as error:
                 by_executor[kind] = error
                 if isinstance(error, ModelRefused) and kind != fallback_kind:
@@ -261,13 +268,16 @@ class ReadyExecutors:
     async def _take_spare_or_start(
         self, kind: str, device: int, files: Inodes | None = None
     ) -> WorkerExecutor:
-        """Take the spare process if it suits, or else start a new one."""
+        """Take the spare process if it suits, or else start a new one.
+
+        A spare that is sandboxed to a model suits only if `files` are that model's.
+        """
         if kind == LLAMA_CPP:
             await self._close_spare()
         executor = self._spare
         is_same_backend = kind == self._spare_kind and device == self._spare_device
-        # A spare that has described no model is not sandboxed yet.
-        can_read_files = self._spare_sandbox_files in (None, files)
+        is_sandboxed = self._spare_sandbox_files is not None
+        can_read_files = not is_sandboxed or self._spare_sandbox_files == files
         if executor is None or not is_same_backend or not can_read_files:
             executor = await self._nursery.start(self._run_process, kind, device)
         else:
@@ -276,7 +286,8 @@ class ReadyExecutors:
 
     def _keep_as_spare(self, executor: WorkerExecutor, sandbox_files: Inodes | None = None) -> None:
         """Make `executor` the spare process, in place of any other."""
-        if not self._is_spare_allowed:
+        # A stage may have started since the caller checked.
+        if not self._may_keep_spare:
             self._nursery.start_soon(executor.aclose)
             return
         if self._spare is not None:

@@ -16,7 +16,6 @@ import trio
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
-from pxd.cluster.records import NodeRecord
 from pxd.control.rollout import is_replaced
 from pxd.process.notify import notify_systemd
 from pxd.serving.cluster import ChangeSignal, Cluster
@@ -90,33 +89,44 @@ class GracefulShutdown:
 
         Requests that still run then end with an error.
         """
-        cluster = self._cluster
-        cluster.update(leaving=True)
-        started_at = trio.current_time()
-        self._wait_scope.deadline = started_at + self._timeout_s
+        self._cluster.update(leaving=True)
+        self._wait_scope.deadline = trio.current_time() + self._timeout_s
         with self._wait_scope:
+            await self._wait_for_handovers_and_clients()
+            self._end_requests()
+            await self._wait_for_offload()
+        if self._wait_scope.cancelled_caught:
+            log.warning("stopped waiting for %s", self.waits_for or "others")
+        self._report_waiting("")
+        self._end_requests()
+
+    async def _wait_for_handovers_and_clients(self) -> None:
+        """Wait for other nodes, then for clients. The last node waits only `CLIENTS_GRACE_S`."""
+        cluster = self._cluster
+        grace_ends_at = trio.current_time() + CLIENTS_GRACE_S
+        with trio.CancelScope() as grace_scope:
             while True:
                 changed = cluster.changed.event
                 pending = describe_pending_handovers(cluster.me, cluster.plan, cluster.members)
                 if not pending:
                     self._clients.refuse_new()
                     pending = _describe_pending_requests(self._clients.count)
-                waits_only_for_disk = not pending
-                if waits_only_for_disk:
-                    pending = _describe_pending_offload(cluster.record)
-                self._report_waiting(pending)
                 if not pending:
-                    break
-                if waits_only_for_disk:
-                    # An agent's conversation is gigabytes, and a hybrid can use only all of it.
-                    self._wait_scope.deadline = started_at + self._timeout_s
-                elif not _another_node_stays(cluster.me, cluster.members):
-                    grace_ends_at = started_at + CLIENTS_GRACE_S
-                    self._wait_scope.deadline = min(self._wait_scope.deadline, grace_ends_at)
+                    return
+                self._report_waiting(pending)
+                if not _another_node_stays(cluster.me, cluster.members):
+                    grace_scope.deadline = grace_ends_at
                 await changed.wait()
-        if self._wait_scope.cancelled_caught:
-            log.warning("stopped waiting for %s", self.waits_for or "others")
-        self._report_waiting("")
+        log.warning("stopped waiting for %s", self.waits_for)
+
+    async def _wait_for_offload(self) -> None:
+        """Wait until the KV cache is on disk. A hybrid model cannot use a partial copy."""
+        while any(stage.offloading for stage in self._cluster.record.stages):
+            changed = self._cluster.changed.event
+            self._report_waiting("its KV cache to be written to disk")
+            await changed.wait()
+
+    def _end_requests(self) -> None:
         self._clients.refuse_new()
         self._clients.abort_running()
 
@@ -168,11 +178,6 @@ def _another_node_stays(node_id: str, members: Members) -> bool:
         for peer, member in members.items()
         if peer != node_id
     )
-
-
-def _describe_pending_offload(record: NodeRecord) -> str:
-    is_offloading = any(stage.offloading for stage in record.stages)
-    return "its KV cache to be written to disk" if is_offloading else ""
 
 
 def _describe_pending_requests(count: int) -> str:

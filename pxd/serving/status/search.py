@@ -67,8 +67,8 @@ def _matches_word_start(word: str, text: str) -> bool:
     """Match at the start of a word, ignoring punctuation: "coder" is not in "cross-encoder"."""
     # Allow punctuation between any two characters, so that "qwen25" finds "qwen2.5".
     letters = r"[\W_]*".join(re.findall(r"[^\W_]", word))
-    # A number may follow a letter, so that "3" finds "qwen3".
-    word_start = "" if word[0].isdigit() else "(?<![a-z])"
+    # A number may follow a letter but not a digit: "3" finds "qwen3", and "7b" does not find "27b".
+    word_start = r"(?<!\d)" if word[0].isdigit() else "(?<![a-z])"
     return bool(re.search(word_start + letters, text))
 
 

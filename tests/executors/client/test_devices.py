@@ -327,6 +327,7 @@ async def test_other_gpus_are_measured_again(box: Box, monkeypatch: pytest.Monke
         ("NVIDIA", {"CUDA_VISIBLE_DEVICES": "1,-1,0", "HIP_VISIBLE_DEVICES": "0"}, ["1", "-1"]),
         ("NVIDIA", {"CUDA_VISIBLE_DEVICES": ""}, ["-1"]),
         ("AMD", {"CUDA_VISIBLE_DEVICES": "0", "HIP_VISIBLE_DEVICES": "1"}, ["1", "-1"]),
+        ("AMD", {"GGML_VK_VISIBLE_DEVICES": ""}, ["-1"]),
     ],
 )
 async def test_executors_see_only_gpus_that_the_user_has_listed(

@@ -205,3 +205,15 @@ async def test_the_last_node_waits_for_its_kv_cache_to_reach_the_disk(clock: Moc
     written_at = CLIENTS_GRACE_S + 5
     took = await b.leave((written_at, lambda: b.view.update(stages=(stage,))))
     assert took == pytest.approx(written_at)
+
+
+async def test_a_client_that_outlasts_its_grace_does_not_cut_the_wait_for_the_disk(
+    clock: MockClock,
+) -> None:
+    b = await serving(a=0.1, b=16)
+    b.leader.cluster.members["a"].state = "dead"
+    [stage] = b.view.record.stages
+    b.view.update(stages=(replace(stage, offloading=True),))
+    endless = Asking(b, 0)
+    assert await asked(b, endless) == pytest.approx(LIMIT)
+    assert endless.told is not None

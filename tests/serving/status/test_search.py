@@ -65,3 +65,6 @@ def test_without_the_hub_the_catalog_answers(monkeypatch: pytest.MonkeyPatch) ->
     assert "secret" not in result.error
     found = search.search_models("coder", 5, MEMBERS).models
     assert found == result.models, "and no cross-encoder"
+    names = {model.name for model in search.search_models("4b", 50, MEMBERS).models}
+    assert "qwen3:4b" in names
+    assert "mistral-small:24b" not in names

@@ -52,6 +52,7 @@ def test_the_options_of_ollama_are_honoured(server: LiveServer) -> None:
     assert translate_arguments("run", ["--think", "m", "--think", "low"])[1:] == [
         *("--reasoning=on", "m", "--reasoning=low")
     ]
+    assert translate_arguments("run", ["m", "--think", "off"])[1:] == ["m", "--reasoning=off"]
 
 
 def test_a_question_on_the_standard_input(server: LiveServer) -> None:
