@@ -2,7 +2,7 @@
 
 `Node` only wires the parts together, and is what the HTTP API calls. The main ones are:
 - `network`: the connections to other nodes.
-- `gossip`: spreads each node's record (its devices and state), and elects the leader.
+- `gossip`: spreads each node's record (its devices and state), and derives the leader.
 - `cluster`: this node's view of all those records.
 - `plans`: receives the leader's plan, which says which node runs which layers.
 - `data_plane`: runs this node's layers, and takes requests through them.
@@ -20,6 +20,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Literal
 
 import msgspec
 import trio
@@ -111,6 +112,10 @@ from pxd.wire import Buffer, Filler, Frame, Weights
 
 log = logging.getLogger("pxd.node")
 
+AfterStop = Literal["exit", "restart", "new-identity"]
+"""What the process does once `Node.run` has returned. It continues with a new identity if another
+machine runs with the same node key."""
+
 LEAVE_DEADLINE_S = 1.5
 ADDRESSES_EVERY_S = 15.0
 MAX_ADDRESSES = 16
@@ -138,10 +143,7 @@ class Node:
         self.sharing = Sharing(settings)
         self._started_at = time.monotonic()
         self._http_url = ""
-        self.has_cloned_identity = False
-        """Whether the node stopped because another machine runs with the same node key."""
-        self.will_restart = False
-        """Whether its process should start again once `run` has returned."""
+        self.after_stop: AfterStop = "exit"
         self._cluster_id = stored.ring.cluster
         self._stop_requested = trio.Event()
         self._expects_peers = bool(settings.join) or settings.files.peers.exists()
@@ -287,7 +289,7 @@ class Node:
     async def run(self, started: Callable[[StartupInfo], None]) -> None:
         """Serve until `stop` is called, then leave. `started` is called once the API is up.
 
-        If `has_cloned_identity` is set afterwards, this machine should continue as another node.
+        `after_stop` then says what the process should do next.
 
         Raises:
             StartupError: A port is taken.
@@ -310,10 +312,11 @@ class Node:
             started(await self.started())
             notify_systemd(f"READY=1\nSTATUS=API at {self._http_url}")
             await self._stop_requested.wait()
-            if not self.will_restart:
+            will_restart = self.after_stop == "restart"
+            if not will_restart:
                 log.info("stopping")
             # After STOPPING, systemd kills a process that does not end.
-            notify_systemd("STATUS=restarting" if self.will_restart else "STOPPING=1")
+            notify_systemd("STATUS=restarting" if will_restart else "STOPPING=1")
             await self._shutdown.prepare()
 
         closing.set()
@@ -335,6 +338,11 @@ class Node:
         self._http_url = await self._nursery.start(_serve_then_signal, server, done)
 
     async def _start_services(self) -> None:
+        """Start the background tasks. trio runs them in no fixed order, except around gossip.
+
+        Before gossip starts, the record has this node's addresses, and the tasks that react to
+        other members are scheduled.
+        """
         nursery = self._nursery
         nursery.start_soon(self.access.run)
         nursery.start_soon(self.data_plane.run)
@@ -362,26 +370,27 @@ class Node:
         """Stop once another machine turns out to run with this node's key."""
         await self.network.copied.wait()
         if not self._stop_requested.is_set():
-            self.stop(now=True)
-            self.has_cloned_identity = True
+            self._request_stop("new-identity", now=True)
 
     def stop(self, *, now: bool = False) -> float:
-        """Begin to leave; return the maximum seconds that this waits for others."""
-        # A plain stop overrides a pending restart. Callers that restart set their flag afterwards.
-        self.has_cloned_identity = False
-        self.will_restart = False
+        """Begin to leave; return the maximum seconds that this waits for others.
+
+        It overrides a pending restart.
+        """
+        return self._request_stop("exit", now=now)
+
+    def _stop_to_restart(self, now: bool) -> float | None:
+        """Like `stop`, but start again afterwards. Return None if already stopping for good."""
+        if self._stop_requested.is_set() and self.after_stop != "restart":
+            return None
+        return self._request_stop("restart", now=now)
+
+    def _request_stop(self, after_stop: AfterStop, *, now: bool) -> float:
+        self.after_stop = after_stop
         self._stop_requested.set()
         if now:
             self._shutdown.hurry()
         return 0.0 if now else self.settings.leave_timeout
-
-    def _stop_to_restart(self, now: bool) -> float | None:
-        """Like `stop`, but start again afterwards. Return None if already stopping for good."""
-        if self._stop_requested.is_set() and not self.will_restart:
-            return None
-        max_wait_s = self.stop(now=now)
-        self.will_restart = True
-        return max_wait_s
 
     def _node_names(self) -> dict[str, str]:
         """Return names by peer id as the status shows them, and the last names of former nodes."""
@@ -553,7 +562,10 @@ class Node:
         return await trio.to_thread.run_sync(search, abandon_on_cancel=True)
 
     def _on_gossip_event(self, _event: GossipEvent) -> None:
-        """Notify all parts that depend on the view of the cluster that it has changed."""
+        """Notify all parts that depend on the view of the cluster that it has changed.
+
+        Tasks that wait for `cluster.changed` run only after this returns, so they see all updates.
+        """
         self.operations.served_models.on_change()
         relays = {
             peer

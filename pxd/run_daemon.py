@@ -91,7 +91,7 @@ class _Daemon:
             if not self._startup_scope.cancel_called:
                 await self._run_node(resources)
             nursery.cancel_scope.cancel()
-        return self._node is not None and self._node.will_restart
+        return self._node is not None and self._node.after_stop == "restart"
 
     def _stop(self, now: bool) -> None:
         if self._node is None:
@@ -112,7 +112,7 @@ class _Daemon:
                 self._node = node
                 node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
                 await node.run(self._on_started)
-            if not node.has_cloned_identity:
+            if node.after_stop != "new-identity":
                 return
             # Another machine runs with the same key, so start over with a new one.
             node_identity = startup.regenerate_identity(self._settings)

@@ -186,12 +186,12 @@ class _OutputGrammarBuilder:
         }
         self._rules = LarkRules(control)
         markers = vocabulary.markers
-        # The marker before ordinary text, as in gpt-oss. Most models have none: "".
-        self._text_begin = ""
+        # The marker before text that begins the output, as in gpt-oss. Most models have none.
+        self._first_text_begin = ""
         if markers:
-            self._text_begin = markers.content_begin
+            self._first_text_begin = markers.content_begin
         elif self._tool_format.text_begins:
-            self._text_begin = self._tool_format.text_begins[0]
+            self._first_text_begin = self._tool_format.text_begins[0]
         self._json_grammars: dict[str, Subgrammar] = {}
         # For each tool, the Lark expressions of its name and of the body of its calls.
         self._bodies_by_name = dict(map(self._build_tool_rules, self._tool_constraint.functions))
@@ -203,7 +203,7 @@ class _OutputGrammarBuilder:
         tool_format = self._tool_format
         markers = self._vocabulary.markers
         # The output is either content alone, or reasoning and then content.
-        options = [self._match_content(self._text_begin, tool_format.lead_at_start)]
+        options = [self._match_content(self._first_text_begin, tool_format.lead_at_start)]
         if markers:
             content = self._match_content(
                 markers.content_begin_after_reasoning, tool_format.lead_after_reasoning
@@ -230,7 +230,7 @@ class _OutputGrammarBuilder:
         rules = self._rules
         if not marker:
             return ""
-        if self._text_begin or self._tool_constraint.is_required:
+        if self._first_text_begin or self._tool_constraint.is_required:
             # No free text can begin here, so the marker competes only with other markers.
             return f'(" " | "\\n")? {rules.literal(marker)}'
         # It must be one lexeme, or the greedy lexer would take it for content.
@@ -239,7 +239,16 @@ class _OutputGrammarBuilder:
         return rules.up_to(marker, '""' if self._constraint else r"/[ \n]{0,2}/")
 
     def _match_content(self, text_begin: str, lead: str) -> str:
-        """Match text after `text_begin`, or calls after `lead`, or both."""
+        """Match text after `text_begin`, or calls after `lead`, or both.
+
+        Calls alone match whenever there are tools. What else matches depends on the request:
+
+            a call is required    an empty text and then calls, if the model writes that
+            a constraint          text that meets the constraint
+            neither               free text, or free text and then calls
+
+        `scripts/templates` tries the result with real chat templates. Run it after a change.
+        """
         rules = self._rules
         tool_format = self._tool_format
         options = []
@@ -336,7 +345,7 @@ class _OutputGrammarBuilder:
         """Return the expressions for a function's name, and for the body of its calls."""
         text = quote_literal(function.name)[1:-1]  # escaped as in JSON, without the quotes
         # Where a name competes with a marker, as in `to=search` and `to=self`, it is spelled out.
-        name = self._rules.literal(text) if self._text_begin else quote_literal(text)
+        name = self._rules.literal(text) if self._first_text_begin else quote_literal(text)
         json_rule = partial(self._add_json_grammar, lenient=not function.strict)
         grammar = CallGrammar(
             self._rules, self._tool_format, _prepare_parameter_schema(function), json_rule

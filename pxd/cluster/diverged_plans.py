@@ -5,6 +5,13 @@ heals, each side therefore keeps its plan until the leader has fetched and merge
 
 Plans are ordered by their epoch: (term, leader, version). A member's `record.plan` is only the
 epoch of its plan. A member is live if its state is "alive" or "suspect".
+
+For example, a and b hold plan (3, a, 7), while c was cut off and made plan (4, c, 1):
+
+1. c returns. It is not listed in a's plan, and its epoch is higher, so it has diverged.
+2. Any plan of term 3 would lose to c's, so a reissue alone would not bring c back.
+3. Once the leader has fetched c's plan and has a term that beats it, `can_merge` holds. The merged
+   plan lists all three, and they switch to it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -31,7 +38,9 @@ def diverged_members(plan: Plan | None, members: Members) -> dict[str, Epoch]:
             continue
         is_left_out = member.state == "alive" and peer not in listed
         # A member never goes back to an older plan, and takes a newer one only if it is listed.
-        if plan is None or peer_epoch > plan.epoch or (peer_epoch < plan.epoch and is_left_out):
+        is_ahead = plan is None or peer_epoch > plan.epoch
+        is_behind = plan is not None and peer_epoch < plan.epoch
+        if is_ahead or (is_behind and is_left_out):
             diverged[peer] = peer_epoch
     return diverged
 
@@ -54,7 +63,7 @@ def can_merge(
     Members come back one by one. If the leader planned after the first, it would take the others
     for dead and unload their pipelines. It may also have missed changes to the models' settings.
     """
-    settings_digest = members[leader].record.access_digest
+    leader_digest = members[leader].record.access_digest
     for epoch in epochs:
         # Wait for the plan itself, and for a term in which this leader's plans would beat it.
         if epoch not in fetched or (epoch.term, epoch.leader) > (term, leader):
@@ -69,6 +78,8 @@ def can_merge(
             record = member.record
             # An older epoch suggests that the member's latest record has not arrived yet.
             is_stale = record.plan is not None and record.plan < epoch
-            if member.state != "alive" or is_stale or record.access_digest != settings_digest:
+            # The digest covers the models' settings, as well as keys and bans.
+            has_other_settings = record.access_digest != leader_digest
+            if member.state != "alive" or is_stale or has_other_settings:
                 return False
     return True

@@ -66,7 +66,8 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit: Count = 0
     """The maximum bytes that the system lets the device use; 0 for no limit."""
     executors: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=8)] = ()
-    """llama.cpp, then those for safetensors, the preferred one first. The last one has measured the
+    """The kinds of executor that run here, such as ("llama.cpp", "sglang", "torch"): llama.cpp for
+    GGUF, then the preferred one for safetensors, then its fallback. The last one has measured the
     device, except that llama.cpp measures a CPU instead of MLX."""
     overhead: Count = 0
     """The bytes of `memory` that an executor takes beside its model: its process, or on a GPU with
@@ -475,7 +476,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=16)] = ()
     """Multiaddrs at which others can dial it."""
     devices: Annotated[tuple[Device, ...], msgspec.Meta(max_length=MAX_DEVICES)] = ()
-    """GPUs first. Those for safetensors have the same last executor. Empty if API-only."""
+    """GPUs come first. All devices that run safetensors have the same fallback executor. Empty on a
+    node that only serves the API."""
     software: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """Its executors, and a digest of what else decides which models it can run."""
     reserved: Count = 0
@@ -577,6 +579,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         if self.devices[device].has_own_memory:
             return 0
         num_gpus = sum(1 for other in self.devices if other.has_own_memory)
+        # This device's overhead is the size of an executor process, so it also fits those of GPUs.
         total = self.reserved + num_gpus * self.devices[device].overhead
         return cdiv(total, len(self.devices) - num_gpus)
 

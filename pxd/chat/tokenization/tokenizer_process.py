@@ -144,6 +144,7 @@ class TokenizerProcess:
         self._description = f"the tokenizer and chat template of {name}"
         # No buffer: a caller that leaves while waiting for its turn leaves nothing behind.
         self._fork_request_sender, self._fork_requests = trio.open_memory_channel[_ForkRequest](0)
+        self._last_request: _ForkRequest | None = None
         self._pool = TokenizerPool(self._fork)
         self._layouts = ImageLayoutCache(self._read_image)
         self._scope = trio.CancelScope()  # of `run`; cancelled by `stop`
@@ -338,57 +339,58 @@ class TokenizerProcess:
         self, *, task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Run until `stop`. Raises `ModelError` if the tokenizer cannot be loaded at first."""
-        pending_request = None  # the request that is waiting for a new server
         with self._scope, self._fork_requests:
             try:
                 # Only this first start may raise. Later failures go to the waiting request.
-                pending_request = await self._run_fork_server(None, task_status)
+                await self._run_fork_server(task_status)
                 while True:
                     # After a failed restart, wait until somebody needs a worker again.
-                    if pending_request is None:
-                        pending_request = await self._fork_requests.receive()
-                    retried_request = pending_request
+                    request = await self._wait_for_open_request()
                     try:
-                        pending_request = await self._run_fork_server(retried_request)
+                        await self._run_fork_server()
                     except ModelError as error:
-                        retried_request.resolve(error)
-                        pending_request = None
+                        request.resolve(error)
             finally:
-                if pending_request is not None and not pending_request.done.is_set():
-                    pending_request.resolve(self._stopped_error())
+                if self._open_request is not None:
+                    self._open_request.resolve(self._stopped_error())
+
+    @property
+    def _open_request(self) -> _ForkRequest | None:
+        """The request that was received but is not resolved yet. There is at most one."""
+        request = self._last_request
+        return None if request is None or request.done.is_set() else request
+
+    async def _wait_for_open_request(self) -> _ForkRequest:
+        """Return the open request, or else receive the next one."""
+        self._last_request = self._open_request or await self._fork_requests.receive()
+        return self._last_request
 
     async def _run_fork_server(
-        self,
-        retried_request: _ForkRequest | None,
-        task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED,
-    ) -> _ForkRequest | None:
-        """Start a fork server, and pass it `retried_request` and all later ones until it dies.
+        self, task_status: "trio.TaskStatus[TokenizerProcess]" = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Start a fork server, and pass it requests until it dies.
 
-        Returns the request that found the server dead, so that the next server can take it.
+        The request that finds the server dead stays open, so that the next server takes it.
 
         Raises `ModelError` if the process cannot take chats.
         """
+        retried_request = self._open_request
         async with self._open_process() as child:
             self.vocabulary = await self._load_tokenizer(child)
             task_status.started(self)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(child.read_output)
                 nursery.start_soon(self._pool.close_idle)
-                request = retried_request or await self._fork_requests.receive()
-                try:
-                    while await _request_worker(request, child):
-                        request = await self._fork_requests.receive()
-                except BaseException:
-                    if not request.done.is_set():
-                        request.resolve(self._stopped_error())
-                    raise
+                is_alive = True
+                while is_alive:
+                    request = await self._wait_for_open_request()
+                    is_alive = await _request_worker(request, child)
                 nursery.cancel_scope.cancel()
         # A new server has died on its very first request, so do not retry that again.
         if request is retried_request:
             raise TokenizerStopped(
                 f"the process of {self._description} ended: {child.describe_exit()}"
             )
-        return request
 
     @asynccontextmanager
     async def _open_process(self) -> AsyncIterator[ChildProcess]:
@@ -444,22 +446,26 @@ class TokenizerProcess:
 async def _request_worker(request: _ForkRequest, server: ChildProcess) -> bool:
     """Ask the server to fork a worker. Return False if the server has died or hangs.
 
-    On True, the request needs no more attention. On False, it is still open.
+    On True, the request is resolved. On False, it is still open.
     """
     if request.connection.fileno() < 0:
-        # Its caller has gone.
+        request.resolve(TokenizerStopped("the caller has gone"))
         return True
     with trio.move_on_after(TIMEOUT_S), suppress(EOFError, OSError):
         # A descriptor can only be sent along with at least one byte.
         socket.send_fds(server.socket, [b"f"], [request.connection.fileno()])
         [pid] = PID.unpack(await server.read_exactly(PID.size))
-        # This error stands unless `pid` turns out to be a live child of the server.
-        request.outcome = TokenizerStopped("a worker of the tokenizer ended at its start")
-        with suppress(psutil.Error):
-            # The server is not trusted to say which process may be killed.
-            worker = psutil.Process(pid)
-            if worker.ppid() == server.pid:
-                request.outcome = worker
-        request.done.set()
+        # The server is not trusted to say which process may be killed.
+        worker = _find_child(server, pid)
+        request.resolve(worker or TokenizerStopped("a worker of the tokenizer ended at its start"))
         return True
     return False
+
+
+def _find_child(parent: ChildProcess, pid: int) -> psutil.Process | None:
+    """Return the process `pid` if it is a live child of `parent`."""
+    with suppress(psutil.Error):
+        process = psutil.Process(pid)
+        if process.ppid() == parent.pid:
+            return process
+    return None

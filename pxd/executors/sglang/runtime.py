@@ -155,7 +155,8 @@ def open_runner(spec: SglangStageSpec) -> Any:
     logging.getLogger("sglang").setLevel(logging.WARNING)
     server_args = _make_server_args(spec, device, len(layer_partition))
     ranks = SpawnRanks(world_rank=pp_rank, gpu_id=0)
-    # Make the settings global, as SGLang's own scheduler process would.
+    # Set up SGLang's global state, as its own scheduler process would. Later calls read what
+    # earlier ones have set, so keep their order. `scripts/test-sglang` runs all this on a CPU.
     publish(server_args, role="scheduler", ranks=ranks)
     # Start as a pipeline of one, since no other part will connect. The stub below replaces it.
     with get_parallel().override(pp_size=1, pp_rank=0):
@@ -304,6 +305,7 @@ def _fill_new_tensors_with_nan() -> Iterator[None]:
     """Fill newly allocated tensors with NaN.
 
     SGLang does not report missing tensors; their parameters would hold random memory.
+    `check_all_loaded` in `weights.py` looks for the NaN that remain.
 
     The filling is a side effect of PyTorch's deterministic mode.
     """

@@ -34,13 +34,15 @@ def estimate_max_keys(
 ) -> int:
     """Return how many keys float `queries` ``(n, heads, head_dim)`` can attend to at once.
 
-    `kv_sizes` are the numbers of elements in one token's stored keys and values.
+    `kv_sizes` are the numbers of elements in one token's stored keys and values. The estimate only
+    sets the chunk size: too high a result costs memory, too low a one time, and neither accuracy.
     """
     num_queries, heads, head_dim = queries.shape
     key_elements, value_elements = kv_sizes
     on_cpu = queries.device.type == "cpu"
     # With a mask, PyTorch repeats keys for all heads on a GPU, and computes in float32.
     repeats_kv = params.expand is not None or (num_queries > 1 and not on_cpu)
+    # This predicts whether `split_attention` calls `flash_attention_on_cpu`. Keep the two in step.
     has_fused_kernel = (
         on_cpu and params.softcap is None and key_elements == value_elements and not repeats_kv
     )

@@ -184,7 +184,11 @@ class Engine:
         return self.run(step, body)
 
     def admit(self, step: Step, body: Buffer) -> None:
-        """Apply a step's session, releases, limits and moves, and check it. `run` follows."""
+        """Apply a step's session, releases, limits and moves, and check it. `run` follows.
+
+        If the step is then rejected, the other ranks of a TP group must apply the same changes.
+        Keep `_keep_only_applied_fields` in `tensor_parallel/shard_engine.py` in step with this.
+        """
         runner = self._require_runner()
         if self._async_decoder is not None:
             self._async_decoder.cancel_if_mispredicted(step, body)

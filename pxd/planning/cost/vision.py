@@ -16,14 +16,16 @@ MAX_IMAGE_TOKENS = 4096
 """Larger images are scaled down where the processor has a limit of pixels, as Qwen's has. It is
 also llama.cpp's default. Qwen's own limit is four times as high, and so is the memory for it."""
 ENCODED_IMAGES = 2
-MIN_CACHE_BYTES = 16 << 20
 """Executors keep the embeddings of so many images of the largest size, or of more small ones."""
+MIN_CACHE_BYTES = 16 << 20
+"""The smallest size of that cache of embeddings."""
 
 PIXEL_COPIES = 3
 HIDDEN_COPIES = 12
 INNER_COPIES = 3
 """How many arrays of a patch's pixels, hidden state and MLP exist at the peak."""
 BASE_BYTES = 32 << 20
+"""The working memory that does not depend on the image."""
 
 _MAX_DIMENSION = 1 << 16
 _FLOAT32 = 4
@@ -54,7 +56,7 @@ def vision_cost(
     pixels = 3 * patch_size**2 * _get_dimension(encoder, "temporal_patch_size", 1)
     tiles, patches, tokens = _largest_image(config, processor, patch_size)
     if tiles > 1:
-        pixels += 2 * patch_size**2  # a mask of int64
+        pixels += 2 * patch_size**2  # Tiles come with an int64 mask: two float32 values a pixel.
     # The pixels of all tiles are held at once, but only one tile is encoded at a time.
     inputs = PIXEL_COPIES * tiles * patches * pixels * _FLOAT32
     activations = patches * (HIDDEN_COPIES * hidden + INNER_COPIES * intermediate) * element_bytes

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from pxd.chat.tokenization.detokenizer import Vocabulary
 
 MIN_TO_WRAP_UP = 256
-"""The min budget that has tokens to spare for `Vocabulary.wrap_up`. From here on, the appended
-tokens count against the budget."""
+"""The smallest budget that has room for `Vocabulary.wrap_up`. In a budget of at least this size,
+the appended tokens count too."""
 
 
 class ReasoningBudget:
@@ -38,6 +38,7 @@ class ReasoningBudget:
         """
         parser = self._parser
         num_kept = 0
+        # Before the first marker is complete, the parser may be in neither reasoning nor content.
         while self._tokens_left is not None and not parser.is_in_content:
             is_exhausted = self._tokens_left <= 0 and parser.is_reasoning
             # Never cut within a multi-byte character: a grammar would reject the result.
