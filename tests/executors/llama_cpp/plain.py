@@ -1,6 +1,7 @@
 """llama.cpp as its own programs use it, and pxd's engines with their logits, to compare the two."""
 
 import ctypes
+import gc
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -50,6 +51,9 @@ def load_stages(
     file: Path, layers: int, cuts: Sequence[int], variant: ModelVariant = DEFAULT_VARIANT
 ) -> tuple[Pipeline, list[np.ndarray]]:
     """Also returns the list that gets the logits of each step."""
+    # Earlier stages are in reference cycles, and the collector does not see llama.cpp's memory.
+    # Gigabytes of them would slow down every fork of the split proofs.
+    gc.collect()
     directory = ensure_linked_directory(file, file.parent / "linked")
     pipeline, logits = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant), []
     for engine in pipeline.engines:
