@@ -72,12 +72,12 @@ def test_the_rule_that_blocks_is_named() -> None:
 
 def test_only_what_arrives_counts() -> None:
     assert parse_nft_chains(ruleset("drop", hook="forward")) == []
+    assert parse_nft_chains("") == []
 
 
 def test_a_chain_with_a_comment_is_read() -> None:
     commented = ruleset(policy="drop").replace("type filter", 'comment "mine"\n\t\ttype filter')
     assert find_obstacle(parse_nft_chains(commented), LISTEN) is not None
-    assert parse_nft_chains("") == []
 
 
 def test_every_chain_must_let_it_through() -> None:
