@@ -18,7 +18,7 @@ from pxd.settings import Settings, StartupError
 log = logging.getLogger("pxd.node")
 
 DAEMON_BYTES = 112 << 20
-"""Memory of the daemon and the page's Markdown renderer, measured by `scripts/memory_limit.py`."""
+"""Memory of the daemon and the page's Markdown renderer, from `scripts/check memory_limit`."""
 MAX_CPU_BESIDE_GPU = 4 << 30  # the most bytes that CPUs keep beside an integrated GPU
 GPU_MARGIN = 256 << 20
 """Bytes of free GPU memory held back for lazily loaded kernels and a desktop's windows."""

@@ -50,27 +50,17 @@ _thread_cache.THREAD_CACHE = _WorkersOfOneThread()  # type: ignore[assignment]
 settings.register_profile(
     "pxd", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
-settings.register_profile("quick", settings.get_profile("pxd"), max_examples=10)
 settings.register_profile("thorough", settings.get_profile("pxd"), max_examples=500)
 settings.load_profile("pxd")
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--sample", action="store_true", help="only a sample of the extended tests")
+SLOW_PATHS = ("tests/e2e/", "tests/executors/", "tests/fault_injection/", "tests/tooling/")
+QUICK_PATHS = ("tests/e2e/test_cluster.py", "tests/executors/contract/")
 
 
-def _is_in_sample(item: pytest.Item) -> bool:
-    extended = item.get_closest_marker("extended")
-    return extended is None or any(part in item.name for part in extended.args)
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Files with slow tests go first: a worker that got one last would keep the others waiting."""
-    if config.getoption("sample"):
-        config.hook.pytest_deselected(items=[item for item in items if not _is_in_sample(item)])
-        items[:] = filter(_is_in_sample, items)
-    slow = {item.path for item in items if item.get_closest_marker("slow")}
-    items.sort(key=lambda item: item.path not in slow)
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.nodeid.startswith(SLOW_PATHS) and not item.nodeid.startswith(QUICK_PATHS):
+        item.add_marker(pytest.mark.slow)
 
 
 @pytest.fixture

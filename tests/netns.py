@@ -1,8 +1,8 @@
-"""`scripts.netns` for tests, which are skipped where there can be no namespaces."""
+"""`tests.checks.netns` for tests, which are skipped where there can be no namespaces."""
 
 import pytest
 
-from scripts.netns import (
+from tests.checks.netns import (
     Machine,
     Namespace,
     Network,

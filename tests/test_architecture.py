@@ -237,6 +237,12 @@ def test_nothing_imports_from_a_test_file() -> None:
     assert offenders == []
 
 
+def test_scripts_import_no_tests() -> None:
+    for path in ROOT.glob("scripts/**/*.py"):
+        packages = {name.split(".")[0] for name in imported(path.read_text(), module_name(path))}
+        assert "tests" not in packages, path
+
+
 MEANT_TO_BE_SET = ("os.environ", "tempfile.tempdir")
 MEANS_OF_PATCHING = ("pxd.patches.Patch", "pxd.patches.defer_package_init", "unittest.mock")
 MUTATORS = ("update", "setdefault", "pop", "append", "insert")

@@ -15,9 +15,10 @@ from pxd.cli.commands.guide_view import render_guide
 from pxd.cli.commands.node.config_file import find_config_option, validate_option
 from pxd.cli.main import app
 from pxd.models.catalog import catalog
-from scripts import docs as generator
+from scripts.lib import docs as generator
 from tests.api.fakes import FakeDaemon
 from tests.e2e.daemons import cluster
+from tests.markers import extended_except
 from tests.pages import PAGES, ROOT
 
 OUTDATED = "run scripts/docs"
@@ -92,7 +93,6 @@ NEEDS_MORE = {"64k", "--cluster", "Qwen/Qwen3-8B", "all-minilm"}
 
 
 @pytest.mark.slow
-@pytest.mark.clusters
 def test_the_commands_run(tmp_path: Path) -> None:
     """In the guides' order, with the built-in model in place of the others."""
     text = "\n".join(docs.read(topic) for topic in docs.titles() if topic != "commands")
@@ -110,10 +110,14 @@ def test_the_command_reference_is_current() -> None:
     assert (docs.DIRECTORY / "commands.md").read_text() == generator.rewritten("commands"), OUTDATED
 
 
-@pytest.mark.extended("M4 Pro, 24 GB", "RTX 4090, 24 GB")
-@pytest.mark.parametrize("setup", generator.SETUPS, ids=lambda setup: setup.title)
-def test_the_table_of_models_is_current(setup: generator.Setup) -> None:
-    assert generator.hardware_row(setup) in docs.read("hardware").splitlines(), OUTDATED
+SETUPS = {setup.title: setup for setup in generator.SETUPS}
+USUAL_SETUPS = [title for title in SETUPS if re.search("(M4 Pro|RTX 4090), 24 GB", title)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("title", extended_except(SETUPS, *USUAL_SETUPS))
+def test_the_table_of_models_is_current(title: str) -> None:
+    assert generator.hardware_row(SETUPS[title]) in docs.read("hardware").splitlines(), OUTDATED
 
 
 def test_every_guide_is_listed_and_has_a_name_of_its_own() -> None:

@@ -16,8 +16,7 @@ jobs:
         with:
           persist-credentials: false
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
-      - run: scripts/setup sglang
-      - run: .venv-sglang/bin/python scripts/compile_kernels.py
+      - run: scripts/check compile_kernels
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -25,9 +24,9 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
-      # scripts/test-sglang needs 25 GB of disk.
+      # scripts/check sglang needs 25 GB of disk.
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
-      - run: scripts/test-sglang
+      - run: scripts/check sglang
       - name: every extra resolves on every platform
         run: |
           for extra in torch vlm test dev; do scripts/install --dry-run=macos $extra; done

@@ -3,6 +3,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 0"
 permissions:
   contents: read
 concurrency:
@@ -38,7 +40,18 @@ jobs:
           ~/.local/bin/pxd doctor --full | tee report.txt
           grep -q 'on metal' report.txt
       - if: ${{ !cancelled() }}
-        run: scripts/test
+        run: .ci/run
+
+  extended:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      - run: scripts/test --all
 
   scripts:
     runs-on: ubuntu-24.04
@@ -53,5 +66,5 @@ jobs:
           create-args: actionlint shellcheck
       - run: micromamba run -n lint actionlint
       - run: >-
-          git grep -lE '^#!.*sh$|^# shellcheck shell' -- scripts .ci ':!*.py' |
+          git grep -lE '^#!.*sh$|^# shellcheck shell' -- scripts tests/checks .ci ':!*.py' |
           xargs micromamba run -n lint shellcheck -x -P scripts -S warning

@@ -247,7 +247,7 @@ class _OutputGrammarBuilder:
             a constraint          text that meets the constraint
             neither               free text, or free text and then calls
 
-        `scripts/templates` tries the result with real chat templates. Run it after a change.
+        `scripts/check templates` tries the result with real chat templates. Run it after a change.
         """
         rules = self._rules
         tool_format = self._tool_format

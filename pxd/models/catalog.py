@@ -1,7 +1,7 @@
 """Lists well-known models with their short names, strengths and repositories.
 
 catalog.json lists them, the most capable first, each repository with its cost. So nothing is
-fetched to compare them. `python -m scripts.catalog` writes that part, and finds out which
+fetched to compare them. `python -m scripts.lib.catalog` writes that part, and finds out which
 executors run each repository.
 
 An entry is one model, under a short name such as qwen3:8b. Each of its repositories has the model
@@ -97,7 +97,7 @@ class Repository(msgspec.Struct, frozen=True):
     OWNER/NAME:QUANTIZATION."""
     checked: bool = True
     """If not, its name and size are from public mentions or estimated, and were never compared with
-    the hub. `python -m scripts.catalog --hub` does that."""
+    the hub. `python -m scripts.lib.catalog --hub` does that."""
     lacks_chat_template: bool = False
     """If so, it is never offered. It only gives the cost of the entry's GGUF files."""
 

@@ -1,7 +1,7 @@
 """Counts what a stage needs beside its weights, its KV cache and its executor's process.
 
 Working memory is a budget: each stage measures what its steps take, and keeps them within it. The
-other sizes were measured with `scripts/memory_limit.py`.
+other sizes were measured with `scripts/check memory_limit`.
 """
 
 from pxd.planning.model import ModelCost

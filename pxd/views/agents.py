@@ -1,6 +1,6 @@
 """Says how to point coding agents at a node, by their environment and arguments alone.
 
-`pxd launch` and the page show these recipes, and `scripts/clients` runs them.
+`pxd launch` and the page show these recipes, and `scripts/check clients` runs them.
 """
 
 import json

@@ -5,7 +5,7 @@ from functools import cache
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.chat.tools.tool_formats import ToolCallFormat
-from tests.chat.template_check import byte_tokenizer
+from tests.checks.templates import byte_tokenizer
 
 _MACROS = """
 {%- macro plain(v) %}{{ v if v is string else v | tojson }}{% endmacro %}

@@ -26,6 +26,7 @@ from pxd.serving.requests.outputs.output_text import OutputText
 from pxd.wire import MAX_GRAMMAR, History, NewRequest, SamplingParams
 from tests.chat.grammar_matching import PIECES, fits, masks, vocabulary
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
+from tests.markers import extended_except
 
 HARMONY = next(markers for markers in KNOWN_MARKERS if markers.content_begin)
 
@@ -155,8 +156,11 @@ def write_at_random(
     return answer, False
 
 
-@pytest.mark.extended("gemma4", "gpt-oss", "qwen3", "kimi", "llama", "mistral", "nested")
-@pytest.mark.parametrize("key", TEMPLATES)
+USUAL_FAMILIES = ("gemma4", "gpt-oss", "qwen3", "kimi", "llama", "mistral", "invented-nested")
+USUAL_TEMPLATES = [key for key in TEMPLATES if key.startswith(USUAL_FAMILIES)]
+
+
+@pytest.mark.parametrize("key", extended_except(TEMPLATES, *USUAL_TEMPLATES))
 @pytest.mark.parametrize("needed", [True, False])
 def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool) -> None:
     """In each family's format, after reasoning and without any."""

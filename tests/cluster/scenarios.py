@@ -1,4 +1,4 @@
-"""What is measured of simulated clusters of one size after the other: `scripts/simulate`."""
+"""What is measured of simulated clusters of one size after the other: `scripts/check simulate`."""
 
 import math
 import random

@@ -1,19 +1,19 @@
 """Many nodes in virtual time, and what grows with their number.
 
-`scripts/simulate` measures more at 1,000 nodes than CI has time for.
+`scripts/check simulate` measures more at 1,000 nodes than CI has time for.
 """
 
 from collections.abc import Iterator
 
 import pytest
 
+from tests.checks.simulate import table
 from tests.cluster.scenarios import (
     MEMBERLIST_PROBE_INTERVAL,
     Scenario,
     measure,
     memberlist_suspicion,
 )
-from tests.cluster.simulate import table
 
 MEDIUM = 100
 LOSS = 0.01

@@ -1,6 +1,6 @@
 """Random schedules of faults: one leader, one view and one epoch in the quiet after each.
 
-`scripts/simulate faults` runs as many more as one likes, by the same seeds.
+`scripts/check simulate faults` runs as many more as one likes, by the same seeds.
 """
 
 import pytest

@@ -13,6 +13,7 @@ from pxd.planning.cost.encoders import encoder_cost
 from pxd.serving.requests.find_model import find_model
 from pxd.wire import ModelOptions
 from tests.control.leader import GIB, Leader, Models, description, nodes
+from tests.markers import extended_except
 
 LAYER_TOKEN_BYTES = 16 << 10
 
@@ -96,8 +97,7 @@ async def test_a_cache_lends_memory_for_a_copy_but_keeps_its_context(clock: Mock
         assert tokens(leader) == [left]
 
 
-@pytest.mark.parametrize("seed", range(8))
-@pytest.mark.extended("[0]", "[1]", "[2]")
+@pytest.mark.parametrize("seed", extended_except(range(8), 0, 1, 2))
 async def test_plans_come_to_rest_within_the_memory(clock: MockClock, seed: int) -> None:
     rng = random.Random(seed)
     sizes = {name: rng.uniform(3, 20) for name in "abc"[: rng.randint(1, 3)]}

@@ -3,11 +3,11 @@
 import pytest
 
 from tests.control import histories
+from tests.markers import extended_except
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, 3000, 20))
-@pytest.mark.extended("[0]")
+@pytest.mark.parametrize("first", extended_except(range(0, 3000, 20), 0))
 def test_the_rules_hold(first: int) -> None:
     for seed in range(first, first + 20):
         histories.run(seed)

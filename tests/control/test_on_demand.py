@@ -33,6 +33,7 @@ from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.views.progress import SHOW_AFTER_S
 from tests.control.household import IDLE_S, LOAD_S, Household
 from tests.control.leader import GIB
+from tests.markers import extended_except
 from tests.serving.views import set_revision
 
 
@@ -387,8 +388,7 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
         assert not house.loads
 
 
-@pytest.mark.parametrize("seed", range(2))
-@pytest.mark.extended("[0]")
+@pytest.mark.parametrize("seed", extended_except(range(2), 0))
 async def test_clients_that_take_turns_neither_thrash_nor_starve(
     clock: MockClock, seed: int
 ) -> None:

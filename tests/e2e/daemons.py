@@ -18,8 +18,8 @@ import httpx
 import psutil
 
 from pxd.identity import Ticket
-from scripts.benchmarks.processes import executors_among, wait_ended
 from tests import preloaded
+from tests.checks.bench.processes import executors_among, wait_ended
 from tests.netns import Machine
 
 # What has not happened by then never will; it says nothing about how fast a machine should be.

@@ -13,14 +13,13 @@ import pytest
 
 from pxd.executors.worker.async_decode import FAST_PATH
 from pxd.identity import Ticket
-from scripts.benchmarks.processes import wait_ended
+from tests.checks.bench.processes import wait_ended
 from tests.netns import needs_netns, network, why_not
 
 from .daemons import DEADLINE_S, Daemon, serving_on, wait_for
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.clusters,
     pytest.mark.skipif(sys.platform != "linux", reason="the stand-in is for Linux"),
 ]
 

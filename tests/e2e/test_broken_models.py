@@ -9,7 +9,7 @@ from tests.tiny_models import make_tiny_model
 
 from .daemons import Daemon, Status, cluster, serving_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 
 def reasons(status: Status, name: Path) -> str:

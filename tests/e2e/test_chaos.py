@@ -1,4 +1,4 @@
-"""scripts/chaos itself: a short run must pass."""
+"""scripts/check chaos itself: a short run must pass."""
 
 import json
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 
@@ -20,7 +20,7 @@ def test_a_short_run_loses_no_request(tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-m",
-        "scripts.chaos",
+        "tests.checks.chaos",
         *options,
         "--no-flips",
         "--json",

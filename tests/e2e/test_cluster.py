@@ -13,8 +13,8 @@ import psutil
 import pytest
 import trio
 
-from scripts.benchmarks.processes import wait_ended
-from scripts.fault_injection.bad_clients import DisconnectingClients, SlowReaders
+from tests.checks.bench.processes import wait_ended
+from tests.checks.fault_injection.bad_clients import DisconnectingClients, SlowReaders
 
 from .daemons import (
     DEADLINE_S,
@@ -24,8 +24,6 @@ from .daemons import (
     own_stages,
     pipelines,
 )
-
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
 
 NAMES = ("anna", "ben", "carl")
 # The model has 8 layers and would fit on one node, which leaves nothing to split.

@@ -12,7 +12,7 @@ from tests.e2e.reference_answers import MAX_TOKENS, QUESTIONS, reference
 
 from .daemons import DEADLINE_S, cluster, pipelines, serving_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.skipif(sys.platform == "darwin", reason="MLX computes on the one GPU there")

@@ -12,7 +12,7 @@ from pxd.identity import Ticket
 
 from .daemons import Daemon, Status, cluster, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 IDLE = ("--memory", "0.001")
 

@@ -5,11 +5,12 @@ from pathlib import Path
 import pytest
 
 from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.markers import extended_except
 
 from .daemons import Daemon, serving_on
 
 pytest.importorskip("llama_cpp")
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 REMARKS = {
     "error": "runs without flash-attention: steps kept failing",
@@ -18,8 +19,7 @@ REMARKS = {
 }
 
 
-@pytest.mark.parametrize("fault", REMARKS)
-@pytest.mark.extended("[error]")
+@pytest.mark.parametrize("fault", extended_except(REMARKS, "error"))
 def test_a_long_prompt_is_answered_and_status_says_how(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:

@@ -19,7 +19,7 @@ from tests.tiny_models import make_tiny_model
 
 from .daemons import Daemon, pipelines, serving_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 NAMES = ("anna", "ben", "carl")
 MODEL = "acme/tiny"

@@ -12,7 +12,7 @@ from tests.simulated_card.shapes import random_text, write_shape
 
 from .daemons import DEADLINE_S, Daemon, serving_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 ANSWER_TOKENS = 24
 MAX_RECOMPUTED_TOKENS = 128
@@ -80,14 +80,13 @@ class Conversation:
 @pytest.mark.parametrize(
     ("shape", "card_mib"),
     [
-        pytest.param("gemma4-31b", 10_500, id="gemma4"),
-        pytest.param("qwen3.6-35b-mtp", 4500, id="qwen3.6"),
-        pytest.param("gpt-oss-20b", 7000, id="gpt-oss"),
-        pytest.param("deepseek-v4-flash", 6200, id="deepseek-v4"),
+        pytest.param("gemma4-31b", 10_500, id="gemma4", marks=pytest.mark.extended),
+        pytest.param("qwen3.6-35b-mtp", 4500, id="qwen3.6", marks=pytest.mark.extended),
+        pytest.param("gpt-oss-20b", 7000, id="gpt-oss", marks=pytest.mark.extended),
+        pytest.param("deepseek-v4-flash", 6200, id="deepseek-v4", marks=pytest.mark.extended),
         pytest.param("small-hybrid", 4500, id="small-hybrid"),
     ],
 )
-@pytest.mark.extended("small-hybrid")
 def test_a_conversation_grows_to_the_listed_context_and_is_computed_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shape: str, card_mib: int
 ) -> None:

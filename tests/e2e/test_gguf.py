@@ -15,7 +15,7 @@ from tests.models.gguf_files import split_gguf
 from .daemons import Daemon, pipelines, serving_on, wait_for
 
 pytest.importorskip("llama_cpp")
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 
 def test_files_are_used_in_place_and_others_store_only_their_layers(

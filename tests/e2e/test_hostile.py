@@ -19,7 +19,7 @@ from pxd.identity import Ticket
 
 from .daemons import PAUSE_S, Daemon, cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 GROWTH_LIMIT = 64 * MIB

@@ -24,7 +24,7 @@ from tests.chat.images.hostile_images import hostile_files
 from tests.e2e.daemons import DEADLINE_S, Daemon, serving_on
 from tests.vision_models import make_vision_model
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 MAX_GROWTH = 32 << 20
 """Of the daemon, after the first tenth of the images."""

@@ -2,11 +2,11 @@
 
 import pytest
 
-from scripts import netns
-from scripts.households import parse_household, simulate
+from tests.checks import netns
+from tests.checks.households.__main__ import parse_household, simulate
 from tests.simulated_card.card import skip_without_card
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters, pytest.mark.extended]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 def test_an_rtx_3060_serves_an_agent_and_a_guest_for_an_afternoon() -> None:

@@ -12,12 +12,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from scripts.benchmarks.processes import wait_ended
+from tests.checks.bench.processes import wait_ended
 from tests.netns import Machine, lan, needs_netns
 
 from .daemons import DEADLINE_S, serving_on, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters, needs_netns]
+pytestmark = [pytest.mark.slow, needs_netns]
 
 LONGEST = 40
 """No command that a person has to type is longer."""

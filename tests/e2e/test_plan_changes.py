@@ -10,12 +10,13 @@ from typing import Any
 import httpx
 import pytest
 
-from scripts.benchmarks.processes import wait_ended
+from tests.checks.bench.processes import wait_ended
+from tests.markers import extended_except
 from tests.tiny_models import make_tiny_model
 
 from .daemons import DEADLINE_S, PAUSE_S, Daemon, Status, all_hold, cluster, pipelines, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 
 NAMES = ("anna", "ben", "carl")
 QUESTIONS = ("Count from 1 to 20.", "Say the alphabet.", "What is 17 + 25?")
@@ -153,8 +154,7 @@ def at_stage(daemons: Sequence[Daemon], number: int) -> tuple[Daemon, str, list[
     return found, peer, [daemon for daemon in daemons if daemon is not found]
 
 
-@pytest.mark.parametrize("stage", [0, 1])
-@pytest.mark.extended("[0]")
+@pytest.mark.parametrize("stage", extended_except([0, 1], 0))
 def test_drains_under_load_cost_no_answer(
     three: list[Daemon], right: dict[str, set[str]], stage: int
 ) -> None:

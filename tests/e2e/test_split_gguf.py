@@ -13,7 +13,7 @@ from tests.executors.llama_cpp.tiny import tiny_gguf
 from .daemons import DEADLINE_S, Daemon, pipelines, serving_on
 
 pytest.importorskip("llama_cpp")
-pytestmark = [pytest.mark.slow, pytest.mark.clusters, pytest.mark.extended]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 PROMPT = "A dragon lives in a cave by the sea. " * 16 + "Tell a long story about it."
 ANSWER_TOKENS = 80

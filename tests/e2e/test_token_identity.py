@@ -10,7 +10,7 @@ from tests.tiny_models import make_tiny_model
 
 from .daemons import Status, cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.clusters]
+pytestmark = pytest.mark.slow
 NAMES = ("anna", "ben", "carl")
 # MLX multiplies experts in float32 alone on a CPU.
 DTYPES = {"gpt_oss": "float32"}

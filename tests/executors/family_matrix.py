@@ -154,7 +154,7 @@ def check(name: str, reference: Reference, kind: str, stages: int, *, daemons: b
 
 def main() -> int:
     families = FAMILIES | FURTHER
-    parser = argparse.ArgumentParser(prog="scripts/families")
+    parser = argparse.ArgumentParser(prog="scripts/check families")
     parser.add_argument("names", nargs="*", metavar="FAMILY", help="; ".join(families))
     parser.add_argument("--executor", choices=KINDS)
     parser.add_argument("--no-daemons", action="store_true", help="leave out `kill -9`")

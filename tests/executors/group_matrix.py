@@ -175,7 +175,7 @@ def check(model: Model, made: Path | AnyReference) -> bool:
 def main() -> int:
     parts = {"families": families, "architectures": architectures, "formats": formats}
     parser = argparse.ArgumentParser(
-        "scripts/families --groups",
+        "scripts/check families --groups",
         description=__doc__.partition("[NAME...]")[2],
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

@@ -186,7 +186,7 @@ def check(name: str, reference: ImageReference, kinds: str) -> bool:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/families --images")
+    parser = argparse.ArgumentParser(prog="scripts/check families --images")
     parser.add_argument(
         "names", nargs="*", metavar="FAMILY", help=f"a directory, or one of {', '.join(FAMILIES)}"
     )

@@ -1,4 +1,4 @@
-"""The table of families in the executors' README, and a sample of `scripts/families`."""
+"""The table of families in the executors' README, and a sample of `scripts/check families`."""
 
 import os
 from pathlib import Path

@@ -12,6 +12,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.wire import NewBlocks, NewRequest, Row, Sampled, SamplingParams, Step, Tensor
 from tests.executors.pipeline import Pipeline
 from tests.executors.steps import run_step
+from tests.markers import extended_except
 from tests.tiny_models import make_tiny_model
 
 pytestmark = [
@@ -65,8 +66,9 @@ async def test_mixed_stages_give_the_tokens_of_either_kind(tmp_path: Path) -> No
     assert len(set(mixed)) > 4
 
 
-@pytest.mark.parametrize(("architecture", "advised"), [("mamba2", True), ("jamba", False)])
-@pytest.mark.extended("mamba2")
+@pytest.mark.parametrize(
+    ("architecture", "advised"), extended_except([("mamba2", True), ("jamba", False)], "mamba2")
+)
 async def test_a_refusal_advises_another_kind_only_if_that_runs_the_model(
     tmp_path: Path, architecture: str, advised: bool
 ) -> None:

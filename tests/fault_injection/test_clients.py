@@ -1,4 +1,4 @@
-"""How the clients of scripts/chaos judge a node's responses, which are scripted here."""
+"""How the clients of scripts/check chaos judge a node's responses, which are scripted here."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -8,12 +8,12 @@ import msgspec
 import pytest
 import trio
 
-from scripts.fault_injection import clients
-from scripts.fault_injection.clients import Clients
-from scripts.fault_injection.cluster import Cluster, Node
-from scripts.fault_injection.questions import Completion, Question
-from scripts.fault_injection.tally import Tally
-from scripts.fault_injection.testbed import NodeEnv
+from tests.checks.fault_injection import clients
+from tests.checks.fault_injection.clients import Clients
+from tests.checks.fault_injection.cluster import Cluster, Node
+from tests.checks.fault_injection.questions import Completion, Question
+from tests.checks.fault_injection.tally import Tally
+from tests.checks.fault_injection.testbed import NodeEnv
 
 QUESTION = Question(text="why?", tokens=9)
 RIGHT = Completion(text="because", tokens=2, finish="stop")

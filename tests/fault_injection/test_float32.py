@@ -4,7 +4,7 @@ from pathlib import Path
 import mlx.core as mx
 
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from scripts.benchmarks.float32 import copy_in_float32
+from tests.checks.bench.float32 import copy_in_float32
 
 
 def test_a_copy_in_float32_is_the_same_model(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What scripts/kills makes of what clients saw and of what daemons logged."""
+"""What scripts/check kills makes of what clients saw and of what daemons logged."""
 
 import random
 from datetime import datetime
@@ -6,10 +6,10 @@ from datetime import datetime
 import msgspec
 import pytest
 
-from scripts.fault_injection.kill_report import SLACK_S, kill_report, lines
-from scripts.fault_injection.pauses import Death, LogEvents, Pause, pause
-from scripts.fault_injection.tally import Outcome, RequestTrace
-from scripts.fault_injection.victims import KINDS, LAYOUTS, Kind, choose, choose_rank, victims
+from tests.checks.fault_injection.kill_report import SLACK_S, kill_report, lines
+from tests.checks.fault_injection.pauses import Death, LogEvents, Pause, pause
+from tests.checks.fault_injection.tally import Outcome, RequestTrace
+from tests.checks.fault_injection.victims import KINDS, LAYOUTS, Kind, choose, choose_rank, victims
 
 STORY = RequestTrace(
     id="chatcmpl-aa",

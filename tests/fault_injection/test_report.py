@@ -1,11 +1,11 @@
-"""What scripts/chaos makes of what it saw."""
+"""What scripts/check chaos makes of what it saw."""
 
 import msgspec
 import pytest
 
-from scripts.fault_injection.leaks import ResourceUsage, blocks, growth, requests
-from scripts.fault_injection.report import Percentiles, Report, lines, percentiles
-from scripts.fault_injection.tally import Ending, Outcome, Tally, Waits, quantile
+from tests.checks.fault_injection.leaks import ResourceUsage, blocks, growth, requests
+from tests.checks.fault_injection.report import Percentiles, Report, lines, percentiles
+from tests.checks.fault_injection.tally import Ending, Outcome, Tally, Waits, quantile
 
 
 def ending(outcome: Outcome, why: str = "") -> Ending:

@@ -1,10 +1,10 @@
-"""The faults of scripts/chaos depend only on the seed, and leave enough nodes to serve."""
+"""The faults of scripts/check chaos depend only on the seed, and leave enough nodes to serve."""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scripts.fault_injection.schedule import (
+from tests.checks.fault_injection.schedule import (
     CAPACITIES,
     CLUSTER_WIDE,
     EIGHTHS,

@@ -1,4 +1,4 @@
-"""A short run of the fuzzer over every parser; `scripts/fuzz` makes a long one."""
+"""A short run of the fuzzer over every parser; `scripts/check fuzz` makes a long one."""
 
 import logging
 

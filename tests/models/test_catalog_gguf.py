@@ -7,14 +7,17 @@ import pytest
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.gguf.linked_directory import temporary_model_directory
 from pxd.serving.model_manager.planned_cost import read_planned_cost
+from tests.markers import extended_except
 from tests.simulated_card.shapes import catalog_shape, write_sparse_gguf
 
 pytest.importorskip("llama_cpp")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["qwen3.5:9b", "gemma4:26b", "gpt-oss:20b", "deepseek-v4:flash"])
-@pytest.mark.extended("qwen3.5:9b")
+@pytest.mark.parametrize(
+    "name",
+    extended_except(["qwen3.5:9b", "gemma4:26b", "gpt-oss:20b", "deepseek-v4:flash"], "qwen3.5:9b"),
+)
 def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path: Path) -> None:
     entry = find_catalog_entry(name)
     estimate = entry.cost(entry.gguf[0])

@@ -29,7 +29,6 @@ EVIL = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.clusters,
     pytest.mark.skipif(CHROMIUM is None, reason="no browser on the PATH: install chromium"),
 ]
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scripts.steps import PaddedBatch, Request, Scenario
+from scripts.lib.steps import PaddedBatch, Request, Scenario
 
 ROOT = Path(__file__).parents[2]
 TABLES = Path(__file__).parent / "data" / "scheduler_steps.json"
@@ -20,7 +20,7 @@ BLOCK = 64
 
 
 def steps(file: Path) -> "subprocess.CompletedProcess[str]":
-    command = [sys.executable, str(ROOT / "scripts" / "steps.py"), str(file)]
+    command = [sys.executable, str(ROOT / "scripts/lib/steps.py"), str(file)]
     return subprocess.run(command, capture_output=True, text=True, timeout=300)
 
 

@@ -1,4 +1,4 @@
-"""SGLang is too large to be installed for every test run; see scripts/test-sglang."""
+"""SGLang is too large to be installed for every test run; see scripts/check sglang."""
 
 from importlib.util import find_spec
 

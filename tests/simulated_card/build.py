@@ -10,8 +10,8 @@ from pathlib import Path
 
 from filelock import FileLock
 
-from scripts.install_llama_cpp import Unavailable, cache_of
-from scripts.llama_cpp_source import llama_cpp_source
+from scripts.packaging.install_llama_cpp import Unavailable, cache_of
+from scripts.packaging.llama_cpp_source import llama_cpp_source
 
 SOURCE = Path(__file__).with_name("card.cpp")
 CACHE = cache_of("simulated-card", portable=False)

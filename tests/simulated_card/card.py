@@ -11,11 +11,11 @@ from unittest.mock import patch
 import pytest
 
 from pxd.wire import MAX_DRAFT_TOKENS
-from scripts.install_llama_cpp import Unavailable
+from scripts.packaging.install_llama_cpp import Unavailable
 from tests.simulated_card.build import build_card
 
 COMPUTING_ENGINE = os.environ.get("CARD_ENGINE", "cpu")
-"""`scripts/test-vulkan` sets this to llama.cpp's Vulkan backend."""
+"""`scripts/check vulkan` sets this to llama.cpp's Vulkan backend."""
 
 
 def skip_without_card() -> None:

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from scripts.benchmarks import models
-from scripts.benchmarks.bench import alternate
-from scripts.benchmarks.nodes import split_options
-from scripts.benchmarks.report import TARGETS, Row, Target, compare, lines, number, target_lines
+from tests.checks.bench import models
+from tests.checks.bench.bench import alternate
+from tests.checks.bench.nodes import split_options
+from tests.checks.bench.report import TARGETS, Row, Target, compare, lines, number, target_lines
 
 
 def row(key: str, *ours: float, ratios: tuple[float, ...] = ()) -> Row:

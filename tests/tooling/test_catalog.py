@@ -1,6 +1,6 @@
 """The script that writes the catalog of models."""
 
-from scripts.catalog import split_config
+from scripts.lib.catalog import split_config
 
 
 def test_a_configuration_is_split_into_the_language_model_and_its_quantisation() -> None:

@@ -1,4 +1,4 @@
-"""Checks scripts/clients without daemons, and without installing anything."""
+"""Checks scripts/check clients without daemons, and without installing anything."""
 
 import json
 import sys
@@ -12,11 +12,11 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.chat.tools.tool_calls import ToolCallParser
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from scripts import clients
-from scripts.real_clients import try_client as trial
-from scripts.real_clients.scripted_completions import FILE, PERSON, completion_for
-from scripts.real_clients.trials import Client, Workspace
-from scripts.real_clients.try_client import Row
+from tests.checks.clients import __main__ as clients
+from tests.checks.clients import try_client as trial
+from tests.checks.clients.scripted_completions import FILE, PERSON, completion_for
+from tests.checks.clients.trials import Client, Workspace
+from tests.checks.clients.try_client import Row
 
 ASKED = Message("user", "Today is Monday. " + FILE.format(path="/tmp/a.txt", word="hi"))
 
@@ -114,7 +114,6 @@ def test_an_unknown_client_is_refused_by_name() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.clusters
 def test_makers_own_packages_do_their_tasks_on_real_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

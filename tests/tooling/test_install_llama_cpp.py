@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts import install_llama_cpp as script
+from scripts.packaging import install_llama_cpp as script
 from tests.tooling.fake_commands import write_commands
 
 START = f"llama_cpp_python-{script.pinned()[0]}"

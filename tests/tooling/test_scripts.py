@@ -18,10 +18,8 @@ SCRIPTS = [path.name for path in FILES if os.access(path, os.X_OK)]
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_help_prints_the_usage_and_does_nothing_else(name: str, tmp_path: Path) -> None:
-    for directory in ("scripts", "bin"):
-        (tmp_path / directory).mkdir()
-    for file in FILES:
-        shutil.copy(file, tmp_path / "scripts")
+    (tmp_path / "bin").mkdir()
+    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
     # With no other programs, a script that ignores --help cannot install anything.
     for program in ("bash", "cat", "dirname", "grep", "sed"):
         (tmp_path / "bin" / program).symlink_to(shutil.which(program))
@@ -42,8 +40,8 @@ def test_help_prints_the_usage_and_does_nothing_else(name: str, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("file", "extras"),
     [
-        ("constraints.txt", ("dev", "test", "torch", "vlm", "llama-cpp")),
-        ("constraints-sglang.txt", ("sglang", "test")),
+        ("constraints.txt", ("dev", "pytest", "test", "torch", "vlm", "llama-cpp")),
+        ("constraints-sglang.txt", ("sglang", "pytest")),
     ],
 )
 def test_every_dependency_is_pinned_with_hashes(file: str, extras: tuple[str, ...]) -> None:
@@ -56,7 +54,7 @@ def test_every_dependency_is_pinned_with_hashes(file: str, extras: tuple[str, ..
         *pyproject["dependency-groups"]["setup"],
         *(line for extra in extras for line in project["optional-dependencies"][extra]),
     ]
-    text = (ROOT / "scripts" / file).read_text()
+    text = (ROOT / "scripts/packaging" / file).read_text()
     pins = dict(re.findall(r"^(\S+)==(\S+).*\\\n +--hash=sha256:", text, re.MULTILINE))
     for requirement in map(Requirement, wanted):
         name = canonicalize_name(requirement.name)

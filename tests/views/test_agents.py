@@ -1,4 +1,4 @@
-"""The recipes for coding agents. `scripts/clients` runs them with the real programs."""
+"""The recipes for coding agents. `scripts/check clients` runs them with the real programs."""
 
 import json
 import os

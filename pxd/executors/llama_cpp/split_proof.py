@@ -4,7 +4,7 @@ llama.cpp builds the graphs of both, without weights. Given the same hidden stat
 produce its output by the same operations on the same weights, and make the same accesses to its
 caches. For one short batch, its masks and other inputs must have the same content, too.
 
-So no architecture needs to be known here. `scripts/architectures llama.cpp` tests the proof itself.
+So no architecture needs to be known here. `scripts/check architectures llama.cpp` tests the proof.
 
 Terms:
 - stage: a range of layers, loaded as a model of its own.

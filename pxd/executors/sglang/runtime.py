@@ -156,7 +156,7 @@ def open_runner(spec: SglangStageSpec) -> Any:
     server_args = _make_server_args(spec, device, len(layer_partition))
     ranks = SpawnRanks(world_rank=pp_rank, gpu_id=0)
     # Set up SGLang's global state, as its own scheduler process would. Later calls read what
-    # earlier ones have set, so keep their order. `scripts/test-sglang` runs all this on a CPU.
+    # earlier ones have set, so keep their order. `scripts/check sglang` runs all this on a CPU.
     publish(server_args, role="scheduler", ranks=ranks)
     # Start as a pipeline of one, since no other part will connect. The stub below replaces it.
     with get_parallel().override(pp_size=1, pp_rank=0):

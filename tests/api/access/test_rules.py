@@ -8,8 +8,8 @@ from pxd.api.access.rules import RuledRoute
 from pxd.api.app import create_app
 from pxd.page.routes import STATIC, page_routes
 from pxd.wire import MAX_TIMEOUT_S
-from scripts.fault_injection.attacks import attacks
 from tests.api.fakes import TOKEN, FakeDaemon
+from tests.checks.fault_injection.attacks import attacks
 
 ROUTES = create_app(FakeDaemon(), page_routes).routes
 OPEN = {"/health", "/page/enter", "/docs", "/docs/{topic}"}

@@ -15,6 +15,7 @@ from pxd.models.errors import ModelError
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 from pxd.wire import ImageSpan
 from tests.chat.images.image_messages import ONE, THREE, TWO, said
+from tests.markers import extended_except
 from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt
 
 FAMILIES = (
@@ -52,8 +53,7 @@ def model_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Model]
     return cache(lambda family: Model(make_processor_files(family, tmp_path_factory.mktemp("m"))))
 
 
-@pytest.mark.extended("idefics3", "qwen3_5", "gemma3")
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "idefics3", "qwen3_5", "gemma3"))
 def test_tokens_spans_and_arrays_are_those_of_transformers(
     model_of: Callable[[str], Model], family: str
 ) -> None:
@@ -66,8 +66,7 @@ def test_tokens_spans_and_arrays_are_those_of_transformers(
         assert span.count <= model.processor.estimate(file) <= span.count + 3
 
 
-@pytest.mark.extended("qwen3_5", "gemma3")
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "qwen3_5", "gemma3"))
 def test_images_of_every_role_are_in_the_prompt(
     model_of: Callable[[str], Model], family: str
 ) -> None:
@@ -157,16 +156,19 @@ def test_a_template_that_drops_or_swaps_images_is_refused(tmp_path: Path, templa
         with_template("mistral3", tmp_path, template).read(chat)
 
 
-@pytest.mark.extended("qwen3_5", "gemma3")
 @pytest.mark.parametrize(
     ("family", "typed"),
-    [
-        ("idefics3", "<image><fake_token_around_image>"),
-        ("qwen3_5", "<|vision_start|><|image_pad|><|vision_end|>"),
-        ("gemma3", "<start_of_image><image_soft_token>"),
-        ("gemma4", "<|image|>"),
-        ("mistral3", "[IMG]"),
-    ],
+    extended_except(
+        [
+            ("idefics3", "<image><fake_token_around_image>"),
+            ("qwen3_5", "<|vision_start|><|image_pad|><|vision_end|>"),
+            ("gemma3", "<start_of_image><image_soft_token>"),
+            ("gemma4", "<|image|>"),
+            ("mistral3", "[IMG]"),
+        ],
+        "qwen3_5",
+        "gemma3",
+    ),
 )
 def test_a_typed_placeholder_is_text(
     model_of: Callable[[str], Model], family: str, typed: str
@@ -190,16 +192,18 @@ def test_a_mark_cannot_be_forged(model_of: Callable[[str], Model]) -> None:
         model_of("qwen3_5").read(chat)
 
 
-@pytest.mark.extended("idefics3")
 @pytest.mark.parametrize(
     ("family", "file", "change", "reason"),
-    [
-        ("idefics3", "processor", {"image_seq_len": 10**9}, "image_seq_len"),
-        ("gemma3", "preprocessor", {"size": {"height": 10**5, "width": 64}}, "the size"),
-        ("qwen3_vl", "preprocessor", {"size": {"shortest_edge": 10**10}}, "the size"),
-        ("qwen3_vl", "preprocessor", {"merge_size": 0}, "merge_size"),
-        ("gemma3", "preprocessor", {"image_std": [1e-42] * 3}, "image_std"),
-    ],
+    extended_except(
+        [
+            ("idefics3", "processor", {"image_seq_len": 10**9}, "image_seq_len"),
+            ("gemma3", "preprocessor", {"size": {"height": 10**5, "width": 64}}, "the size"),
+            ("qwen3_vl", "preprocessor", {"size": {"shortest_edge": 10**10}}, "the size"),
+            ("qwen3_vl", "preprocessor", {"merge_size": 0}, "merge_size"),
+            ("gemma3", "preprocessor", {"image_std": [1e-42] * 3}, "image_std"),
+        ],
+        "idefics3",
+    ),
 )
 @pytest.mark.filterwarnings("ignore:overflow")
 def test_hostile_settings_are_refused(

@@ -1,11 +1,12 @@
-"""Formats are learned from templates, or refused. `scripts/templates` tries real templates."""
+"""Formats are learned from templates, or refused. `scripts/check templates` tries real ones."""
 
 import pytest
 
 from pxd.chat.conversation import Message, Tool
 from pxd.models.errors import ModelError
 from tests.chat.made_up_templates import TEMPLATES, UNREADABLE, chat_tokenizer, template
-from tests.chat.template_check import CASES, OPEN, QUESTION, TOOLS, TemplateCheck
+from tests.checks.templates import CASES, OPEN, QUESTION, TOOLS, TemplateCheck
+from tests.markers import extended_except
 
 LOOP = (QUESTION, CASES["one call"], Message("tool", "pass", tool_call_id=OPEN.id))
 
@@ -17,8 +18,12 @@ def prompt(
     return tokenizer.vocabulary.detokenizer().add(tokenizer.encode_chat(chat, options, tools=tools))
 
 
-@pytest.mark.extended("invented", "gemma4", "qwen3-xml", "kimi-k3", "olmo")
-@pytest.mark.parametrize("family", TEMPLATES)
+INVENTED = [key for key in TEMPLATES if key.startswith("invented")]
+
+
+@pytest.mark.parametrize(
+    "family", extended_except(TEMPLATES, *INVENTED, "gemma4", "qwen3-xml", "kimi-k3", "olmo")
+)
 def test_what_a_template_prints_is_read_back_and_allowed_by_grammars(family: str) -> None:
     assert list(TemplateCheck(TEMPLATES[family]).faults()) == []
 

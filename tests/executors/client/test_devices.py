@@ -28,7 +28,7 @@ from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
 from pxd.memory_budget import GPU_MARGIN, assign_memory_offers
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.settings import Settings, StartupError, parse_devices
-from scripts.install_llama_cpp import Unavailable
+from scripts.packaging.install_llama_cpp import Unavailable
 from tests.simulated_card.card import SimulatedCard
 
 GIB = 1 << 30

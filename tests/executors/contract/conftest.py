@@ -31,21 +31,21 @@ def kind(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if CARD in item.name:
-        item.add_marker(pytest.mark.extended(*CARD_SAMPLE), append=False)
+    if any(name in item.name for name in ("torch", "toy", CARD)):
+        item.add_marker(pytest.mark.slow)
+    is_long_on_card = CARD in item.name and not any(name in item.name for name in CARD_SAMPLE)
+    if is_long_on_card or "on cuda" in item.name:
+        item.add_marker(pytest.mark.extended)
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """The stand-in for CUDA is eight times slower than a CPU. So it is no part of the sample.
-    Otherwise it runs the first case of each test, except for those that sample thousands of tokens.
-    `-k cuda` asks for all."""
+    """The stand-in for CUDA is eight times slower than a CPU. So it runs only the first case of
+    each test, except for those that sample thousands of tokens. `-k cuda` asks for all."""
     if "cuda" in config.option.keyword:
         return
     on_cuda = [item for item in items if CUDA and CUDA[0] in item.name]
     first = {item.nodeid.partition("[")[0]: item for item in reversed(on_cuda)}
-    further = {*on_cuda}
-    if not config.getoption("sample"):
-        further -= {item for name, item in first.items() if not name.endswith(LONG)}
+    further = {*on_cuda} - {item for name, item in first.items() if not name.endswith(LONG)}
     config.hook.pytest_deselected(items=[*further])
     items[:] = [item for item in items if item not in further]

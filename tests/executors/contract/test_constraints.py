@@ -79,9 +79,9 @@ def sampling_for(vocabulary: Vocabulary, schema: Schema, **options: Any) -> Samp
     return SamplingParams(grammar=grammar, logit_bias=bias, **options)
 
 
+@pytest.mark.slow
 @settings(max_examples=settings().max_examples // 3, deadline=None)
 @given(schema=schemas, temperature=st.sampled_from([0.0, 1.0]), seed=st.integers(0, 99))
-@pytest.mark.extended("[torch]")
 def test_outputs_fit_and_are_the_same_on_any_pipeline(
     pipelines: list[Pipeline],
     vocabulary: Vocabulary,

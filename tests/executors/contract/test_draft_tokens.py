@@ -36,7 +36,6 @@ def model(kind: str, original: Path) -> Path:
 
 @pytest.mark.parametrize("cuts", [(), (3,), (2, 4)])
 @pytest.mark.parametrize("temperature", [0.0, 0.9])
-@pytest.mark.extended("0.0-cuts0", "0.9-cuts2")
 def test_several_samples_are_those_of_as_many_steps(
     kind: str, model: Path, cuts: Sequence[int], temperature: float
 ) -> None:

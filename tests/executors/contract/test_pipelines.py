@@ -52,7 +52,6 @@ def opened(request: int, blocks: Sequence[int], **more: Any) -> dict[str, Any]:
     return {"new_requests": (new_request,), "new_blocks": (NewBlocks(request, tuple(blocks)),)}
 
 
-@pytest.mark.extended("[mlx]", "[torch]", "[toy]")
 def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> None:
     whole = Pipeline.load(model, LAYERS, kinds=[kind])
     wanted = whole.generate(PROMPT, 10)
@@ -63,7 +62,6 @@ def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> Non
             assert pipeline.generate(PROMPT, 10, chunk=chunk) == wanted
 
 
-@pytest.mark.extended("[mlx]", "[torch]", "[toy]")
 def test_overlapping_stages_skip_layers_and_give_the_same_tokens(kind: str, model: Path) -> None:
     if not EXECUTOR_KINDS[kind].can_skip_layers:
         pytest.skip(f"{kind} skips no layers")
@@ -142,7 +140,6 @@ def test_sizes_of_a_stage(kind: str, model: Path) -> None:
     assert engine.memory().requests == 0
 
 
-@pytest.mark.extended("[mlx]", "[torch]")
 def test_the_device_is_measured(kind: str) -> None:
     device = Backend(kind).measure()
     assert device.executors == (kind,)

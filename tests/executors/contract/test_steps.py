@@ -204,7 +204,6 @@ def test_one_step_may_fill_and_decode_and_mix_requests(kind: str, model: Path) -
     assert list(got) == wanted[3] + wanted[2] + wanted[1]
 
 
-@pytest.mark.extended("[mlx]", "[torch]", "[toy]")
 def test_sampling_is_the_same_alone_in_a_batch_and_in_any_split(kind: str, model: Path) -> None:
     samplings = {
         1: SamplingParams(temperature=0.9, seed=5),

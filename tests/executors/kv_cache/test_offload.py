@@ -127,7 +127,6 @@ class Served:
 
 
 @pytest.mark.parametrize(("kind", "cuts"), [case for case in CASES if case[0] in KINDS])
-@pytest.mark.extended("cuts1", "cuts2")
 def test_everybody_gets_what_it_would_get_alone(
     model: Path,
     requests: list[EngineRequest],

@@ -54,7 +54,6 @@ def assert_same(got: Output, wanted: Output) -> None:
     assert got.logprobs == pytest.approx(wanted.logprobs, abs=2e-3)
 
 
-@pytest.mark.extended("qwen3_5 torch mlx", "gpt_oss mlx")
 def test_prompts_start_from_the_last_checkpoint_that_they_share(
     pipeline: ScheduledPipeline,
 ) -> None:
@@ -68,7 +67,6 @@ def test_prompts_start_from_the_last_checkpoint_that_they_share(
         assert_same(got, expected)
 
 
-@pytest.mark.extended("qwen3_5 torch mlx", "gpt_oss mlx")
 def test_caches_shrink_and_grow_under_running_requests(pipeline: ScheduledPipeline) -> None:
     prompts, budgets = [TEXT[:170], TEXT[50:250], TEXT[100:240]], {6: 256, 20: 4096, 24: 512}
     wanted = [uncached(pipeline, prompt, 8) for prompt in prompts]

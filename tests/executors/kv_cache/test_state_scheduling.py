@@ -18,6 +18,7 @@ from pxd.executors.worker.engine import Engine
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
 from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.markers import extended_except
 
 VOCABULARY, EOS, STATE_BLOCKS, BLOCK_BYTES = 128, 0, 3, 8 * BLOCK_TOKENS
 
@@ -186,8 +187,7 @@ def test_a_snapshot_for_draft_tokens_counts_as_a_state(tmp_path: Path, states: i
     assert any(snapshots for _, snapshots in held) == (states > 1)
 
 
-@pytest.mark.parametrize("seed", range(12))
-@pytest.mark.extended("[0]", "[1]", "[2]", "[3]")
+@pytest.mark.parametrize("seed", extended_except(range(12), 0, 1, 2, 3))
 def test_outputs_are_right_with_little_memory(tmp_path: Path, seed: int) -> None:
     dice = random.Random(seed)
     pipeline = pipeline_of(tmp_path, dice.randint(14, 40), slots=dice.choice([0, 12, 30, 200]))

@@ -12,7 +12,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
 from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.weights.errors import ModelError
-from scripts.llama_cpp_source import llama_cpp_source
+from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.plain import batch_logits
 from tests.simulated_card.build import installed_libraries
 
@@ -82,7 +82,7 @@ def check_architecture(generator: Path, architecture: str) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser("scripts/architectures llama.cpp", description=__doc__)
+    parser = argparse.ArgumentParser("scripts/check architectures llama.cpp", description=__doc__)
     parser.add_argument("architectures", nargs="*", help="update only these rows")
     wanted = parser.parse_args().architectures
     introduction, _, old_rows = TABLE.read_text().partition(COLUMNS)

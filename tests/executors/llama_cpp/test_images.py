@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from tests.markers import extended_except
+
 pytest.importorskip("llama_cpp")
 
 from pxd.chat.conversation import Message, MessageImage
@@ -65,8 +67,7 @@ def evaluate(plain: PlainLlama, mmproj: Path, prompt: str, images: Sequence[Imag
     return int(mtmd.mtmd_helper_get_n_tokens(chunks))
 
 
-@pytest.mark.extended("idefics3", "gemma3", "qwen3vl_merger]")
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", extended_except(MODELS, "idefics3", "gemma3", "qwen3vl_merger"))
 def test_images_give_the_logits_of_llama_cpp(tmp_path: Path, name: str) -> None:
     file = tiny_seeing_gguf(name, LAYERS, tmp_path)
     directory = ensure_linked_directory(file, tmp_path / "linked")
@@ -103,8 +104,9 @@ def test_every_kind_of_projector_is_tested() -> None:
     assert KINDS.keys() <= MODELS.keys()
 
 
-@pytest.mark.extended("qwen2vl_merger")
-@pytest.mark.parametrize("name", ["idefics3", "gemma4v", "pixtral", "qwen2vl_merger"])
+@pytest.mark.parametrize(
+    "name", extended_except(["idefics3", "gemma4v", "pixtral", "qwen2vl_merger"], "qwen2vl_merger")
+)
 def test_llama_cpp_keeps_the_size_that_pxd_chooses(tmp_path: Path, name: str) -> None:
     file = tiny_seeing_gguf(name, LAYERS, tmp_path)
     directory = ensure_linked_directory(file, tmp_path / "linked")

@@ -8,6 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.markers import extended_except
+
 pytest.importorskip("llama_cpp")
 
 from pxd.executors.backends import Backend
@@ -90,17 +92,33 @@ def planned_bytes(path: Path, tokens: int) -> int:
     return sizes.bytes_for(tokens)
 
 
+SETUPS = {
+    "one-stage": (1, False, False),
+    "two-stages-offloading": (2, True, False),
+    "on-card-two-stages-offloading": (2, True, True),
+    "three-stages": (3, False, False),
+}
+USUAL_SETUP = {
+    "llama": "one-stage",
+    "qwen35moe": "two-stages-offloading",
+    "gpt-oss": "three-stages",
+    "minimax-m3": "one-stage",
+}
+
+
 @pytest.mark.parametrize(
-    ("num_stages", "offloads", "on_card"),
+    ("family", "num_stages", "offloads", "on_card"),
     [
-        pytest.param(1, False, False, id="one-stage"),
-        pytest.param(2, True, False, id="two-stages-offloading"),
-        pytest.param(2, True, True, id="on-card-two-stages-offloading"),
-        pytest.param(3, False, False, id="three-stages"),
+        pytest.param(
+            family,
+            *setup,
+            id=f"{family}-{name}",
+            marks=() if USUAL_SETUP.get(family) == name else pytest.mark.extended,
+        )
+        for family in FAMILIES
+        for name, setup in SETUPS.items()
     ],
 )
-@pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.extended("llama-one", "qwen35moe-two", "gpt-oss-three", "minimax-m3-one")
 def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
     request: pytest.FixtureRequest,
     tmp_path: Path,
@@ -141,8 +159,7 @@ def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
     assert cached > 1000
 
 
-@pytest.mark.parametrize("family", ["gemma4", "qwen35moe", "deepseek4"])
-@pytest.mark.extended("gemma4")
+@pytest.mark.parametrize("family", extended_except(["gemma4", "qwen35moe", "deepseek4"], "gemma4"))
 def test_a_conversation_is_kept_to_its_last_token_in_the_least_memory(
     tmp_path: Path, family: str
 ) -> None:
@@ -179,8 +196,9 @@ def test_requests_that_share_a_prefix_each_have_room_for_a_window(tmp_path: Path
     assert max(len(step.rows) for step in pipeline.steps) == 4
 
 
-@pytest.mark.parametrize("family", ["llama", "qwen35moe", "gemma4", "deepseek4"])
-@pytest.mark.extended("qwen35moe")
+@pytest.mark.parametrize(
+    "family", extended_except(["llama", "qwen35moe", "gemma4", "deepseek4"], "qwen35moe")
+)
 def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
     tmp_path: Path, family: str
 ) -> None:
@@ -217,8 +235,9 @@ def test_a_conversation_that_others_push_out_of_a_busy_pipeline_comes_back_from_
     Reference(path).check(prompt, output)
 
 
-@pytest.mark.parametrize("family", ["llama", "qwen35moe", "gpt-oss", "gemma4"])
-@pytest.mark.extended("qwen35moe")
+@pytest.mark.parametrize(
+    "family", extended_except(["llama", "qwen35moe", "gpt-oss", "gemma4"], "qwen35moe")
+)
 def test_two_conversations_stay_on_the_card(
     tmp_path: Path, card: SimulatedCard, family: str
 ) -> None:

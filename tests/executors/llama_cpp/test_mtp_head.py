@@ -9,6 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.markers import extended_except
+
 pytest.importorskip("llama_cpp")
 
 from pxd.executors.llama_cpp.context import LlamaContext
@@ -81,10 +83,14 @@ def plain_drafts(file: Path, text: Sequence[int], lengths: Sequence[int]) -> lis
     return results
 
 
-@pytest.mark.extended("qwen35-split", "glm4moe-split")
 @pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
 @pytest.mark.parametrize(
-    "family", ["qwen35", "qwen35moe", "qwen3next", "glm4moe", "glm-5", "deepseek-v3", "deepseek32"]
+    "family",
+    extended_except(
+        ["qwen35", "qwen35moe", "qwen3next", "glm4moe", "glm-5", "deepseek-v3", "deepseek32"],
+        "qwen35",
+        "glm4moe",
+    ),
 )
 def test_drafts_are_those_of_a_plain_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, bounds: Sequence[int]
@@ -106,7 +112,6 @@ def test_drafts_are_those_of_a_plain_loop(
     assert sum(drafts[n] != each for n, each in zip(lengths, expected, strict=True)) <= 1
 
 
-@pytest.mark.extended("split")
 @pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
 def test_a_hybrid_gives_the_same_tokens_in_one_pass_for_each_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounds: Sequence[int]

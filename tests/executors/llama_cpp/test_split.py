@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.markers import extended_except
+
 pytest.importorskip("llama_cpp")
 
 
@@ -53,9 +55,8 @@ def check_exact(
         np.testing.assert_array_equal(logits, expected, f"cut at {cuts}")
 
 
-@pytest.mark.extended("deepseek4-16", "glm4moe-16", "kimi-linear-8")
 @pytest.mark.parametrize("kv_bits", [16, 8])
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "deepseek4", "glm4moe", "kimi-linear"))
 def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
     layers = 27 if family == "deepseek-lite" else 14  # llama.cpp knows it by its depth
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
@@ -65,9 +66,11 @@ def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int
 
 
 @pytest.mark.slow
-@pytest.mark.extended("gpt-oss-24")
 @pytest.mark.parametrize(
-    ("family", "layers"), [(name, n) for name, family in FAMILIES.items() for n in family.depths]
+    ("family", "layers"),
+    extended_except(
+        [(name, n) for name, family in FAMILIES.items() for n in family.depths], ("gpt-oss", 24)
+    ),
 )
 def test_up_to_three_stages_are_exact_at_real_depths(
     tmp_path: Path, family: str, layers: int

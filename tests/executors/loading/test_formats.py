@@ -62,7 +62,6 @@ CASES = [(name, each) for name, formats in FORMATS.items() for each in formats]
 
 
 @pytest.mark.parametrize("number", range(len(CASES)), ids=[name for name, _ in CASES])
-@pytest.mark.extended("0]", "AWQ")
 def test_logprobs_are_those_of_the_weights_that_are_meant(
     number: int, models: list[Path], tmp_path: Path
 ) -> None:

@@ -26,6 +26,7 @@ from pxd.models.describe import describe_files
 from pxd.wire import ModelVariant, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.image_matrix import TOLERANCE, ImageReference, load, run
 from tests.executors.scheduled import ScheduledPipeline
+from tests.markers import extended_except
 from tests.vision_models import (
     FAMILIES,
     load_reference,
@@ -48,8 +49,7 @@ def runner_of(path: Path, **spec: Any) -> Any:
     return load_runner(LoadSpec(path=str(path), start=0, end=6, **spec), lambda _: None)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.extended("[qwen3_vl]")
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "qwen3_vl"))
 def test_batches_decode_ahead_and_offload_after_images(
     models: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
@@ -69,8 +69,7 @@ def test_batches_decode_ahead_and_offload_after_images(
     assert (batched and loaded.cached) or reference.prompt.spans[1].bidirectional
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.extended("[gemma4]")
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "gemma4"))
 def test_little_memory_and_samples_inside_an_image_change_no_logits(
     models: Models, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
@@ -121,8 +120,7 @@ def _can_quantize(module: Any) -> bool:
     return hasattr(module, "to_quantized") and module.weight.shape[-1] % 32 == 0
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.extended("idefics3")
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "idefics3"))
 def test_a_copy_by_mlx_vlm_sees_the_same(models: Models, tmp_path: Path, family: str) -> None:
     original = models(family)
     prompt = reference_prompt(original)

@@ -13,6 +13,8 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
+from tests.markers import extended_except
+
 pytest.importorskip("torch")
 
 import torch
@@ -72,7 +74,6 @@ def check_drafts(pipeline: ScheduledPipeline, model: Path, source: str) -> int:
     return len(drafts)
 
 
-@pytest.mark.extended("moe-whole")
 @pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
 @pytest.mark.parametrize("family", WITH_HEADS)
 def test_drafts_are_those_of_the_librarys_loop(
@@ -82,7 +83,6 @@ def test_drafts_are_those_of_the_librarys_loop(
     assert rounds < OUTPUT_TOKENS - 3 or family == "glm-5", "some are accepted"
 
 
-@pytest.mark.extended("whole")
 @pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
 def test_the_head_changes_no_token(
     models: Models, bounds: Sequence[int], monkeypatch: pytest.MonkeyPatch
@@ -112,8 +112,7 @@ def changed_head(model: Path, target: Path, changes: dict[str, mx.array]) -> Pat
     return target
 
 
-@pytest.mark.extended("shape")
-@pytest.mark.parametrize("fault", ["shape", "finite", "memory"])
+@pytest.mark.parametrize("fault", extended_except(["shape", "finite", "memory"], "shape"))
 def test_a_model_answers_without_a_usable_head(models: Models, tmp_path: Path, fault: str) -> None:
     norms = {"shape": mx.ones(3), "finite": mx.full(64, mx.nan), "memory": mx.ones(64)}
     path = changed_head(models("moe"), tmp_path / "model", {"mtp.norm.weight": norms[fault]})

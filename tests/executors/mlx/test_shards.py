@@ -15,13 +15,13 @@ from pxd.wire import Embed
 from tests.executors.scheduled import ScheduledPipeline
 from tests.executors.tensor_parallel.shard_cases import TOLERANCE, logits, make_model
 from tests.executors.tensor_parallel.thread_group import load_groups
+from tests.markers import extended_except
 from tests.tiny_configs import CONFIGS
 from tests.tiny_models import make_in_process
 
 
 @pytest.mark.parametrize("quantize", ["", "4"], ids=["plain", "quantized"])
-@pytest.mark.parametrize("family", sorted(TESTED_MODELS))
-@pytest.mark.extended("[qwen3_5_moe-quantized]")
+@pytest.mark.parametrize("family", extended_except(sorted(TESTED_MODELS), "qwen3_5_moe"))
 def test_groups_compute_what_one_node_does(tmp_path: Path, family: str, quantize: str) -> None:
     path = make_model(family, tmp_path, quantize)
     description = describe(path)

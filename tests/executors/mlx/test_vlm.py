@@ -1,4 +1,4 @@
-"""The families that MLX runs with mlx-vlm's code. `scripts/families` has all cases."""
+"""The families that MLX runs with mlx-vlm's code. `scripts/check families` has all cases."""
 
 import json
 import re
@@ -9,6 +9,8 @@ from pathlib import Path
 import mlx.core as mx
 import numpy as np
 import pytest
+
+from tests.markers import extended_except
 
 pytest.importorskip("torch")
 
@@ -36,15 +38,17 @@ SHARED = {"index_topk": 8, "index_n_heads": 32, "indexer_types": ["full", "share
 
 @pytest.mark.parametrize(
     ("family", "length"),
-    [
-        (DEEPSEEK_V4, 190),
-        (Family("glm5_next"), 126),
-        (Family("qwen4_exp_text"), 126),
-        (Family("glm_moe_dsa", SHARED), 126),
-    ],
+    extended_except(
+        [
+            (DEEPSEEK_V4, 190),
+            (Family("glm5_next"), 126),
+            (Family("qwen4_exp_text"), 126),
+            (Family("glm_moe_dsa", SHARED), 126),
+        ],
+        DEEPSEEK_V4,
+    ),
     ids=lambda value: getattr(value, "architecture", ""),
 )
-@pytest.mark.extended("deepseek_v4")
 def test_stages_compute_what_transformers_does(tmp_path: Path, family: Family, length: int) -> None:
     reference = Reference(family, tmp_path / "model")
     kinds = ("mlx",) if family.architecture in MLX_VLM_ONLY else ("mlx", "torch")

@@ -13,6 +13,7 @@ from pxd.executors import protocol
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.wire import SamplingParams
 from tests.executors.pipeline import Pipeline, new_engine
+from tests.markers import extended_except
 
 torch = pytest.importorskip("torch")
 
@@ -89,18 +90,22 @@ def make(architecture: str, directory: Path) -> Path:
 
 @pytest.mark.parametrize(
     ("architecture", "cuts"),
-    [
-        ("qwen3_5", []),
-        ("qwen3_5_moe", [2, 3]),  # The first stage has no attention, the second no state.
-        ("nemotron_h", [1, 2]),  # The second stage has neither.
-        ("lfm2", [1, 4]),
-        ("falcon_h1", [1, 4]),  # Each layer has both.
-        ("glm_moe_dsa", [1, 3]),
-        ("gemma3_text", [2, 3]),  # The first stage has only windows.
-        ("gpt_oss", []),
-    ],
+    extended_except(
+        [
+            ("qwen3_5", []),
+            ("qwen3_5_moe", [2, 3]),  # The first stage has no attention, the second no state.
+            ("nemotron_h", [1, 2]),  # The second stage has neither.
+            ("lfm2", [1, 4]),
+            ("falcon_h1", [1, 4]),  # Each layer has both.
+            ("glm_moe_dsa", [1, 3]),
+            ("gemma3_text", [2, 3]),  # The first stage has only windows.
+            ("gpt_oss", []),
+        ],
+        "qwen3_5",
+        "qwen3_5_moe",
+        "gpt_oss",
+    ),
 )
-@pytest.mark.extended("qwen3_5", "gpt_oss")
 def test_logits_are_those_of_transformers(
     tmp_path: Path, architecture: str, cuts: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Images on PyTorch: a sample of `scripts/families --images`, other paths, and other files."""
+"""Images on PyTorch: a sample of `scripts/check families --images`, other paths and files."""
 
 import json
 import re
@@ -11,6 +11,8 @@ from threading import Event
 from typing import Any
 
 import pytest
+
+from tests.markers import extended_except
 
 pytest.importorskip("torch")
 
@@ -61,8 +63,9 @@ def edited(source: Path, to: Path, change: Callable[[dict[str, Any]], dict[str, 
     return to
 
 
-@pytest.mark.extended("qwen3_vl")
-@pytest.mark.parametrize("family", ["qwen3_vl", "qwen3_5", "gemma3", "gemma4", "mistral3"])
+@pytest.mark.parametrize(
+    "family", extended_except(["qwen3_vl", "qwen3_5", "gemma3", "gemma4", "mistral3"], "qwen3_vl")
+)
 def test_three_stages_compute_what_transformers_does(references: References, family: str) -> None:
     reference = references(family)
     pipeline = load(reference.path, ["torch"] * 3)
@@ -72,8 +75,12 @@ def test_three_stages_compute_what_transformers_does(references: References, fam
         assert error > 100 * TOLERANCE, effect
 
 
-@pytest.mark.extended("gemma4_per_layer")
-@pytest.mark.parametrize("family", ["gemma4_per_layer", "smolvlm", "qwen2_5_vl", "qwen3_vl_moe"])
+@pytest.mark.parametrize(
+    "family",
+    extended_except(
+        ["gemma4_per_layer", "smolvlm", "qwen2_5_vl", "qwen3_vl_moe"], "gemma4_per_layer"
+    ),
+)
 def test_one_stage_does(references: References, family: str) -> None:
     reference = references(family)
     assert error_of(reference, load(reference.path, ["torch"])) < TOLERANCE

@@ -22,6 +22,7 @@ from tests.executors.worker.load_harness import (
     answer_alone,
     make_requests,
 )
+from tests.markers import extended_except
 from tests.scheduler.configs import scheduler_config
 from tests.tiny_models import make_tiny_model
 
@@ -59,9 +60,12 @@ CASES = [
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "cuts", "chunk", "blocks", "draft_tokens"),
-    [case for case in CASES if case[0] in installed_kinds()],
+    extended_except(
+        (case for case in CASES if case[0] in installed_kinds()),
+        ("mlx", (2, 4), 37, 10, 16),
+        ("torch", (), 37, 10, 16),
+    ),
 )
-@pytest.mark.extended("cuts4", "cuts6")
 def test_everybody_gets_what_it_would_get_alone(
     model: Path,
     requests: list[EngineRequest],

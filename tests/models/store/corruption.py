@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from pxd.models.store.integrity import verify_weights
-from scripts.fault_injection.bit_flips import tensor_in
+from tests.checks.fault_injection.bit_flips import tensor_in
 from tests.models.files import flip
 
 UP = "model.layers.1.mlp.weight"

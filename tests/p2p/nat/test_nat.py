@@ -12,7 +12,7 @@ from pxd.p2p.nat import hole_punching
 from tests.netns import homes, lan, needs_netns, partition, wait_home
 from tests.p2p.remote import RelayProcess, Remote
 
-pytestmark = [pytest.mark.alone, needs_netns]
+pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
 
 
 @pytest.fixture(scope="module", autouse=True)

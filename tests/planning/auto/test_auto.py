@@ -15,6 +15,7 @@ from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost
 from pxd.planning.planner import plan_cluster, plan_in_given_order
 from pxd.planning.result import ClusterPlan, PlanInputs, Workload
 from pxd.planning.session import Session
+from tests.markers import extended_except
 from tests.planning.brute_force import best_objectives
 from tests.planning.clusters import (
     GIB,
@@ -47,16 +48,14 @@ def near_best(inputs: PlanInputs) -> None:
         assert several * 0.98 <= best * NEAR * ROUNDING
 
 
-@pytest.mark.parametrize("layers", [1, 4, 12])
-@pytest.mark.extended("[1]", "[4]")
+@pytest.mark.parametrize("layers", extended_except([1, 4, 12], 1, 4))
 def test_within_two_percent_of_the_best_for_every_small_cluster(layers: int) -> None:
     for nodes in range(1, 6):
         for machines in combinations_with_replacement(MACHINES, nodes):
             near_best(inputs_of(model_of(layers), offers_of(machines)))
 
 
-@pytest.mark.parametrize("layers", [7, 9, 12])
-@pytest.mark.extended("[7]")
+@pytest.mark.parametrize("layers", extended_except([7, 9, 12], 7))
 def test_and_where_every_pipeline_breaks_the_latency_bound(layers: int) -> None:
     strict = Workload(token_limit_s=0.02)
     for nodes in range(1, 5):

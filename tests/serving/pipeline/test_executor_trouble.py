@@ -16,6 +16,7 @@ from pxd.serving.pipeline.slow_node import SLOW_FOR_S
 from pxd.serving.requests.generation import Generation, GenerationFailed, Sampling
 from pxd.serving.status.view import node_views
 from pxd.wire import Buffer, Failure, Nack, NackCode, Output, Sampled, Step
+from tests.markers import extended_except
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.pipeline.frail_executor import Frail
@@ -254,8 +255,7 @@ async def test_a_stage_that_falls_behind_is_slow_and_its_metrics_stay(clock: Moc
         assert node.view.record.slow == 0, "it is well again"
 
 
-@pytest.mark.parametrize("forgiven", [False, True])
-@pytest.mark.extended("[False]")
+@pytest.mark.parametrize("forgiven", extended_except([False, True], False))
 async def test_a_node_is_known_to_be_slow_when_its_stage_was_taken_away(
     clock: MockClock, forgiven: bool
 ) -> None:

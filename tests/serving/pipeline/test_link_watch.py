@@ -6,7 +6,7 @@ from pxd.serving.pipeline.link_watch import enable_keepalive_probes, is_connecti
 
 
 def test_a_rank_that_does_not_read_is_not_cut_off_but_one_that_is_gone_is() -> None:
-    """`scripts/kills --only rank-link` tries a cut that drops packets."""
+    """`scripts/check kills --only rank-link` tries a cut that drops packets."""
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as own,

@@ -29,8 +29,8 @@ REASON_CHARACTERS = 200
 HEADER = """\
 # The architectures of mlx-lm {version} in pxd
 
-Made by `scripts/architectures mlx`, which builds a tiny model of every architecture and cuts it
-into one, two and three stages: their logits must be those of mlx-lm's unsplit model bit for bit,
+Made by `scripts/check architectures mlx`, which builds a tiny model of every architecture and cuts
+it into one, two and three stages: their logits must be those of mlx-lm's unsplit model bit for bit,
 and so must the tokens.
 
 - **Cuts**: where a model may be divided among nodes: before any layer, only before some (named for

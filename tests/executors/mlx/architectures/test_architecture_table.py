@@ -1,7 +1,7 @@
 """The table of architectures against mlx-lm as it is installed, and against dry runs of them all.
 
-That stages compute what the whole model does is `scripts/architectures`' work, and for some of the
-architectures `test_architectures.py`'s.
+That stages compute what the whole model does is `scripts/check architectures`' work, and for some
+of the architectures `test_architectures.py`'s.
 """
 
 import subprocess
@@ -30,9 +30,9 @@ def test_every_architecture_has_a_row() -> None:
     assert len(names) > 100
     assert set(names) <= set(CONFIGS), "tests/tiny_configs.py lacks some"
     table = TABLE.read_text()
-    assert set(cells(table)) == set(names), "run scripts/architectures mlx"
+    assert set(cells(table)) == set(names), "run scripts/check architectures mlx"
     assert "| differs |" not in table, "correct such a model, or refuse it"
-    assert f"mlx-lm {version('mlx-lm')} " in table, "run scripts/architectures mlx"
+    assert f"mlx-lm {version('mlx-lm')} " in table, "run scripts/check architectures mlx"
 
 
 def test_what_is_written_can_be_read() -> None:
@@ -67,4 +67,4 @@ def test_dry_runs_find_the_cuts_that_the_table_lists() -> None:
     assert done.returncode == 0, done.stderr[-3000:]
     found = msgspec.json.decode(done.stdout.splitlines()[-1], type=dict[str, str])
     told = {name: columns[0] for name, columns in cells(TABLE.read_text()).items()}
-    assert found == told, "run scripts/architectures mlx"
+    assert found == told, "run scripts/check architectures mlx"

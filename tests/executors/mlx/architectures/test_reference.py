@@ -1,4 +1,4 @@
-"""Some models on MLX against transformers' own, of which `scripts/architectures` tries all."""
+"""Some models on MLX against transformers' own. `scripts/check architectures` tries all."""
 
 from pathlib import Path
 from typing import Any
@@ -9,6 +9,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.describe import describe_files
+from tests.markers import extended_except
 from tests.models.files import keep_part
 
 pytest.importorskip("torch")
@@ -29,18 +30,20 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize(
     ("name", "changes"),
-    [
-        ("llama", {"tie_word_embeddings": True}),
-        # Windows that mlx-lm's code does not know of.
-        ("gemma2", {"sliding_window": 32}),
-        # Other settings for each type of layer.
-        ("olmo3", {}),
-        # Some columns turn, under names of its own.
-        ("gpt_neox", {}),
-        ("qwen3_moe", {}),
-    ],
+    extended_except(
+        [
+            ("llama", {"tie_word_embeddings": True}),
+            # Windows that mlx-lm's code does not know of.
+            ("gemma2", {"sliding_window": 32}),
+            # Other settings for each type of layer.
+            ("olmo3", {}),
+            # Some columns turn, under names of its own.
+            ("gpt_neox", {}),
+            ("qwen3_moe", {}),
+        ],
+        "gemma2",
+    ),
 )
-@pytest.mark.extended("gemma2")
 def test_logits_are_those_of_transformers(
     name: str, changes: dict[str, Any], tmp_path: Path
 ) -> None:

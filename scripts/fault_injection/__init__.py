@@ -1,1 +1,0 @@
-"""Fault injection into real clusters: the code of scripts/chaos, kills and abuse."""

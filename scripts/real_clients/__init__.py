@@ -1,1 +1,0 @@
-"""Real clients with small tasks on a real cluster: what scripts/clients is made of."""

@@ -1,0 +1,233 @@
+"""pxd on CPUs beside llama.cpp's server, with the same GGUF files and the same cores."""
+
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import psutil
+import trio
+import typer
+
+from pxd.bench.agent_replay import (
+    TurnResult,
+    build_calibrated_session,
+    median_seconds,
+    replay_session,
+)
+from pxd.bench.chat_stream import ChatServer, RequestFailed
+from pxd.bench.timed_request import TIMEOUT_S
+from pxd.bench.warm_up import warm_up
+from pxd.cli.commands.bench.agent import session_notes
+from pxd.weights.gguf import read_header
+from tests.checks.bench import report
+from tests.checks.bench.baselines import is_healthy
+from tests.checks.bench.bench import Load, alternate, prompts, say
+from tests.checks.bench.client import Client, Result
+from tests.checks.bench.errors import BenchError
+from tests.checks.bench.nodes import cluster
+from tests.checks.bench.processes import Program, free_port, memory_of
+
+SHORT, OUTPUT, SPLIT_PROMPT = 64, 48, 2000
+STREAMS, OF_STREAMS = 8, Load(40, 24)
+QUICK = Load(40, 4)
+SHORT_ROUNDS = 5
+RPC_SERVERS = ("ggml-rpc-server", "rpc-server")  # Its name has changed.
+
+
+def llama(
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(metavar="GGUF...", help="Files for one node.", exists=True, dir_okay=False),
+    ] = None,
+    split: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="GGUF",
+            help="Two nodes with a core each, beside RPC.",
+            exists=True,
+            dir_okay=False,
+        ),
+    ] = None,
+    programs: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
+    ] = None,
+    long: Annotated[int, typer.Option(min=0, help="Tokens of the long prompt; 0 for none.")] = 7000,
+    rounds: Annotated[
+        int, typer.Option(min=1, help="How often the servers take turns at long loads.")
+    ] = 1,
+    agent: Annotated[
+        int,
+        typer.Option(metavar="CONTEXT", min=0, help="Instead, the session of `pxd bench --agent`."),
+    ] = 0,
+    quick: Annotated[bool, typer.Option("--quick", help="Tiny loads, to try it out.")] = False,
+) -> None:
+    """pxd beside llama-server, in turns, without prefix caching or speculation.
+
+    Build llama.cpp from vendor/llama.cpp in the source of pxd's llama-cpp-python, with the same
+    options, and with -DGGML_RPC=ON for --split.
+    """
+    if not (files or split):
+        raise typer.BadParameter("name GGUF files, or one with --split")
+    server = find_program(programs, ["llama-server"])
+    rpc_server = find_program(programs, RPC_SERVERS) if split else ""
+    print(f"pxd vs llama.cpp {_version(server)}; {report.machine()}")
+    print("medians; ratios are pxd's speed as a multiple of llama.cpp's, with their extremes")
+    short = 1, Load(SHORT, OUTPUT), max(rounds, SHORT_ROUNDS)
+    alone = [short, *([(1, Load(long, OUTPUT), rounds)] if long else [])]
+    together = [short, (1, Load(SPLIT_PROMPT, 8), rounds), (STREAMS, OF_STREAMS, rounds + 1)]
+    cases = [(file, alone, "") for file in files or ()]
+    for file, loads, rpc in [*cases, *([(split, together, rpc_server)] if split else [])]:
+        loads = [(streams, QUICK, 1) for streams, _, _ in loads] if quick else loads
+        try:
+            servers = _servers(file.resolve(), server, rpc, defaults=agent > 0)
+            with servers as (ours, theirs, memory):
+                if agent:
+                    rows = _compare_sessions(ours, theirs, agent, rounds)
+                else:
+                    of_ours, of_theirs = Client(ours, cached=False), Client(theirs, cached=False)
+                    rows = [row for each in loads for row in _compare(of_ours, of_theirs, *each)]
+                ours_mib, theirs_mib = memory()
+        except BenchError as error:
+            sys.exit(f"{file.name}: {error}")
+        print(f"\n{file.name} on {'two nodes, a core each' if rpc else 'one node'}")
+        print("\n".join(report.lines(rows)))
+        print(f"memory of all processes: {ours_mib:,.0f} MiB beside {theirs_mib:,.0f}", flush=True)
+
+
+def find_program(directory: Path | None, names: Sequence[str]) -> str:
+    for name in names:
+        if found := shutil.which(name, path=directory):
+            return found
+    where = directory or "the PATH"
+    raise typer.BadParameter(f"{names[0]} is not in {where}; name its directory with --programs")
+
+
+def _version(server: str) -> str:
+    done = subprocess.run([server, "--version"], capture_output=True, text=True, check=True)
+    return (done.stdout + done.stderr).partition("version: ")[2].partition("\n")[0]
+
+
+@contextmanager
+def _servers(
+    file: Path, server: str, rpc_server: str, *, defaults: bool
+) -> Iterator[tuple[str, str, Callable[[], tuple[float, float]]]]:
+    """The URLs of pxd and llama.cpp, and a function that returns the PSS of each in MiB. With an
+    `rpc_server`, each has half of the layers on a second core. With `defaults`, both keep their
+    defaults for caching and speculation."""
+    say("starting the servers")
+    layers = read_header(file).setting("block_count")
+    cores = psutil.cpu_count(logical=False) or 1
+    nodes, slots, threads = (2, STREAMS, 1) if rpc_server else (1, 1, cores)
+    programs: list[Program] = []
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-bench-")))
+
+        def start(name: str, command: Sequence[object], core: int) -> Program:
+            own = [*map(str, command), "--threads", str(threads)]
+            program = Program(name, own, root / f"{name}.log", core=core if rpc_server else None)
+            stack.callback(program.stop)
+            programs.append(program)
+            return program
+
+        options = ["--executor", "llama.cpp", "--devices", "cpu"]
+        if not defaults:
+            options += ["--speculate", "off"]
+        ours = stack.enter_context(
+            cluster(root, file, layers, nodes, options=options, cores=2 if rpc_server else None)
+        )
+        kv_tokens = ours.nodes[0].kv_tokens()
+        say(f"pxd's stages have the layers {ours.stages}; both pools hold {kv_tokens:,} tokens")
+        devices: list[object] = ["--device", "none"]
+        if rpc_server:
+            rpc_port = free_port()
+            rpc = start("rpc-server", [rpc_server, "--port", rpc_port, "--device", "CPU"], 1)
+            rpc.wait_for(partial(_listens, rpc), "starting")
+            devices = ["--rpc", f"127.0.0.1:{rpc_port}", "--device", "RPC0"]
+            devices += ["--gpu-layers", layers // 2 + 1]  # `lm_head` counts as one
+        port = free_port()
+        command = [server, "--model", file, "--port", port, "--ctx-size", kv_tokens, *devices]
+        if not defaults:
+            command += ["--cache-ram", 0, "--parallel", slots, "--kv-unified"]
+        url = f"http://127.0.0.1:{port}"
+        start("llama-server", command, 0).wait_for(partial(is_healthy, url), "starting")
+
+        def memory() -> tuple[float, float]:
+            return _memory([node.program for node in ours.nodes]), _memory(programs)
+
+        yield ours.url(), url, memory
+
+
+def _memory(programs: Sequence[Program]) -> float:
+    return sum(memory_of(each).proportional for program in programs for each in program.family())
+
+
+def _listens(program: Program) -> bool | None:
+    sockets = (each for process in program.family() for each in process.net_connections())
+    return any(each.status == psutil.CONN_LISTEN for each in sockets) or None
+
+
+def _compare_sessions(ours: str, theirs: str, context: int, rounds: int) -> list[report.Row]:
+    try:
+        sessions = [trio.run(_replay_in_turns, (ours, theirs), context) for _ in range(rounds)]
+    except RequestFailed as error:
+        raise BenchError(f"the agent's session failed: {error}") from error
+    both = [*zip(*sessions, strict=True)]
+    return [
+        report.compare(
+            "llama", kind, kind, "s", *([each[kind] for each in side] for side in both),
+            more_is_better=False,
+        )
+        for kind in both[0][0]
+    ]  # fmt: skip
+
+
+async def _replay_in_turns(urls: Sequence[str], context: int) -> list[dict[str, float]]:
+    """Each server's median seconds by the kind of turn, and its total. They alternate after every
+    turn, since a machine's speed may drift by half during a session."""
+    servers = [await warm_up(ChatServer(f"{url}/v1")) for url in urls]
+    turns = await build_calibrated_session(servers[0], context, TIMEOUT_S)
+    results: list[list[TurnResult]] = [[] for _ in urls]
+    sides = [*zip((replay_session(s, turns, TIMEOUT_S) for s in servers), results, strict=True)]
+    for turn in turns:
+        for session, done in sides:
+            done.append(await anext(session))
+        say(f"{turn.kind}: " + " vs ".join(f"{done[-1].seconds:.1f} s" for done in results))
+        sides.reverse()
+    for session, _ in sides:
+        await anext(session, None)
+    for name, done in zip(("pxd", "llama.cpp"), results, strict=True):
+        for note in session_notes(done):
+            say(f"{name}: {note}")
+    return [
+        dict[str, float](median_seconds(done).items(), total=sum(each.seconds for each in done))
+        for done in results
+    ]
+
+
+def _compare(
+    ours: Client, theirs: Client, streams: int, load: Load, rounds: int
+) -> list[report.Row]:
+    def ask(client: Client, number: int) -> Result:
+        return client.generate(prompts("llama", number, streams, load.prompt), load.output)
+
+    say(f"measuring {streams} x {load.prompt} tokens, and {load.output} of output")
+    both = alternate(rounds, partial(ask, ours), partial(ask, theirs))
+
+    def row(what: str, unit: str, ours: list[float], theirs: list[float]) -> report.Row:
+        return report.compare("llama", what, what, unit, ours, theirs, more_is_better=unit != "s")
+
+    if streams > 1:
+        rates = ([result.tokens_per_s for result in side] for side in both)
+        return [row(f"{streams} streams", "tokens/s", *rates)]
+    rates = ([1 / result.token_s for result in side] for side in both)
+    waits = ([result.ttft_s for result in side] for side in both)
+    return [
+        row(f"decoding at {load.prompt}", "tokens/s", *rates),
+        row(f"first token of {load.prompt}", "s", *waits),
+    ]

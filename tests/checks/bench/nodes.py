@@ -1,0 +1,203 @@
+"""pxd daemons on this machine, each with a data directory and ports of its own."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar
+
+import httpx
+
+from tests.checks.bench.client import Client, Prompts, Result
+from tests.checks.bench.delay import Host, Switch
+from tests.checks.bench.errors import BenchError
+from tests.checks.bench.processes import Memory, Program, memory_of
+
+PXD = ("-m", "pxd")
+_GET = (
+    "import sys, urllib.request as r; "
+    "print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
+)
+"""Takes far less of the nodes' cores than `pxd status` would."""
+
+
+class Node:
+    """One `pxd start`."""
+
+    # The machine is the same for all of them, so only the first one measures it.
+    _hardware: ClassVar[bytes] = b""
+
+    def __init__(
+        self, root: Path, name: str, options: Sequence[str], *, join: str = "",
+        launcher: Sequence[str] = PXD, host: Host | None = None, core: int | None = None,
+    ) -> None:  # fmt: skip
+        """On `host` instead of this machine's own loopback, where that is given, and on one `core`.
+
+        What an earlier node of that name left in `root` is used.
+        """
+        self.data_dir = root / name
+        self.data_dir.mkdir(parents=True, exist_ok=True)
+        (self.data_dir / "daemon.json").unlink(missing_ok=True)
+        if Node._hardware:
+            (self.data_dir / "hardware.json").write_bytes(Node._hardware)
+        command = [*(host.prefix if host else ()), sys.executable, *launcher, "start"]
+        command += ["--name", name, "--no-mdns", "--data-dir", str(self.data_dir)]
+        # Like the baselines, unless `options` say otherwise.
+        command += ["--executor", "mlx", *options]
+        command += ["--leave-timeout", "0", "--http", "127.0.0.1:0", "--listen"]
+        command += [f"{host.address}:8471" if host else "127.0.0.1:0"]
+        self.program = Program(
+            name,
+            command,
+            root / f"{name}.log",
+            environment={"PXD_JOIN": join} if join else None,
+            pass_fds=host.pass_fds if host else (),
+            core=core,
+        )
+        self._enter = host.attach(self.program) if host else ()
+
+    def url(self) -> str:
+        return self.program.wait_for(self._url, "starting")
+
+    def _url(self) -> str | None:
+        try:
+            content = json.loads((self.data_dir / "daemon.json").read_text())
+            Node._hardware = Node._hardware or (self.data_dir / "hardware.json").read_bytes()
+        except (FileNotFoundError, json.JSONDecodeError):
+            return None
+        url: str = content["http"]
+        return url
+
+    def status(self) -> dict[str, Any]:
+        url = self.url()
+        found: dict[str, Any]
+        if self._enter:
+            command = [*self._enter, sys.executable, "-IS", "-c", _GET, f"{url}/cluster/status"]
+            found = json.loads(subprocess.check_output(command, timeout=30))
+        else:
+            found = httpx.get(f"{url}/cluster/status", timeout=30).json()
+        return found
+
+    def kv_tokens(self) -> int:
+        """Return the size of the loaded model's KV pool, once its head has reported it."""
+
+        def reported() -> int | None:
+            pools = [pool for model in self.status()["models"] for pool in model["kv"]]
+            return sum(pool["total"] * pool["block_tokens"] for pool in pools) or None
+
+        return self.program.wait_for(reported, "reporting its KV pool")
+
+    def command(self, *arguments: str) -> str:
+        """What a pxd command against this node prints."""
+        command = [*self._enter, sys.executable, *PXD, *arguments, "--data-dir", str(self.data_dir)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
+        if done.returncode:
+            raise BenchError(f"pxd {' '.join(arguments)[:80]}: {done.stderr.strip()}")
+        return done.stdout.strip()
+
+    @cached_property
+    def _client(self) -> Client:
+        return Client(self.url(), self._enter)
+
+    def generate(self, prompts: Prompts, tokens: int) -> Result:
+        return self._client.generate(prompts, tokens)
+
+    def memory(self) -> tuple[Memory, Memory]:
+        """Of the daemon, and of the processes that tokenize and compute for it."""
+        daemon, *others = self.program.family()
+        parts = [memory_of(process) for process in others]
+        resident = sum(part.resident for part in parts)
+        return memory_of(daemon), Memory(resident, sum(part.proportional for part in parts))
+
+
+class Cluster:
+    """Nodes that serve one model as one pipeline."""
+
+    def __init__(self, nodes: Sequence[Node]) -> None:
+        self.nodes = list(nodes)
+        self.stages: list[tuple[int, int]] = []
+
+    def wait(self) -> None:
+        """Until all nodes say that all of them together serve the model."""
+        for node in self.nodes:
+            stages = node.program.wait_for(lambda node=node: self._served(node), "serving")  # type: ignore[misc]
+            self.stages = [(stage["start"], stage["end"]) for stage in stages]
+        self.ask_head()
+
+    def ask_head(self) -> None:
+        """From now on, ask the node that now has the first stage of the first pipeline."""
+        wanted = self.nodes[0].status()["models"][0]["pipelines"][0][0]["node"]
+        self._asked = next(node for node in self.nodes if node.status()["self"] == wanted)
+
+    def generate(self, prompts: Prompts, tokens: int) -> Result:
+        """Ask the node with the head."""
+        return self._asked.generate(prompts, tokens)
+
+    def url(self) -> str:
+        """Of the node with the head."""
+        return self._asked.url()
+
+    def _served(self, node: Node) -> list[dict[str, Any]] | None:
+        pipeline = _pipeline(node.status())
+        complete = len(pipeline) == len(self.nodes)
+        return pipeline if complete and all(s["state"] == "ready" for s in pipeline) else None
+
+
+def _pipeline(status: dict[str, Any]) -> list[dict[str, Any]]:
+    for model in status["models"]:
+        if model["state"] == "serving" and len(model["pipelines"]) == 1:
+            stages: list[dict[str, Any]] = model["pipelines"][0]
+            return stages
+    return []
+
+
+def split_options(model: Path, layers: int, nodes: int) -> list[str]:
+    """Options that limit each node's layers so that the model needs exactly `nodes` nodes."""
+    options = ["--model", str(model)]
+    if nodes > 1:
+        options += ["--max-layers", str((layers - 1) // (nodes - 1))]
+    return options
+
+
+@contextmanager
+def cluster(
+    root: Path, model: Path, layers: int, count: int, *,
+    options: Sequence[str] = (), launcher: Sequence[str] = PXD, links: Switch | None = None,
+    cores: int | None = None,
+) -> Iterator[Cluster]:  # fmt: skip
+    """`count` daemons that serve `model` together, on loopback or joined by `links`.
+
+    With `cores`, each has one of so many. What an earlier cluster left in `root` is used.
+    """
+    with ExitStack() as stack:
+        given = [*split_options(model, layers, count), *options]
+        found = Cluster(
+            started_nodes(stack, root, count, given, launcher=launcher, links=links, cores=cores)
+        )
+        found.wait()
+        yield found
+
+
+def started_nodes(
+    stack: ExitStack, root: Path, count: int, options: Sequence[str], *,
+    launcher: Sequence[str] = PXD, links: Switch | None = None, cores: int | None = None,
+    first_core: int = 0,
+) -> list[Node]:  # fmt: skip
+    """Start the daemons of a `cluster`, which `stack` stops."""
+    nodes: list[Node] = []
+    ticket = ""
+    for index in range(count):
+        host = Host(links) if links else None
+        core = (first_core + index) % cores if cores else None
+        node = Node(
+            root, f"node{index}", options, join=ticket, launcher=launcher, host=host, core=core
+        )
+        stack.callback(node.program.stop)
+        nodes.append(node)
+        if index == 0:
+            node.url()
+            ticket = node.command("ticket") if count > 1 else ""
+    return nodes

@@ -1,0 +1,1 @@
+"""Fault injection into real clusters: the code of scripts/check chaos, kills and abuse."""
