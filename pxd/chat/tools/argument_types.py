@@ -1,19 +1,19 @@
 """Gives arguments that a model wrote as plain text the types of their tool's JSON schema.
 
 This runs in the daemon, on schemas from clients. So it checks only the outermost level of each
-value, and takes a bounded number of steps.
+value, matches no patterns, and ignores a schema that takes more steps than a `StepBudget` has.
 
 For example, `<parameter=limit>5</parameter>` gives the number 5 if the schema says "integer", and
 the text "5" if it says "string".
 """
 
 import json
+import math
 import operator
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 from urllib.parse import unquote
-
-import regex
 
 from pxd.chat.tools.python_calls import PythonReader
 
@@ -24,15 +24,10 @@ Alternative = tuple[Schema, ...]
 Elements = list[tuple[str, "str | Elements"]]
 """The keys and the contents of nested tags."""
 
-_MAX_STEPS = 20_000
-"""The work budget for one tool call. Once it is spent, the rest of the schema is ignored."""
-_PATTERN_STEPS = 200  # charged for each regular expression that is tried
-_ITEMS_PER_STEP = 50  # Scanning this many list items or characters costs one step.
-_PATTERN_TIMEOUT_S = 0.005
-_TIMEOUT_STEPS = 4000  # charged in addition if it times out
-_MAX_PATTERN = 256  # characters
-_COSTLY_PATTERN = regex.compile(r"[)}]\{|\{\d{3}|\(\?[^:]")
-"""Patterns to skip. Compiling unrolls repeats and has no timeout, and flags could hide a repeat."""
+_INITIAL_STEPS = 100_000
+_STEPS_PER_VALUE = 100
+_ITEMS_PER_STEP = 16  # Scanning this many list items or characters costs one step.
+_MAX_COMPARED_CHARS = 256
 
 _PYTHON_TO_JSON = {"True": "true", "False": "false", "None": "null"}
 _BOUNDS = {
@@ -52,14 +47,51 @@ _TYPES = {
 }
 
 
+class _OutOfSteps(Exception):
+    pass
+
+
+class StepBudget:
+    """The work that schemas may cause. It grows with each value that the model writes.
+
+    All calls of one output share a budget, since a call can be as short as `f()`.
+    """
+
+    def __init__(self, steps: float = _INITIAL_STEPS) -> None:
+        self._steps_left = steps
+
+    def add_values(self, count: int) -> None:
+        self._steps_left += count * _STEPS_PER_VALUE
+
+    def spend(self, steps: int) -> None:
+        """Pay for work before doing it. Raises `_OutOfSteps`."""
+        if steps > self._steps_left:
+            raise _OutOfSteps
+        self._steps_left -= steps
+
+
 def coerce_arguments(
-    texts: Mapping[str, str], schema: Schema, *, prefers_text: bool = False
+    texts: Mapping[str, str],
+    schema: Schema,
+    budget: StepBudget | None = None,
+    *,
+    prefers_text: bool = False,
 ) -> dict[str, Any]:
     """Convert each text to a value that `schema` allows for its key; else keep the text.
 
     With `prefers_text`, a text is also kept wherever a string is allowed.
     """
-    walker = _SchemaWalker(schema, prefers_text=prefers_text)
+    walker = _SchemaWalker(schema, budget or StepBudget(), prefers_text=prefers_text)
+    try:
+        return _coerce_texts(walker, texts, schema)
+    except _OutOfSteps:
+        return coerce_arguments(texts, {}, StepBudget(math.inf), prefers_text=prefers_text)
+
+
+def _coerce_texts(
+    walker: "_SchemaWalker", texts: Mapping[str, str], schema: Schema
+) -> dict[str, Any]:
+    walker.budget.add_values(len(texts))
     best: dict[str, Any] = dict(texts)
     min_errors = None
     # In a union of objects, one argument may decide the types of the others.
@@ -78,18 +110,23 @@ def coerce_arguments(
         if min_errors is None or num_errors < min_errors:
             best = values
             min_errors = num_errors
-        if num_errors == 0 or walker.steps_left <= 0:
+        if num_errors == 0:
             break
     return best
 
 
-def coerce_nested_arguments(elements: Elements, schema: Schema, item_key: str) -> dict[str, Any]:
+def coerce_nested_arguments(
+    elements: Elements, schema: Schema, item_key: str, budget: StepBudget | None = None
+) -> dict[str, Any]:
     """Like `coerce_arguments`, for nested tags. The items of an array have the tag `item_key`.
 
     For example, `<ids><item>1</item><item>2</item></ids>` may become {"ids": [1, 2]}.
     """
-    walker = _SchemaWalker(schema)
-    return _coerce_object(walker, elements, list(walker.expand([schema])), item_key)
+    walker = _SchemaWalker(schema, budget or StepBudget())
+    try:
+        return _coerce_object(walker, elements, list(walker.expand([schema])), item_key)
+    except _OutOfSteps:
+        return coerce_nested_arguments(elements, {}, item_key, StepBudget(math.inf))
 
 
 def _coerce_object(
@@ -106,6 +143,7 @@ def _coerce_element(
     walker: "_SchemaWalker", content: str | Elements, choices: list[Schema], item_key: str
 ) -> Any:
     """Convert an element's text or children to a value that one of `choices` allows."""
+    walker.budget.add_values(1)
     schemas = [{"anyOf": choices}] if choices else []
     if isinstance(content, str):
         value, is_allowed = walker.convert(content, schemas)
@@ -125,7 +163,11 @@ def _coerce_element(
 
 def flatten_alternatives(schema: Any, root: Schema) -> Iterator[Schema]:
     """Yield the ways to satisfy a part of `root`, without references or unions at their top."""
-    for alternative in _SchemaWalker(root).expand([schema]):
+    try:
+        alternatives = list(_SchemaWalker(root, StepBudget()).expand([schema]))
+    except _OutOfSteps:
+        alternatives = [()]  # An empty one allows anything.
+    for alternative in alternatives:
         merged: Schema = {}
         for subschema in alternative:
             combined = merged | subschema
@@ -162,16 +204,18 @@ class _Union(NamedTuple):
 
 
 class _SchemaWalker:
-    """Walks a schema on a budget of steps. When none are left, any value is allowed.
+    """Walks a schema on a budget of steps. All methods raise `_OutOfSteps`.
 
     The budget bounds the time that a hostile schema can take. So any loop or recursion whose length
-    the schema controls must subtract from `steps_left`, and stop when that reaches zero.
+    the schema controls must spend from it first.
     """
 
-    def __init__(self, root: Schema, *, prefers_text: bool = False) -> None:
+    def __init__(self, root: Schema, budget: StepBudget, *, prefers_text: bool = False) -> None:
         self._prefers_text = prefers_text
         self._root = root
-        self.steps_left = _MAX_STEPS
+        self.budget = budget
+        # A long text may be tried with thousands of alternatives.
+        self._parse_candidates = cache(_parse_candidates)
 
     def expand(self, schemas: Sequence[Any], collected: Alternative = ()) -> Iterator[Alternative]:
         """Yield the alternatives that satisfy all `schemas`.
@@ -180,23 +224,22 @@ class _SchemaWalker:
             schemas: The schemas and `_Union`s that are left to expand.
             collected: The subschemas expanded so far. Skipping repeats ends `$ref` cycles.
         """
-        self.steps_left -= 1 + len(schemas)
-        if not schemas or self.steps_left <= 0:
-            self.steps_left -= sum(map(_step_cost, collected))
-            yield collected if self.steps_left > 0 else ()  # An empty one allows anything.
+        self.budget.spend(1 + len(schemas) + len(collected))
+        if not schemas:
+            self.budget.spend(sum(map(_step_cost, collected)))  # The caller scans them.
+            yield collected
             return
         first, *rest = schemas
         if isinstance(first, _Union):
             for choice in first.branches:
-                if self.steps_left > 0:
-                    yield from self.expand([choice, *rest], collected)
+                yield from self.expand([choice, *rest], collected)
         elif first is False:  # This schema allows nothing.
             return
         elif not isinstance(first, dict) or any(first is subschema for subschema in collected):
             # True, a malformed schema and a repeat add no constraint.
             yield from self.expand(rest, collected)
         else:
-            self.steps_left -= _step_cost(first)
+            self.budget.spend(_step_cost(first))
             unions = [_Union(_as_list(first[key])) for key in ("anyOf", "oneOf") if key in first]
             rest += [
                 resolve_ref(self._root, first.get("$ref")),
@@ -209,23 +252,19 @@ class _SchemaWalker:
 
     def schemas_for_key(self, alternative: Sequence[Schema], key: str) -> list[Any]:
         """Return the schemas that apply to the value of `key` in an object of `alternative`."""
-        self.steps_left -= len(alternative)
-        if self.steps_left <= 0:
-            return []
+        self.budget.spend(1 + len(alternative))
         schemas = []
         for subschema in alternative:
-            matching = [_as_dict(subschema.get("properties")).get(key)]
-            for pattern, schema in _as_dict(subschema.get("patternProperties")).items():
-                self.steps_left -= _PATTERN_STEPS
-                if self.steps_left <= 0:
-                    break
-                try:
-                    if _matches(pattern, key):
-                        matching.append(schema)
-                except TimeoutError:
-                    self.steps_left -= _TIMEOUT_STEPS
-            matching = [schema for schema in matching if schema is not None]
-            schemas += matching or [subschema.get("additionalProperties")]
+            properties = _as_dict(subschema.get("properties"))
+            if key in properties:
+                schemas.append(properties[key])
+            elif patterns := _as_dict(subschema.get("patternProperties")):
+                # Even compiling a pattern can take gigabytes, so assume that any may match.
+                self.budget.spend(len(patterns))
+                additional = subschema.get("additionalProperties", False)
+                schemas.append({"anyOf": [*patterns.values(), additional]})
+            else:
+                schemas.append(subschema.get("additionalProperties"))
         return schemas
 
     def convert(self, text: str, schemas: Sequence[Any]) -> tuple[Any, bool]:
@@ -241,40 +280,40 @@ class _SchemaWalker:
             alternative for alternative in alternatives if _allows_value(alternative, text)
         ]
         if not allowing_text:
-            return _parse_leniently(text, alternatives)
+            return self._parse_leniently(text, alternatives)
         text_schemas = [subschema for alternative in allowing_text for subschema in alternative]
         is_listed = any("enum" in subschema or "const" in subschema for subschema in text_schemas)
         if self._prefers_text or is_listed:
             return text, True
         is_declared_string = any(subschema.get("type") for subschema in text_schemas)
-        return _parse_strictly(text, alternatives, keeps_digits=is_declared_string), True
+        return self._parse_strictly(text, alternatives, keeps_digits=is_declared_string), True
 
+    def _parse_leniently(self, text: str, alternatives: Sequence[Alternative]) -> tuple[Any, bool]:
+        """Parse a value that cannot be a string. Return (value, True), or else (text, False).
 
-def _parse_leniently(text: str, alternatives: Sequence[Alternative]) -> tuple[Any, bool]:
-    """Parse a value that cannot be a string. Return (value, True), or else (text, False).
+        Python literals count, and a number beyond its bounds is still a number.
+        """
+        for value, _ in self._parse_candidates(text, allows_python=True):
+            if any(
+                _allows_value(alternative, value, checks_bounds=False)
+                for alternative in alternatives
+            ):
+                return value, True
+        return text, False
 
-    Python literals count, and a number beyond its bounds is still a number.
-    """
-    for value in _parse_candidates(text.strip(), allows_python=True):
-        if any(
-            _allows_value(alternative, value, checks_bounds=False) for alternative in alternatives
-        ):
-            return value, True
-    return text, False
+    def _parse_strictly(
+        self, text: str, alternatives: Sequence[Alternative], *, keeps_digits: bool
+    ) -> Any:
+        """Parse a value that may be a string. It stays one unless it is JSON for an allowed value.
 
-
-def _parse_strictly(text: str, alternatives: Sequence[Alternative], *, keeps_digits: bool) -> Any:
-    """Parse a value that may be a string. It stays one unless it is JSON for an allowed value.
-
-    With `keeps_digits`, so does a number that would lose a digit, such as 3.10.
-    """
-    for value in _parse_candidates(text.strip(), allows_python=False):
-        is_lossy = type(value) in (int, float) and str(value) != text.strip()
-        if is_lossy and keeps_digits:
-            continue
-        if any(_allows_value(alternative, value) for alternative in alternatives):
-            return value
-    return text
+        With `keeps_digits`, so does a number that would lose a digit, such as 3.10.
+        """
+        for value, is_lossy in self._parse_candidates(text, allows_python=False):
+            if is_lossy and keeps_digits:
+                continue
+            if any(_allows_value(alternative, value) for alternative in alternatives):
+                return value
+        return text
 
 
 def _step_cost(subschema: Schema) -> int:
@@ -286,13 +325,12 @@ def _step_cost(subschema: Schema) -> int:
     return sum(len(value) for value in values if isinstance(value, list | str)) // _ITEMS_PER_STEP
 
 
-def _matches(pattern: str, key: str) -> bool:
-    if len(pattern) > _MAX_PATTERN or _COSTLY_PATTERN.search(pattern):
-        return False
-    try:
-        return regex.search(pattern, key, timeout=_PATTERN_TIMEOUT_S) is not None
-    except regex.error:
-        return False
+def _is_among(value: Any, values: list[Any]) -> bool:
+    """Whether an `enum` has `value`. Where comparing could take long, the same type suffices."""
+    is_long_text = isinstance(value, str) and len(value) > _MAX_COMPARED_CHARS
+    if is_long_text or isinstance(value, list | dict):
+        return type(value) in map(type, values)
+    return value in values
 
 
 def _allows_value(alternative: Sequence[Schema], value: Any, *, checks_bounds: bool = True) -> bool:
@@ -307,7 +345,7 @@ def _allows_value(alternative: Sequence[Schema], value: Any, *, checks_bounds: b
         )
         if value is None and subschema.get("nullable"):
             continue
-        if value not in values or not any(kind in types for kind in _TYPES[type(value)]):
+        if not _is_among(value, values) or not any(kind in types for kind in _TYPES[type(value)]):
             return False
         for keyword, holds in _BOUNDS.items():
             bound: Any = subschema.get(keyword)
@@ -317,11 +355,18 @@ def _allows_value(alternative: Sequence[Schema], value: Any, *, checks_bounds: b
     return True
 
 
-def _parse_candidates(word: str, *, allows_python: bool) -> list[Any]:
-    """Return the non-string values that `word` may stand for in JSON.
+class _Candidate(NamedTuple):
+    value: Any
+    is_lossy: bool
+    """Whether it is a number that prints differently from its text."""
+
+
+def _parse_candidates(text: str, *, allows_python: bool) -> list[_Candidate]:
+    """Return the non-string values that `text` may stand for in JSON.
 
     With `allows_python`, Python literals count too, since some models write them.
     """
+    word = text.strip()
     try:
         try:
             value = json.loads(_PYTHON_TO_JSON.get(word, word), strict=False)
@@ -336,9 +381,12 @@ def _parse_candidates(word: str, *, allows_python: bool) -> list[Any]:
         json.dumps(value, allow_nan=False)
     except (ValueError, RecursionError):
         return []
+    if isinstance(value, str):
+        return []
+    candidates = [_Candidate(value, is_lossy=type(value) in (int, float) and str(value) != word)]
     if isinstance(value, float) and value.is_integer():
-        return [value, int(value)]  # 2.0 may stand for an integer.
-    return [] if isinstance(value, str) else [value]
+        candidates.append(_Candidate(int(value), is_lossy=True))  # 2.0 may stand for an integer.
+    return candidates
 
 
 def _as_list(value: Any) -> list[Any]:
