@@ -7,20 +7,26 @@ nests its language model's settings, which then take precedence over the top lev
 import json
 import re
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
-from pxd.cluster.model_settings import ModelSettings
+from pxd.cluster.model_settings import MAX_STOP_LENGTH, MAX_STOPS, ModelSettings
 from pxd.models.errors import ModelError
 from pxd.models.store.containment import check_directory
 from pxd.planning.cost.fields import dtype_of
-from pxd.weights.safetensors import reject_lfs_pointer
+from pxd.weights.safetensors import check_json_size, reject_lfs_pointer
 
 MAX_CONFIG_BYTES = 16 << 20
 MAX_LAYERS = 2000
+MAX_EOS_IDS = 128
+MAX_TOKEN_BYTES = 4096
+"""The max length of one token's text, so that `max_tokens` also limits an output's size."""
 
 Config = dict[str, Any]
+
+_Stop = Annotated[str, msgspec.Meta(max_length=MAX_STOP_LENGTH)]
+_Stops = Annotated[list[_Stop], msgspec.Meta(max_length=MAX_STOPS)]
 
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")
 """Matches where JSON may have a surrogate: escaped, in UTF-8, or in UTF-16."""
@@ -98,8 +104,8 @@ class PenaltyDefaults(NamedTuple):
     """llama.cpp's `repeat_last_n`: -1 for all tokens, 0 for none. None if it is not set."""
 
 
-def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
-    """Read a JSON object of at most `limit` bytes. Raises `ModelError`."""
+def read_json_bytes(path: Path, limit: int = MAX_CONFIG_BYTES) -> bytes:
+    """Read a file of at most `limit` bytes that is safe to decode as JSON. Raises `ModelError`."""
     reject_lfs_pointer(path)
     try:
         with path.open("rb") as file:
@@ -110,6 +116,13 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
     if len(data) > limit:
         raise ModelError(f"{path} is larger than {limit} bytes, which is invalid")
+    check_json_size(data, path)
+    return data
+
+
+def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
+    """Read a JSON object of at most `limit` bytes. Raises `ModelError`."""
+    data = read_json_bytes(path, limit)
     try:
         # Not msgspec: real configurations contain NaN and Infinity.
         value = json.loads(data)
@@ -273,7 +286,7 @@ class ModelConfig:
 
     @property
     def defaults(self) -> RequestDefaults:
-        stop = self._generation_value("stop_strings", str | list[str]) or ()
+        stop = self._generation_value("stop_strings", _Stop | _Stops) or ()
         modelfile = self.modelfile
         return RequestDefaults(
             stop=(stop,) if isinstance(stop, str) else tuple(filter(None, stop)),
@@ -333,6 +346,8 @@ class ModelConfig:
             value = source.get("eos_token_id")
             values = value if isinstance(value, list) else [value]
             token_ids = tuple(token for token in values if isinstance(token, int) and token >= 0)
+            if len(token_ids) > MAX_EOS_IDS:
+                raise ModelError(f"its eos_token_id lists more than {MAX_EOS_IDS} tokens")
             if token_ids:
                 return token_ids
         return ()

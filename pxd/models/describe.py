@@ -26,7 +26,7 @@ from typing import Literal
 
 import msgspec
 
-from pxd.models.config import ModelConfig
+from pxd.models.config import MAX_LAYERS, ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
 from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, read_model_header, weight_files
@@ -140,8 +140,9 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
 
         The first layer counts only together with the embedding, and the last with `lm_head`.
         """
+        missing_files = set(self.missing)
         missing_tensors = self.incomplete_tensors | {
-            name for name, file in self.shards.items() if file in self.missing
+            name for name, file in self.shards.items() if file in missing_files
         }
         missing_layers = {self.layer_of(tensor) for tensor in missing_tensors}
         if missing_tensors:
@@ -328,6 +329,8 @@ def describe_files(
     prefix, layers = find_layers(shards, config.layers)
     if layers is None:
         raise ModelError("neither config.json nor the tensors' names show the number of layers")
+    if layers > MAX_LAYERS:
+        raise ModelError(f"the tensors' names show {layers} layers, which is invalid")
     # Either this model does not number its layers, or the files with some of them are missing.
     lacks_numbered_layers = prefix is None
     if lacks_numbered_layers and (missing_shards := find_missing_shards(headers)):

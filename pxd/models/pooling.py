@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, TypeVar, get_args
 import msgspec
 from msgspec.structs import replace
 
-from pxd.models.config import Config, ModelConfig, file_reference_error, read_json
+from pxd.models.config import Config, ModelConfig, file_reference_error, read_json, read_json_bytes
 from pxd.models.errors import ModelError
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.model import EncoderTask
@@ -243,11 +243,14 @@ def _parse_activation(name: object) -> Activation:
     raise ModelError(f"its activation function is {name!r:.100}, which pxd does not support")
 
 
+_Modules = Annotated[list[_Module], msgspec.Meta(max_length=8)]
+
+
 def _read_modules(path: Path) -> list[_Module]:
     """Return the modules, each with the last part of its type."""
     try:
-        modules = msgspec.json.decode(path.read_bytes(), type=list[_Module])
-    except (*DECODE_ERRORS, OSError) as error:
+        modules = msgspec.json.decode(read_json_bytes(path), type=_Modules)
+    except DECODE_ERRORS as error:
         raise ModelError(f"{path.name} cannot be read: {error}") from error
     return [replace(module, type=module.type.rpartition(".")[2]) for module in modules]
 

@@ -8,7 +8,8 @@ covers the shards that have not been downloaded yet.
 import hashlib
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -22,20 +23,21 @@ from pxd.models.store.weight_digests import READ_BYTES
 from pxd.planning.cost.tensors import (
     find_layers,
 )
-from pxd.weights.safetensors import TensorInfo, read_header
+from pxd.weights.safetensors import TensorInfo, TensorName, read_header
 
 INDEX_NAME = "model.safetensors.index.json"
-MAX_INDEX_BYTES = 256 << 20
+MAX_INDEX_BYTES = 64 << 20
 
 Headers = Mapping[str, Mapping[str, TensorInfo]]
 """The safetensors header of each file, by the file's name."""
+_ReadSpans = Callable[[Path], Mapping[str, tuple[int, int]]]
 
 _SHARD_NAME = re.compile(r"model[\w.-]{0,200}\.safetensors")
 _NUMBERED = re.compile(r"(model[\w.-]*-)(\d+)-of-(\d+)\.safetensors")
 
 
 class ShardIndex(msgspec.Struct):
-    weight_map: dict[str, str]
+    weight_map: dict[TensorName, str]
     metadata: dict[str, Any] = {}
 
     @property
@@ -53,10 +55,13 @@ def read_index(directory: Path) -> ShardIndex | None:
         index = msgspec.convert(read_json(path, MAX_INDEX_BYTES), ShardIndex)
     except msgspec.ValidationError as error:
         raise ModelError(f"{path} is damaged: {error}") from error
-    for name in set(index.weight_map.values()):
+    files = set(index.weight_map.values())
+    if len(files) > MAX_FILES:
+        raise ModelError(f"{path} names more than {MAX_FILES} files")
+    for name in files:
         # Also keeps a hostile index from naming files outside the directory.
         if not _SHARD_NAME.fullmatch(name):
-            raise ModelError(f"{path} names {name!r}, which is not a model*.safetensors file")
+            raise ModelError(f"{path} names {name[:250]!r}, which is not a model*.safetensors file")
     if not index.weight_map:
         raise ModelError(f"{path} names no tensors")
     return index
@@ -129,11 +134,12 @@ def map_tensors_to_files(
     """Map each tensor to a file that has it, else to the one that the index gives."""
     weight_map = index.weight_map if index else {}
     shards: dict[str, str] = {}
+    read_spans = cache(read_tensor_spans)  # Every tensor may be a duplicate.
     for file, header in headers.items():
         for tensor in header:
             other = shards.get(tensor)
             if other is not None:
-                _check_duplicate_tensor(directory, tensor, other, file)
+                _check_duplicate_tensor(directory, tensor, other, file, read_spans)
             # Among duplicates, prefer the file that the index names.
             if other is None or weight_map.get(tensor) == file:
                 shards[tensor] = file
@@ -145,21 +151,24 @@ def map_tensors_to_files(
     return {**weight_map, **shards}
 
 
-def _check_duplicate_tensor(directory: Path, tensor: str, first: str, second: str) -> None:
+def _check_duplicate_tensor(
+    directory: Path, tensor: str, first: str, second: str, read_spans: _ReadSpans
+) -> None:
     """Raise `ModelError` if two files have different data for a tensor: loaders may use either."""
     if (directory / BOOKKEEPING_DIR).is_dir():
         return  # checked at its source; data may be missing here
-    if _hash_tensor(directory / first, tensor) != _hash_tensor(directory / second, tensor):
+    digests = {_hash_tensor(directory / file, tensor, read_spans) for file in (first, second)}
+    if len(digests) > 1:
         raise ModelError(
             f"{tensor} differs between {directory / first} and {second}: "
             "remove the file that does not belong to the model"
         )
 
 
-def _hash_tensor(path: Path, tensor: str) -> bytes:
+def _hash_tensor(path: Path, tensor: str, read_spans: _ReadSpans) -> bytes:
     digest = hashlib.sha256()
     try:
-        begin, end = read_tensor_spans(path)[tensor]
+        begin, end = read_spans(path)[tensor]
         with path.open("rb") as file:
             for offset in range(begin, end, READ_BYTES):
                 digest.update(os.pread(file.fileno(), min(READ_BYTES, end - offset), offset))
@@ -176,4 +185,5 @@ def find_missing_shards(files: Collection[str]) -> list[str]:
             prefix, digits, total = match.groups()
             for number in range(1, min(int(total), MAX_FILES) + 1):
                 names.add(f"{prefix}{number:0{len(digits)}}-of-{total}.safetensors")
+            break  # A model has one series.
     return sorted(names - {*files})

@@ -17,14 +17,17 @@ from typing import Any, NamedTuple
 
 from pxd.units import cdiv
 from pxd.weights.errors import ModelError
-from pxd.weights.safetensors import MAX_HEADER_BYTES, reject_lfs_pointer
+from pxd.weights.safetensors import MAX_HEADER_BYTES, MAX_NAME_LENGTH, reject_lfs_pointer
 
 MAGIC = b"GGUF"
 DEFAULT_ALIGNMENT = 32
-MAX_ENTRIES = 1 << 17
+MAX_ENTRIES = 1 << 15
 """The max number of keys, and of tensors."""
-MAX_ITEMS = 1 << 21
+MAX_ITEMS = 1 << 20
 """The max length of an array, which bounds the memory of decoding it."""
+MAX_VALUE_BYTES = 256 << 10
+MAX_VOCABULARY_BYTES = 32 << 20
+"""The max size of a value that is decoded: in general, and under "tokenizer.ggml."."""
 
 
 class GgmlType(NamedTuple):
@@ -106,7 +109,7 @@ class GgufTensor(NamedTuple):
 class Metadata(Mapping[str, Any]):
     """Key-value pairs. A value is decoded whenever it is read, as a vocabulary takes much memory.
 
-    Reading raises `ModelError` for text that is not UTF-8.
+    Reading raises `ModelError` for a value that is too large, and for text that is not UTF-8.
     """
 
     def __init__(self, encoded: Mapping[str, bytes]) -> None:
@@ -114,6 +117,9 @@ class Metadata(Mapping[str, Any]):
         """Each value as in the file: its type, then its content."""
 
     def __getitem__(self, key: str) -> Any:
+        limit = MAX_VOCABULARY_BYTES if key.startswith("tokenizer.ggml.") else MAX_VALUE_BYTES
+        if len(self.encoded[key]) > limit:
+            raise ModelError(f"the value of {key[:100]!r} has over {limit} bytes")
         reader = _Reader(self.encoded[key])
         try:
             return reader.read_value(reader.read_uint32())
@@ -152,7 +158,8 @@ class GgufHeader(NamedTuple):
 
     @property
     def architecture(self) -> str:
-        return str(self.metadata.get("general.architecture", ""))
+        name = self.metadata.get("general.architecture")
+        return name if isinstance(name, str) else ""
 
     def setting(self, name: str, default: Any = None) -> Any:
         """Return a setting of the architecture, such as `block_count`."""
@@ -340,10 +347,8 @@ def _parse(reader: "_Reader", path: Path, size: int) -> GgufHeader:
     key_count = reader.read_uint64()
     if max(tensor_count, key_count) > MAX_ENTRIES:
         raise ValueError(f"it claims {tensor_count} tensors and {key_count} keys")
-    metadata = Metadata(
-        {reader.read_value(STRING): reader.read_raw_value() for _ in range(key_count)}
-    )
-    table = {reader.read_value(STRING): reader.read_tensor_entry() for _ in range(tensor_count)}
+    metadata = Metadata({reader.read_name(): reader.read_raw_value() for _ in range(key_count)})
+    table = {reader.read_name(): reader.read_tensor_entry() for _ in range(tensor_count)}
     if len(metadata) < key_count or len(table) < tensor_count:
         raise ValueError("it has a key or a tensor twice")
     alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
@@ -384,6 +389,13 @@ class _Reader:
         if self.position > len(self._data):
             raise struct.error
         return self._data[start : self.position]
+
+    def read_name(self) -> str:
+        """Read a key, or the name of a tensor."""
+        length = self.read_uint64()
+        if length > MAX_NAME_LENGTH:
+            raise ValueError(f"it claims a name of {length} bytes")
+        return self._read_bytes(length).decode()
 
     def read_value(self, kind: int) -> Any:
         if kind == STRING:

@@ -14,6 +14,9 @@ from pxd.weights.errors import ModelError
 from pxd.wire import DECODE_ERRORS, Count
 
 MAX_HEADER_BYTES = 100 << 20
+MAX_JSON_VALUES = 1 << 20
+MAX_NAME_LENGTH = 512
+TensorName = Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH)]
 _LENGTH_BYTES = 8
 DTYPE_BITS = {
     "F64": 64, "F32": 32, "F16": 16, "BF16": 16,
@@ -41,6 +44,17 @@ def reject_lfs_pointer(path: Path) -> None:
             f"{path} is a git-lfs pointer, not the file itself: run `git lfs pull` in "
             f"{path.parent}, or copy the file there"
         )
+
+
+def check_json_size(data: bytes, source: Path | str) -> None:
+    """Raise `ModelError` if a JSON text has too many values to decode.
+
+    Each takes about 100 bytes however short its text is, a container twice that, and the decoders
+    hold the GIL throughout. Punctuation within strings counts too, which errs on the safe side.
+    """
+    num_containers = data.count(b"[") + data.count(b"{")
+    if data.count(b",") + 2 * num_containers > MAX_JSON_VALUES:
+        raise ModelError(f"{source} has far more entries than a model needs; choose another model")
 
 
 class TensorInfo(msgspec.Struct, frozen=True):
@@ -86,8 +100,9 @@ def _damage_error(path: Path, why: str) -> ModelError:
 
 
 def _decode_header(path: Path, data: bytes) -> dict[str, TensorInfo]:
+    check_json_size(data, path)
     try:
-        entries = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+        entries = msgspec.json.decode(data, type=dict[TensorName, msgspec.Raw])
         return {
             name: msgspec.json.decode(entry, type=TensorInfo)
             for name, entry in entries.items()

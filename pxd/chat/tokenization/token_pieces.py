@@ -10,6 +10,9 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from pxd.models.errors import ModelError
+
+_MAX_TOKEN_IDS = 1 << 21  # The daemon keeps the table, with an entry for each unused id too.
 _BYTE_TOKEN = re.compile(r"<0x([0-9A-F]{2})>")
 _SPACE = "\N{LOWER ONE EIGHTH BLOCK}"  # how SentencePiece writes a space
 
@@ -37,7 +40,10 @@ def build_piece_table(tokenizer: Any) -> list[bytes | None]:
         # A slow tokenizer does not expose its decoders, so recognize byte-level by its alphabet.
         alphabet = set().union(*(names[token] for token in names.keys() - added))
         decoders = {"ByteLevel"} if alphabet <= _BYTE_OF_CHARACTER.keys() else set()
-    pieces: list[bytes | None] = [None] * (max(names, default=-1) + 1)
+    num_ids = max(names, default=-1) + 1
+    if num_ids > _MAX_TOKEN_IDS:
+        raise ModelError(f"its tokenizer has a token with the id {num_ids - 1}, which is invalid")
+    pieces: list[bytes | None] = [None] * num_ids
     ids_to_decode = []
     for token, name in names.items():
         if token in added:

@@ -39,7 +39,7 @@ from pxd.chat.templates import (
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.token_pieces import build_piece_table, decode_batch
 from pxd.chat.tokenization.tokenizer_settings import build_safe_load_options
-from pxd.models.config import ModelConfig, Modelfile, read_json
+from pxd.models.config import MAX_TOKEN_BYTES, ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import choose_infill_template
@@ -131,6 +131,8 @@ class ChatTokenizer:
         # None if the template is written in Jinja.
         self._python_template = render_plain_dialogue if self._lacks_template else render
         pieces = build_piece_table(tokenizer)
+        if any(len(piece) > MAX_TOKEN_BYTES for piece in pieces if piece):
+            raise ModelError(f"its tokenizer has a token of more than {MAX_TOKEN_BYTES} bytes")
         added = tokenizer.added_tokens_decoder
         # Test whether the tokenizer drops the space at the start of a decoded text.
         [decoded] = decode_batch(tokenizer, [[_find_token_with_space(pieces)]])

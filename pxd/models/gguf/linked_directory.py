@@ -49,6 +49,7 @@ _POOLINGS = {0: "mean", 1: "mean", 2: "cls", 3: "lasttoken"}
 """The pooling mode for each of llama.cpp's pooling types. Type 0 is no pooling, but clients need
 one vector per text, so it becomes the mean."""
 _RANK_POOLING = 4
+_MAX_TEMPLATES = 16
 _ENCODER_ARCHITECTURES = ("gemma-embedding", "llama-embed", "t5encoder")
 """Their files need not say that attention is bidirectional."""
 
@@ -154,9 +155,7 @@ def generate_metadata_files(source_path: Path, header: GgufHeader) -> dict[str, 
             **_tokenizer_and_generation_files(source_path, header),
             **_pooling_files(header, config),
         }
-        texts = {
-            name: json.dumps(content, indent=1, default=str) for name, content in settings.items()
-        }
+        texts = {name: json.dumps(content) for name, content in settings.items()}
         if max(map(len, texts.values())) > MAX_CONFIG_BYTES:
             raise ModelError(f"its templates and settings have over {MAX_CONFIG_BYTES} bytes")
     except ModelError as error:
@@ -219,15 +218,17 @@ def _tokenizer_and_generation_files(source_path: Path, header: GgufHeader) -> di
     """Return the contents of tokenizer_config.json and generation_config.json, by file name."""
     # The default template is under this key, and any other under "tokenizer.chat_template.NAME".
     template_key = "tokenizer.chat_template"
+    keys = [key for key in header.metadata if f"{key}.".startswith(f"{template_key}.")]
+    if len(keys) > _MAX_TEMPLATES:
+        raise ModelError(f"it has more than {_MAX_TEMPLATES} chat templates")
     templates = [
         {
             "name": key[len(template_key) + 1 :] or DEFAULT_TEMPLATE,
             "template": read_metadata_value(header, key, str),
         }
-        for key in header.metadata
-        if key == template_key or key.startswith(f"{template_key}.")
+        for key in keys
     ]
-    generation = build_generation_config(source_path, header.metadata)
+    generation = build_generation_config(source_path, header)
     # The text is only searched for a token that the templates or stop strings may mention.
     tokenizer, token_settings = read_special_tokens(header, f"{templates} {generation}")
     return {

@@ -11,9 +11,11 @@ from typing import Any
 
 import msgspec
 
-from pxd.models.config import MAX_CONFIG_BYTES, Config, Modelfile, ModelfileMessage
+from pxd.models.config import Config, Modelfile, ModelfileMessage, read_json_bytes
 from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import read_metadata_value
 from pxd.models.gguf.file_names import read_ollama_layers
+from pxd.weights.gguf import GgufHeader
 
 _LLAMA_CPP_DEFAULTS = {
     "temperature": 0.8,
@@ -24,6 +26,16 @@ _LLAMA_CPP_DEFAULTS = {
 }
 _OLLAMA_DEFAULTS = _LLAMA_CPP_DEFAULTS | {"top_p": 0.9, "min_p": 0.0}
 """What these programs use for the settings that a model leaves open."""
+
+_SAMPLING_TYPES = {
+    **dict.fromkeys(
+        ("temp", "top_k", "top_p", "min_p", "penalty_last_n", "penalty_repeat"), int | float
+    ),
+    # pxd only reports that it ignores these.
+    **dict.fromkeys(("mirostat", "xtc_probability"), int | float),
+    "sequence": str,
+}
+"""The keys under "general.sampling." that are read."""
 
 _PXD_NAMES = {
     "temp": "temperature",
@@ -37,16 +49,17 @@ _SKIPPED_LAYERS = {"model", "license", "projector", "draft", "embed"}
 """Layers that do not change what the model says, or that are read elsewhere."""
 
 
-def build_generation_config(file: Path, metadata: Mapping[str, Any]) -> Config:
+def build_generation_config(file: Path, header: GgufHeader) -> Config:
     """Return the contents of generation_config.json. Raises `ModelError`.
 
     Args:
         file: A GGUF file, or an Ollama manifest that points to one.
-        metadata: The metadata in the GGUF header.
+        header: That GGUF file's header.
     """
-    prefix = "general.sampling."
     sampling = {
-        key.removeprefix(prefix): metadata[key] for key in metadata if key.startswith(prefix)
+        name: read_metadata_value(header, key, kind)
+        for name, kind in _SAMPLING_TYPES.items()
+        if (key := f"general.sampling.{name}") in header.metadata
     }
     layers = read_ollama_layers(file)
     if not layers:  # a plain GGUF file
@@ -58,7 +71,7 @@ def build_generation_config(file: Path, metadata: Mapping[str, Any]) -> Config:
         )
     try:
         parameters, modelfile = _parse_layers(layers)
-    except (OSError, ValueError, msgspec.MsgspecError) as error:
+    except (ModelError, RecursionError, ValueError, msgspec.MsgspecError) as error:
         raise ModelError(f"its Modelfile cannot be read: {error}") from error
     return (
         _OLLAMA_DEFAULTS
@@ -70,7 +83,9 @@ def build_generation_config(file: Path, metadata: Mapping[str, Any]) -> Config:
 
 def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
     """Return the sampling parameters, and all other settings as the fields of a `Modelfile`."""
-    texts = {kind: _read(path) for kind, path in layers.items() if kind not in _SKIPPED_LAYERS}
+    texts = {
+        kind: read_json_bytes(layers[kind]).decode() for kind in _PARSED_LAYERS & layers.keys()
+    }
     parameters = msgspec.json.decode(texts.get("params", "{}"), type=dict[str, Any])
     messages = msgspec.json.decode(texts.get("messages", "[]"), type=tuple[ModelfileMessage, ...])
     template = texts.get("template", texts.get("prompt", ""))
@@ -79,7 +94,9 @@ def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
 
     ignored = ["the Modelfile's TEMPLATE"] if has_template else []
     ignored += [
-        f"the Modelfile's layer {kind[:40]}" for kind in texts if kind not in _PARSED_LAYERS
+        f"the Modelfile's layer {kind[:40]}"
+        for kind in layers
+        if kind not in _PARSED_LAYERS | _SKIPPED_LAYERS
     ]
     modelfile = {
         "system": texts.get("system", ""),
@@ -96,9 +113,3 @@ def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
 
 def _translate_keys(settings: Mapping[str, Any]) -> Config:
     return {_PXD_NAMES.get(key, key): value for key, value in settings.items()}
-
-
-def _read(path: Path) -> str:
-    if path.stat().st_size > MAX_CONFIG_BYTES:
-        raise ModelError(f"{path} is larger than {MAX_CONFIG_BYTES} bytes")
-    return path.read_bytes().decode()

@@ -2,13 +2,15 @@
 
 from collections.abc import Mapping, Sequence
 
-from pxd.models.config import Config
+from pxd.models.config import MAX_TOKEN_BYTES, Config
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import read_metadata_value
 from pxd.models.infill_templates import PREFIX, SUFFIX, find_fim_tokens
 from pxd.weights.gguf import GgufHeader
 
 MAX_SPECIAL_TOKENS = 1 << 17
+MAX_SPECIAL_CHARS = 4 << 20
+"""The max length of all special tokens together."""
 
 _END_OF_GENERATION = {
     "<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<|return|>",
@@ -42,7 +44,9 @@ def read_special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Con
     )
     if len(token_types) < len(tokens):
         raise ModelError(f"it has {len(tokens)} tokens, but types for only {len(token_types)}")
-    vocab = {text: token for token, text in enumerate(tokens)}
+    if max(map(len, tokens), default=0) > MAX_TOKEN_BYTES:
+        raise ModelError(f"it has a token of more than {MAX_TOKEN_BYTES} bytes")
+    vocab = {text: token for token, text in enumerate(tokens) if text in _END_OF_GENERATION}
 
     end_tokens = _find_end_tokens(vocab, token_types, templates)
     eos_ids = _read_token_ids(
@@ -52,15 +56,16 @@ def read_special_tokens(header: GgufHeader, templates: str) -> tuple[Config, Con
     generation_config: Config = {"eos_token_id": list(dict.fromkeys(eos_ids))}
 
     # Prefer the fill-in-the-middle tokens of a known family to those that the file declares.
-    fim_tokens = find_fim_tokens(vocab)
+    fim_tokens = find_fim_tokens(tokens)
     if not fim_tokens:
         fim_tokens = _read_fim_tokens(header, tokens)
         if fim_tokens:
             prefix, suffix, middle = fim_tokens
             generation_config["infill_template"] = f"{prefix}{PREFIX}{suffix}{SUFFIX}{middle}"
-    if suppressed := read_metadata_value(header, "tokenizer.ggml.suppress_tokens", list[int], []):
-        generation_config["suppress_tokens"] = suppressed
+    if header.metadata.array_length("tokenizer.ggml.suppress_tokens"):
+        generation_config["suppress_tokens"] = True  # pxd only reports that it ignores them.
 
+    vocab |= {text: token for token, text in enumerate(tokens) if text in fim_tokens}
     for text in (*end_tokens, *fim_tokens):
         token_types[vocab[text]] = _CONTROL
     return _build_tokenizer_config(header, tokens, token_types), generation_config
@@ -100,13 +105,19 @@ def _build_tokenizer_config(
 ) -> Config:
     if sum(token_types.count(token_type) for token_type in _SPECIAL_TYPES) > MAX_SPECIAL_TOKENS:
         raise ModelError(f"it has more than {MAX_SPECIAL_TOKENS} special tokens")
+    special = {
+        token_id: text
+        for token_id, text in enumerate(tokens)
+        if token_types[token_id] in _SPECIAL_TYPES
+    }
+    if sum(map(len, special.values())) > MAX_SPECIAL_CHARS:
+        raise ModelError(f"its special tokens have more than {MAX_SPECIAL_CHARS} characters")
     config: Config = {}
     for role, key in _ROLE_KEYS.items():
         for token_id in _read_token_ids(header, len(tokens), [key]):
             config[f"{role}_token"] = tokens[token_id]
     config["added_tokens_decoder"] = {
         token_id: {"content": text, "special": token_types[token_id] != _USER_DEFINED}
-        for token_id, text in enumerate(tokens)
-        if token_types[token_id] in _SPECIAL_TYPES
+        for token_id, text in special.items()
     }
     return config

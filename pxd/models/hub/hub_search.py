@@ -28,6 +28,7 @@ from pxd.models.hub.hugging_face import is_hub_id
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_from_config
 from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_task
 from pxd.weights.quant_config import parse_quant_config
+from pxd.weights.safetensors import check_json_size
 from pxd.wire import DECODE_ERRORS, Count
 
 TIMEOUT_S = 10.0
@@ -182,8 +183,10 @@ def _fetch_config(repository: str) -> Config:
     from huggingface_hub import hf_hub_url
 
     try:
+        data = _get(hf_hub_url(repository, "config.json"), {}, MAX_CONFIG_BYTES)
+        check_json_size(data, repository)
         # Not msgspec: real configurations contain NaN and Infinity.
-        config = json.loads(_get(hf_hub_url(repository, "config.json"), {}, MAX_CONFIG_BYTES))
+        config = json.loads(data)
     except (ModelError, ValueError, RecursionError):
         return {}  # That of a gated model needs a token.
     return config if isinstance(config, dict) else {}

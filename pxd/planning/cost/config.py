@@ -163,7 +163,8 @@ def _count_mlp_parameters(
     """Return the parameters that every token uses, and those of all routed experts."""
     hidden = fields.positive_int("hidden_size")
     num_experts = fields.optional_int("num_experts") or 0
-    is_gated = not str(fields.get("hidden_act")).startswith(("relu", "gelu_new"))
+    activation = fields.get("hidden_act")
+    is_gated = not (isinstance(activation, str) and activation.startswith(("relu", "gelu_new")))
     # The up and down projections, and the gate if there is one.
     parameters_per_neuron = (3 if is_gated else 2) * hidden
     width = fields.optional_int("intermediate_size") or 4 * hidden

@@ -187,7 +187,8 @@ def _field_error(name: str, value: Any, why: str = "which is invalid") -> ValueE
 
 
 def _str_or_empty(value: Any) -> str:
-    return value if isinstance(value, str) else ""
+    """Return a name, cut short because it is looked at again for each layer."""
+    return value[:100] if isinstance(value, str) else ""
 
 
 def _abbreviate(value: Any) -> str:

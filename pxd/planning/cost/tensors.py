@@ -140,7 +140,7 @@ def find_layers(tensors: Iterable[str], layers: int | None) -> tuple[str | None,
     complete = [
         prefix
         for prefix, seen in numbers.items()
-        if set(range(max(seen) + 1 if layers is None else layers)) <= seen
+        if all(number in seen for number in range(max(seen) + 1 if layers is None else layers))
     ]
     prefix = max(complete, key=lambda prefix: (counts[prefix], prefix), default=None)
     if layers is None and prefix is not None:

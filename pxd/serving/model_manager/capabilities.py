@@ -13,6 +13,7 @@ from pxd.models.pooling import read_embedding_config
 from pxd.models.store.files_digest import MAX_FILE_BYTES
 from pxd.models.template_files import DEFAULT_TEMPLATE, TOKENIZER_CONFIG, read_templates
 from pxd.models.vision import read_vision
+from pxd.weights.safetensors import MAX_JSON_VALUES
 from pxd.wire import DECODE_ERRORS
 
 
@@ -50,8 +51,11 @@ def _read_added_tokens(directory: Path) -> set[str]:
     path = directory / (TOKENIZER_CONFIG if is_gguf(directory) else "tokenizer.json")
     if not path.is_file() or path.stat().st_size > MAX_FILE_BYTES:
         return set()
+    data = path.read_bytes()
+    if data.count(b"{") > MAX_JSON_VALUES:  # Only objects are decoded; the vocabulary is skipped.
+        return set()
     try:
-        tokenizer = msgspec.json.decode(path.read_bytes(), type=_Tokenizer)
+        tokenizer = msgspec.json.decode(data, type=_Tokenizer)
     except DECODE_ERRORS:
         return set()  # Loading the model says what is wrong with it.
     return {
