@@ -42,7 +42,6 @@ from pxd.cluster.plans import (
     spares_as_pipelines,
 )
 from pxd.control.inputs import with_memory_taken
-from pxd.planning.auto.problem import Problem
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import (
     bisect_max_tokens,
@@ -53,6 +52,7 @@ from pxd.planning.context import (
 )
 from pxd.planning.model import parse_device_id
 from pxd.planning.planner import allocate_stage
+from pxd.planning.problem import Problem
 from pxd.planning.replan import can_serve, choose_replan_context, replan
 from pxd.planning.result import ClusterPlan, ReplanInputs
 from pxd.planning.shortage import with_vision_saving

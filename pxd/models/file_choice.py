@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import CatalogEntry, Repository
-from pxd.planning.auto.problem import with_rated_speeds
 from pxd.planning.context import can_hold_model
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT, ModelCost
+from pxd.planning.problem import with_rated_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.planning.session import PROMPT_TOKENS
 from pxd.wire import KvBits

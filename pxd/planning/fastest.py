@@ -16,10 +16,9 @@ from itertools import chain, combinations
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.estimate import ScoredPipeline, score_pipeline
-from pxd.planning.auto.problem import Problem
-from pxd.planning.session import SessionTimer
-from pxd.planning.stage_graph import ALMOST_ONE, NO_PIPELINE, StageGraph, TimedPipeline
+from pxd.planning.problem import Problem
+from pxd.planning.session import SessionTimer, TimedPipeline
+from pxd.planning.stage_graph import ALMOST_ONE, NO_PIPELINE, StageGraph
 from pxd.planning.strategies.farthest import find_farthest_chain
 
 MACHINE_GAIN = 1.05
@@ -49,22 +48,18 @@ class SessionSearch:
 
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
-        self._timer = SessionTimer(problem)
+        self.timer = SessionTimer(problem)
         self._cache: dict[tuple[tuple[Machine, ...], bool], TimedPipeline] = {}
-        self._graph = StageGraph(problem, self._timer)
-        session_s_by_class = self._timer.serial_times.plus(
-            self._timer.num_chunks - 1, self._timer.chunk_times
+        self._graph = StageGraph(problem, self.timer)
+        session_s_by_class = self.timer.serial_times.plus(
+            self.timer.num_chunks - 1, self.timer.chunk_times
         ).whole_model_s
         self._solo_session_s = [float(session_s_by_class[row]) for row in problem.class_index]
         """The session on each node alone, if it had the memory."""
 
-    def session_seconds(self, pipeline: ScoredPipeline) -> float:
-        """The time of the session on a pipeline."""
-        return self._timer.session_seconds(pipeline.order, pipeline.ends)
-
     def find_fastest(
         self, nodes: Iterable[int], *, minimize_machines: bool = False
-    ) -> ScoredPipeline | None:
+    ) -> TimedPipeline | None:
         """Return the best pipeline on some of `nodes`; None if they do not hold the model.
 
         Args:
@@ -80,12 +75,12 @@ class SessionSearch:
             )
             if not best.is_found:
                 best = self._search_tight_fit(machines)
-        return score_pipeline(self._problem, best.order, best.ends) if best.is_found else None
+        return self.timer.time_pipeline(best.order, best.ends) if best.is_found else None
 
-    def find_in_order(self, order: Sequence[int], limit_s: float) -> ScoredPipeline | None:
+    def find_in_order(self, order: Sequence[int], limit_s: float) -> TimedPipeline | None:
         """Return the best pipeline with its nodes in `order`, if it takes less than `limit_s`."""
         best = self._graph.search_fixed_order(order, limit_s)
-        return score_pipeline(self._problem, best.order, best.ends) if best.is_found else None
+        return self.timer.time_pipeline(best.order, best.ends) if best.is_found else None
 
     def _search_subsets(
         self, machines: tuple[Machine, ...], minimize_machines: bool
@@ -181,7 +176,7 @@ class SessionSearch:
         problem = self._problem
         if not problem.can_hold(problem.node_ids[node], 0, problem.model.layers):
             return NO_PIPELINE
-        seconds = self._timer.session_seconds((node,), (problem.last_cut_index,))
+        seconds = self.timer.session_seconds((node,), (problem.last_cut_index,))
         return (
             TimedPipeline(seconds, (node,), (problem.last_cut_index,))
             if seconds < limit_s
@@ -215,7 +210,7 @@ class SessionSearch:
         """Sort machines by compute plus network time to `anchor`. Small ones need more hops."""
         seconds = {}
         for machine in machines:
-            hop_s, _ = self._timer.serial_hop_seconds((anchor[0], machine[0]))
+            hop_s, _ = self.timer.serial_hop_seconds((anchor[0], machine[0]))
             network_s = hop_s / min(1.0, self._weight_share(machine))
             seconds[machine] = self._solo_session_s[machine[0]] + network_s
         return sorted(machines, key=lambda machine: seconds[machine])

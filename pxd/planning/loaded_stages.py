@@ -8,9 +8,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from pxd.planning.auto.cutting import score_placement
-from pxd.planning.auto.problem import Problem
 from pxd.planning.model import Placement, can_follow
+from pxd.planning.problem import Problem
+from pxd.planning.session import SessionTimer
 
 BEAM_WIDTH = 32
 """How many partial pipelines that end at the same layer are extended."""
@@ -96,9 +96,8 @@ def _estimate_decode_seconds(problem: Problem, node_id: str, start: int, end: in
 
 
 def _choose_best(problem: Problem, candidates: list[_PartialPipeline]) -> _PartialPipeline:
-    """Prefer few stages, which leaves nodes for a second pipeline, and then high throughput."""
+    """Prefer few stages, which leaves nodes for a second pipeline, and then a short session."""
     min_stages = min(len(pipeline.stages) for pipeline in candidates)
     shortest = [pipeline for pipeline in candidates if len(pipeline.stages) == min_stages]
-    return max(
-        shortest, key=lambda pipeline: score_placement(problem, pipeline.to_placement()).score
-    )
+    timer = SessionTimer(problem)
+    return min(shortest, key=lambda pipeline: timer.time_placement(pipeline.to_placement()).seconds)

@@ -6,7 +6,7 @@ up to the wanted number. Moving layers means loading them again, so each kind of
 one of the `*_GAIN` margins below.
 
 The first pipeline is chosen for the shortest session: the estimated time of a coding agent's
-conversation (`fastest.py`). Further ones are made of the nodes that are left, for throughput
+conversation (`fastest.py`). Further ones are made of the nodes that are left
 (`planner.py`). After the loss of a node, serving again soon comes first.
 
 Terms:
@@ -16,8 +16,8 @@ Terms:
 - A fallback is the CPU of a machine that also has a GPU.
 - A cut is a layer boundary at which the model may be split. `Problem.cuts` lists them.
 - A `Placement` is a pipeline as (node id, start layer, end layer) per stage. It outlives a plan.
-- A `ScoredPipeline` is a pipeline within one `Problem`: node indices (`order`), the cut indices at
-  which their stages end (`ends`), and a throughput `score`.
+- A `TimedPipeline` is a pipeline within one `Problem`: node indices (`order`), the cut indices at
+  which their stages end (`ends`), and the `seconds` of a session.
 """
 
 from collections import defaultdict
@@ -26,15 +26,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.planning.auto.cutting import (
-    LoadedRanges,
-    as_placement,
-    claim_equivalent_nodes,
-    score_placement,
-)
-from pxd.planning.auto.estimate import ScoredPipeline, score_pipeline
-from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import is_nearly_as_good
 from pxd.planning.capacity import max_replicas
 from pxd.planning.context import (
     choose_context,
@@ -46,8 +37,11 @@ from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, group_by_machine
 from pxd.planning.fixed_layers import has_fixed_layers
 from pxd.planning.loaded_stages import join_loaded_stages
 from pxd.planning.model import Placement, covers_all_layers, node_ids_of
-from pxd.planning.planner import build_cluster_plan, partition_for_throughput, plan_fixed_layers
+from pxd.planning.planner import build_cluster_plan, divide_into_pipelines, plan_fixed_layers
+from pxd.planning.problem import Problem
 from pxd.planning.result import ClusterPlan, ReplanInputs
+from pxd.planning.session import TimedPipeline, as_placement, sessions_per_hour
+from pxd.planning.spares import LoadedRanges
 from pxd.planning.tensor_parallel.groups import devices_of
 
 MOVE_GAIN = 1.1
@@ -57,7 +51,7 @@ FETCH_GAIN = 2.0
 REORDER_GAIN = 2.0
 """How many times faster it must get for the same stages to change their order."""
 ON_DISK_BONUS = 1.1
-"""Multiplies the score of a replica whose machines have the model's files."""
+"""How many times faster a replica counts if its machines have the model's files."""
 CONTEXT_GAIN = 0.1
 """The share by which a context must grow for weights to be moved. Any growth is enough if it
 reaches the target context."""
@@ -111,9 +105,7 @@ def replan(basis: ReplanInputs) -> ClusterPlan:
         return plan_fixed_layers(problem, servable)
     replanner = _Replanner(problem, basis)
     broken = [placement for placement in previous if placement not in servable]
-    pipelines = replanner.choose_pipelines(
-        [score_placement(problem, placement) for placement in servable], broken
-    )
+    pipelines = replanner.choose_pipelines(servable, broken)
     plan = build_cluster_plan(problem, pipelines, replanner.loaded_ranges, servable)
     # Unused nodes become spares only if the model is to have as many pipelines as fit.
     return plan if basis.max_pipelines is None else replace(plan, spares=())
@@ -126,7 +118,7 @@ class _Replanner:
         self._problem = problem
         self._basis = basis
         self._search = SessionSearch(problem)
-        self._session_seconds = self._search.session_seconds
+        self._timer = self._search.timer
         # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
         if problem.model.encoder:
             self._num_wanted = 1
@@ -140,9 +132,9 @@ class _Replanner:
             self.loaded_ranges[spare.node].add((spare.start, spare.end))
 
     def choose_pipelines(
-        self, kept: list[ScoredPipeline], broken: Sequence[Placement]
-    ) -> list[ScoredPipeline]:
-        """Return the new plan's pipelines, given the previous ones that are `kept` or `broken`.
+        self, servable: Sequence[Placement], broken: Sequence[Placement]
+    ) -> list[TimedPipeline]:
+        """Return the new plan's pipelines, given the previous ones that are `servable` or `broken`.
 
         1. Drop the slowest pipelines if there are too many.
         2. If there is nothing to keep or repair, plan from scratch. `rebalance` repairs only
@@ -152,8 +144,9 @@ class _Replanner:
         5. If a heavy load still lacks a replica, split the pipelines into smaller ones.
         """
         basis = self._basis
+        kept = [self._timer.time_placement(placement) for placement in servable]
         if len(kept) > self._num_wanted:
-            kept = sorted(kept, key=self._session_seconds)[: self._num_wanted]
+            kept = sorted(kept, key=lambda pipeline: pipeline.seconds)[: self._num_wanted]
         has_unused_groups = self._problem.groups and not any(map(self._has_group, kept))
         if not kept and (basis.rebalance or not broken):
             return self._plan_from_scratch()
@@ -166,9 +159,8 @@ class _Replanner:
             return self._split_into_replicas(pipelines)
         return pipelines
 
-    def _split_into_replicas(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
-        """Split the same nodes into more pipelines, or return `pipelines` if that fails or costs
-        too much throughput.
+    def _split_into_replicas(self, pipelines: list[TimedPipeline]) -> list[TimedPipeline]:
+        """Split the same nodes into more pipelines, or return `pipelines` if that gains nothing.
 
         This may give more than the wanted number, so that no node falls idle. It cannot exceed
         `--replicas`, because only autoscaling sets a load.
@@ -178,12 +170,13 @@ class _Replanner:
             return pipelines
         nodes = sorted(node for pipeline in pipelines for node in pipeline.order)
         replicas = self._divide_into_replicas(nodes, self._num_wanted)
-        if len(replicas) > len(pipelines) and is_nearly_as_good(replicas, pipelines):
+        is_faster = sessions_per_hour(replicas) > sessions_per_hour(pipelines)
+        if len(replicas) > len(pipelines) and is_faster:
             return replicas
         return pipelines
 
     def _is_better(
-        self, fresh: Sequence[ScoredPipeline], pipelines: Sequence[ScoredPipeline]
+        self, fresh: Sequence[TimedPipeline], pipelines: Sequence[TimedPipeline]
     ) -> bool:
         """Return whether the `fresh` pipelines are worth replacing `pipelines`.
 
@@ -193,25 +186,25 @@ class _Replanner:
             return True
         if len(fresh) != len(pipelines) or not pipelines:
             return len(fresh) > len(pipelines)
-        fresh_s = min(map(self._session_seconds, fresh))
-        current_s = min(map(self._session_seconds, pipelines))
+        fresh_s = min(fresh).seconds
+        current_s = min(pipelines).seconds
         # Another order of the same stages gains only by the links' timings, which are noisy. It
         # would make the nodes fetch each other's layers, and lose their KV on disk.
         is_reordering = self._layers_by_node(fresh) == self._layers_by_node(pipelines)
         min_gain = REORDER_GAIN if is_reordering else MOVE_GAIN
         return fresh_s * min_gain < current_s
 
-    def _layers_by_node(self, pipelines: Sequence[ScoredPipeline]) -> dict[str, int]:
+    def _layers_by_node(self, pipelines: Sequence[TimedPipeline]) -> dict[str, int]:
         return {
             node_id: end - start
             for pipeline in pipelines
             for node_id, start, end in as_placement(self._problem, pipeline)
         }
 
-    def _has_group(self, pipeline: ScoredPipeline) -> bool:
+    def _has_group(self, pipeline: TimedPipeline) -> bool:
         return any(self._problem.node_ids[node] in self._problem.groups for node in pipeline.order)
 
-    def _plan_from_scratch(self) -> list[ScoredPipeline]:
+    def _plan_from_scratch(self) -> list[TimedPipeline]:
         """Return the fastest pipeline and its replicas, or no pipelines if the model does not
         fit."""
         # A machine without the files must gain as much as any further machine.
@@ -224,7 +217,7 @@ class _Replanner:
             return self._try_splitting_first(pipelines)
         return pipelines
 
-    def _try_splitting_first(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
+    def _try_splitting_first(self, pipelines: list[TimedPipeline]) -> list[TimedPipeline]:
         """Redivide the first pipeline's nodes and the free ones, if that gives more pipelines."""
         others = pipelines[1:]
         num_missing = self._num_wanted - len(others)
@@ -236,7 +229,7 @@ class _Replanner:
 
     def _find_fastest_pipeline(
         self, fetch_gain: float, *, minimize_machines: bool = False
-    ) -> ScoredPipeline | None:
+    ) -> TimedPipeline | None:
         """Return the pipeline with the shortest session, or None if the model does not fit.
 
         Machines that lack the model's files take part only if that makes the session `fetch_gain`
@@ -255,13 +248,13 @@ class _Replanner:
             return None
         nodes_with_files = [node for node in nodes if self._has_files(node)]
         no_fetch = self._search.find_fastest(nodes_with_files, minimize_machines=minimize_machines)
-        if no_fetch and self._session_seconds(no_fetch) <= self._session_seconds(best) * fetch_gain:
+        if no_fetch and no_fetch.seconds <= best.seconds * fetch_gain:
             best = no_fetch
             nodes = nodes_with_files
         [pipeline] = self._reuse_loaded_layers([self._keep_previous_order(best)], nodes)
         return pipeline
 
-    def _keep_previous_order(self, pipeline: ScoredPipeline) -> ScoredPipeline:
+    def _keep_previous_order(self, pipeline: TimedPipeline) -> TimedPipeline:
         """Put the nodes in the order of the layers that they hold, unless that slows the session
         by more than `MOVE_GAIN`. They then fetch only the layers around the new boundaries."""
         node_ids = self._problem.node_ids
@@ -270,7 +263,7 @@ class _Replanner:
         order = sorted(pipeline.order, key=lambda node: min(self.loaded_ranges[node_ids[node]]))
         if tuple(order) == pipeline.order:
             return pipeline
-        limit_s = self._session_seconds(pipeline) * MOVE_GAIN
+        limit_s = pipeline.seconds * MOVE_GAIN
         return self._search.find_in_order(order, limit_s) or pipeline
 
     def _has_files(self, node: int) -> bool:
@@ -282,8 +275,8 @@ class _Replanner:
         )
 
     def _add_repaired(
-        self, kept: list[ScoredPipeline], broken: Sequence[Placement]
-    ) -> list[ScoredPipeline]:
+        self, kept: list[TimedPipeline], broken: Sequence[Placement]
+    ) -> list[TimedPipeline]:
         """Add the broken pipelines in which free nodes can replace the lost ones. If nothing else
         serves, a new pipeline on as few machines as possible may take over instead."""
         pipelines = list(kept)
@@ -298,7 +291,7 @@ class _Replanner:
             return pipelines
         return self._choose_repair_or_new(pipelines)
 
-    def _choose_repair_or_new(self, repaired: list[ScoredPipeline]) -> list[ScoredPipeline]:
+    def _choose_repair_or_new(self, repaired: list[TimedPipeline]) -> list[TimedPipeline]:
         """Return a new pipeline if nothing was `repaired`, or if it clearly beats the repair."""
         new = self._find_fastest_pipeline(FETCH_GAIN, minimize_machines=True)
         if new is None:
@@ -309,20 +302,20 @@ class _Replanner:
         is_good_enough = self._penalized_seconds(repair) <= self._penalized_seconds(new) * MOVE_GAIN
         return repaired if is_good_enough else [new]
 
-    def _penalized_seconds(self, pipeline: ScoredPipeline) -> float:
+    def _penalized_seconds(self, pipeline: TimedPipeline) -> float:
         """The seconds of a session, with a penalty if files must be fetched first."""
         penalty = 1.0 if all(map(self._has_files, pipeline.order)) else FETCH_GAIN
-        return self._session_seconds(pipeline) * penalty
+        return pipeline.seconds * penalty
 
-    def _is_loaded(self, pipeline: ScoredPipeline) -> bool:
+    def _is_loaded(self, pipeline: TimedPipeline) -> bool:
         stages = as_placement(self._problem, pipeline)
         return all(
             (start, end) in self.loaded_ranges.get(node_id, ()) for node_id, start, end in stages
         )
 
     def _repair(
-        self, broken: Placement, others: Sequence[ScoredPipeline], reserved_ids: set[str]
-    ) -> ScoredPipeline | None:
+        self, broken: Placement, others: Sequence[TimedPipeline], reserved_ids: set[str]
+    ) -> TimedPipeline | None:
         """Replace the lost nodes of a `broken` pipeline with free ones, or return None.
 
         Nodes of the pipelines in `others` are not free. `reserved_ids` are reserved for the broken
@@ -355,7 +348,7 @@ class _Replanner:
                 replacements.remove(node_id)
             stages.append((node_id, start, end))
         return (
-            score_placement(problem, tuple(stages)) if can_serve(problem, tuple(stages)) else None
+            self._timer.time_placement(tuple(stages)) if can_serve(problem, tuple(stages)) else None
         )
 
     def _penalized_decode_seconds(self, node_id: str) -> float:
@@ -365,7 +358,7 @@ class _Replanner:
         penalty = 1 if self._has_files(node) else FETCH_GAIN
         return float(decode_s) * penalty
 
-    def _add_replicas(self, pipelines: list[ScoredPipeline]) -> list[ScoredPipeline]:
+    def _add_replicas(self, pipelines: list[TimedPipeline]) -> list[TimedPipeline]:
         """Add pipelines on free nodes, up to the wanted number."""
         num_missing = self._num_wanted - len(pipelines)
         if not pipelines or num_missing <= 0:
@@ -374,21 +367,19 @@ class _Replanner:
         # `load` is the number of requests per pipeline if crowding calls for the replica, else 0.
         if self._basis.load:
             # A crowded pipeline counts as `load` times slower. A replica must clearly beat that.
-            limit_s = self._basis.load / REPLICA_GAIN * min(map(self._session_seconds, pipelines))
+            limit_s = self._basis.load / REPLICA_GAIN * min(pipelines).seconds
             extra_pipelines = [
-                pipeline
-                for pipeline in extra_pipelines
-                if self._session_seconds(pipeline) < limit_s
+                pipeline for pipeline in extra_pipelines if pipeline.seconds < limit_s
             ]
         return pipelines + extra_pipelines[:num_missing]
 
     def _divide_into_replicas(
         self, nodes: Sequence[int], min_pipelines: int
-    ) -> list[ScoredPipeline]:
-        """Divide `nodes` into pipelines for throughput, and return them best first.
+    ) -> list[TimedPipeline]:
+        """Divide `nodes` into pipelines, and return them best first.
 
         A device or machine that holds the whole model serves alone. The remaining devices form
-        pipelines across machines. Throughput is given up to reach `min_pipelines`, if the nodes can
+        pipelines across machines. Speed is given up to reach `min_pipelines`, if the nodes can
         hold so many. There is no upper limit.
         """
         problem = self._problem
@@ -397,7 +388,7 @@ class _Replanner:
         for machine in group_by_machine(problem, nodes):
             standalone = [node for node in machine if self._can_hold_whole_model(node)]
             pipelines += [
-                score_pipeline(problem, (node,), (problem.last_cut_index,)) for node in standalone
+                self._timer.time_pipeline((node,), (problem.last_cut_index,)) for node in standalone
             ]
             gpus = [
                 node
@@ -406,19 +397,19 @@ class _Replanner:
             ]
             if gpus and not standalone and (pipeline := self._search.find_fastest(machine)):
                 # The machine holds the model. Use only its GPUs if they suffice.
-                pipelines += partition_for_throughput(problem, gpus) or [pipeline]
+                pipelines += divide_into_pipelines(problem, gpus) or [pipeline]
             else:
                 leftover += gpus
         if leftover:
             num_missing = max(min_pipelines - len(pipelines), 0)
-            divided = partition_for_throughput(problem, sorted(leftover), num_missing)
+            divided = divide_into_pipelines(problem, sorted(leftover), num_missing)
             pipelines += self._reuse_loaded_layers(divided, leftover)
 
-        return sorted(pipelines, key=self._score_with_file_bonus, reverse=True)
+        return sorted(pipelines, key=self._seconds_with_file_bonus)
 
-    def _score_with_file_bonus(self, pipeline: ScoredPipeline) -> float:
+    def _seconds_with_file_bonus(self, pipeline: TimedPipeline) -> float:
         has_files = all(self._has_files(node) for node in pipeline.order)
-        return pipeline.score * ON_DISK_BONUS if has_files else pipeline.score
+        return pipeline.seconds / ON_DISK_BONUS if has_files else pipeline.seconds
 
     def _can_hold_whole_model(self, node: int) -> bool:
         """Whether a node other than a fallback holds the model without keeping experts in RAM."""
@@ -426,14 +417,14 @@ class _Replanner:
         budget = replace(problem.budgets[problem.node_ids[node]], host_expert_bytes=0)
         return not budget.is_fallback and problem.sizes.fits(budget, 0, problem.model.layers)
 
-    def _free_nodes(self, pipelines: Sequence[ScoredPipeline]) -> list[int]:
+    def _free_nodes(self, pipelines: Sequence[TimedPipeline]) -> list[int]:
         """Return the nodes that none of `pipelines` uses."""
         used = {node for pipeline in pipelines for node in pipeline.order}
         return [node for node in range(len(self._problem.node_ids)) if node not in used]
 
     def _reuse_loaded_layers(
-        self, pipelines: list[ScoredPipeline], nodes: Sequence[int]
-    ) -> list[ScoredPipeline]:
+        self, pipelines: list[TimedPipeline], nodes: Sequence[int]
+    ) -> list[TimedPipeline]:
         """Give `nodes` the layers that they hold already, where that costs little.
 
         First swap interchangeable nodes, which is free. Then shift the stage boundaries, unless
@@ -444,9 +435,10 @@ class _Replanner:
         unclaimed = list(nodes)
         adapted = []
         for pipeline in pipelines:
-            best = claim_equivalent_nodes(self._problem, pipeline, unclaimed, self.loaded_ranges)
-            shifted = _align_with_loaded_ranges(self._problem, self.loaded_ranges, best)
-            is_too_slow = self._session_seconds(shifted) > self._session_seconds(best) * MOVE_GAIN
+            best = _claim_equivalent_nodes(self._problem, pipeline, unclaimed, self.loaded_ranges)
+            ends = _align_with_loaded_ranges(self._problem, self.loaded_ranges, best)
+            shifted = self._timer.time_pipeline(best.order, ends)
+            is_too_slow = shifted.seconds > best.seconds * MOVE_GAIN
             adapted.append(best if is_too_slow else shifted)
         return adapted
 
@@ -503,6 +495,28 @@ def can_serve(problem: Problem, placement: Placement) -> bool:
     return True
 
 
+def _claim_equivalent_nodes(
+    problem: Problem, pipeline: TimedPipeline, unclaimed: list[int], loaded_ranges: LoadedRanges
+) -> TimedPipeline:
+    """Return the same pipeline on interchangeable nodes, and remove those from `unclaimed`.
+
+    Each stage prefers the node that has most of its layers loaded already, then the lowest index.
+    A node with distant layers has a negative overlap, which saves it for another stage.
+    """
+    order = []
+    for node, (_, start, end) in zip(pipeline.order, as_placement(problem, pipeline), strict=True):
+        overlaps = {}
+        for other in unclaimed:
+            if problem.equivalence_label[other] == problem.equivalence_label[node]:
+                ranges = loaded_ranges.get(problem.node_ids[other], ())
+                common = (min(end, high) - max(start, low) for low, high in ranges)
+                overlaps[other] = max(common, default=0)
+        chosen = min(overlaps, key=lambda other: (-overlaps[other], other))
+        order.append(chosen)
+        unclaimed.remove(chosen)
+    return pipeline._replace(order=tuple(order))
+
+
 class _PartialSplit(NamedTuple):
     """Where the first stages of a pipeline end. In tuple order, the smallest split is the best."""
 
@@ -525,16 +539,16 @@ def _loaded_cut_ranges(
 
 
 def _align_with_loaded_ranges(
-    problem: Problem, loaded_ranges: LoadedRanges, pipeline: ScoredPipeline
-) -> ScoredPipeline:
-    """Move a pipeline's stage boundaries so that its nodes load as few new bytes as possible.
+    problem: Problem, loaded_ranges: LoadedRanges, pipeline: TimedPipeline
+) -> tuple[int, ...]:
+    """Return the `ends` with which a pipeline's nodes load as few new bytes as possible.
 
     This is a dynamic program over the stages, whose nodes and order stay. A stage may end where it
     does now, where a range that its node holds ends, or where one of the next node starts.
     """
     ranges = [_loaded_cut_ranges(problem, loaded_ranges, node) for node in pipeline.order]
     if not any(ranges):
-        return pipeline
+        return pipeline.ends
     layer_at = problem.cuts
     weights = problem.sizes.weight_bytes
     best_by_end = {0: _PartialSplit(bytes_to_load=0, distance=0, ends=())}
@@ -560,4 +574,4 @@ def _align_with_loaded_ranges(
             if candidates:
                 best_by_end[end] = min(candidates)
     best = best_by_end.get(pipeline.ends[-1])
-    return score_pipeline(problem, pipeline.order, pipeline.ends if best is None else best.ends)
+    return pipeline.ends if best is None else best.ends

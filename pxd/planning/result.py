@@ -24,14 +24,12 @@ Strategy = Literal["auto", "greedy", "dp"]
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
     """The requests by which throughput is estimated: `prompt` and `output` in tokens.
 
-    A pipeline never runs more than `max_requests` at once. `token_limit_s` is the latency bound: a
-    pipeline whose time per token for one request is above it counts for less.
+    A pipeline never runs more than `max_requests` at once.
     """
 
     prompt: Annotated[int, msgspec.Meta(ge=1, le=1 << 40)] = 1024
     output: Annotated[int, msgspec.Meta(ge=1, le=1 << 40)] = 256
     max_requests: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 32
-    token_limit_s: Annotated[float, msgspec.Meta(gt=0, le=1e9)] = 0.5
 
 
 class StageEstimate(msgspec.Struct, frozen=True):
@@ -82,8 +80,7 @@ class Spare(msgspec.Struct, frozen=True):
 class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Node-disjoint pipelines, one estimate for each, and the nodes left over.
 
-    `objective` is the sum of the pipelines' peak tokens/s, with those that break the latency bound
-    counted for less: what `planner.partition_for_throughput` maximizes.
+    `objective` is the sessions per hour of all pipelines together.
     Each pipeline holds `context` tokens. Without pipelines `shortage` says why.
     """
 

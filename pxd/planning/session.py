@@ -6,11 +6,11 @@ their stages end. A hop is the transfer from one stage to the next.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from pxd.planning.auto.problem import Problem
-from pxd.planning.model import AGENT_CONTEXT
+from pxd.planning.model import AGENT_CONTEXT, Placement
+from pxd.planning.problem import Problem
 from pxd.planning.speed import PREFILL_CHUNK, Floats
 
 PROMPT_TOKENS = 30_000
@@ -43,6 +43,33 @@ class Session(NamedTuple):
         return self.prompt + TURNS * (self.turn_input + self.turn_output) / 2
 
 
+class TimedPipeline(NamedTuple):
+    """A pipeline's time, its nodes, and the cut indices at which their stages end."""
+
+    seconds: float
+    order: tuple[int, ...] = ()
+    ends: tuple[int, ...] = ()
+
+    @property
+    def is_found(self) -> bool:
+        return bool(self.order)
+
+
+def as_placement(problem: Problem, pipeline: TimedPipeline) -> Placement:
+    """Convert a pipeline's indices to node ids and layer ranges."""
+    layers = problem.cuts
+    starts = (0, *pipeline.ends[:-1])
+    return tuple(
+        (problem.node_ids[node], layers[start], layers[end])
+        for node, start, end in zip(pipeline.order, starts, pipeline.ends, strict=True)
+    )
+
+
+def sessions_per_hour(pipelines: Iterable[TimedPipeline]) -> float:
+    """Return how many sessions the pipelines finish together, with one agent on each."""
+    return math.fsum(3600 / pipeline.seconds for pipeline in pipelines)
+
+
 class SessionTimer:
     """Times the session on the pipelines of a problem.
 
@@ -63,6 +90,15 @@ class SessionTimer:
         )
         """The time tables of all steps that do not overlap: the first chunk, every turn's input,
         and every output token."""
+
+    def time_pipeline(self, order: Sequence[int], ends: Sequence[int]) -> TimedPipeline:
+        return TimedPipeline(self.session_seconds(order, ends), tuple(order), tuple(ends))
+
+    def time_placement(self, placement: Placement) -> TimedPipeline:
+        """The reverse of `as_placement`. Every node must be usable."""
+        order = [self._problem.node_index[node_id] for node_id, _, _ in placement]
+        ends = [self._problem.cut_index[end] for _, _, end in placement]
+        return self.time_pipeline(order, ends)
 
     def session_seconds(self, order: Sequence[int], ends: Sequence[int]) -> float:
         """Return the session's time on the nodes of `order`, whose stages end at the cuts

@@ -1,12 +1,15 @@
 """Assigns unused nodes as standbys for the stages where they help most."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from pxd.planning.auto.cutting import LoadedRanges, as_placement
-from pxd.planning.auto.estimate import ScoredPipeline
-from pxd.planning.auto.problem import Problem
+from pxd.planning.problem import Problem
 from pxd.planning.result import Spare
+from pxd.planning.session import TimedPipeline, as_placement
+
+LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
+"""The ranges of layers that nodes have loaded."""
 
 
 @dataclass
@@ -15,14 +18,14 @@ class _Stage:
 
     start: int
     end: int
-    pipeline_score: float
+    session_s: float
     weight_bytes: int
     num_spares: int = 0
 
 
 def assign_spares(
     problem: Problem,
-    pipelines: Sequence[ScoredPipeline],
+    pipelines: Sequence[TimedPipeline],
     nodes: Sequence[str],
     loaded_ranges: LoadedRanges,
 ) -> tuple[Spare, ...]:
@@ -31,7 +34,7 @@ def assign_spares(
     A spare keeps a stage's layers loaded, so that it can take over at once.
     """
     stages = [
-        _Stage(start, end, pipeline.score, problem.sizes.weight_bytes(start, end))
+        _Stage(start, end, pipeline.seconds, problem.sizes.weight_bytes(start, end))
         for pipeline in pipelines
         for _, start, end in as_placement(problem, pipeline)
     ]
@@ -66,7 +69,7 @@ def _choose_stage(stages: list[_Stage], loaded: Container[tuple[int, int]]) -> _
         key=lambda stage: (
             (stage.start, stage.end) not in loaded,  # Prefer layers that need no loading,
             stage.num_spares,  # then the least protected stage,
-            -stage.pipeline_score,  # then the pipeline with the most throughput,
+            stage.session_s,  # then the fastest pipeline,
             -stage.weight_bytes,  # then the stage that takes longest to load.
             stage.start,
         ),

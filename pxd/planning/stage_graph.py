@@ -20,26 +20,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from pxd.planning.auto.problem import Problem
-from pxd.planning.session import SessionTimer
+from pxd.planning.problem import Problem
+from pxd.planning.session import SessionTimer, TimedPipeline
 from pxd.planning.speed import Floats
 
 ALMOST_ONE = 1 - 1e-9
 """A time must be below this multiple of another to count as shorter."""
 
 Order = tuple[int, ...]
-
-
-class TimedPipeline(NamedTuple):
-    """A pipeline's time, its nodes, and the cut indices at which their stages end."""
-
-    seconds: float
-    order: Order = ()
-    ends: tuple[int, ...] = ()
-
-    @property
-    def is_found(self) -> bool:
-        return bool(self.order)
 
 
 NO_PIPELINE = TimedPipeline(math.inf)

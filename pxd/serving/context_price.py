@@ -19,12 +19,12 @@ from pxd.control.inputs import (
     with_fixed_layers,
     with_memory_taken,
 )
-from pxd.planning.auto.cutting import score_placement
-from pxd.planning.auto.problem import Problem, with_rated_speeds
 from pxd.planning.context import MIN_CONTEXT, can_hold_model, with_exact_context
 from pxd.planning.forecast import forecast
 from pxd.planning.model import ModelCost
+from pxd.planning.problem import Problem, with_rated_speeds
 from pxd.planning.result import PlanInputs
+from pxd.planning.session import SessionTimer
 from pxd.planning.shortage import find_shortage
 from pxd.planning.speed import PREFILL_CHUNK
 from pxd.views.status_types import ContextPrice
@@ -109,7 +109,7 @@ def _estimate_step_times(inputs: PlanInputs, context: int, depth: float) -> _Ste
         return None
     problem = Problem(grouping.basis.inputs)
     # The planner's form of a pipeline: its nodes in `order`, and where each stage `ends`.
-    pipeline = score_placement(problem, plan.pipelines[0].placement)
+    pipeline = SessionTimer(problem).time_placement(plan.pipelines[0].placement)
     decode_s_by_stage = problem.stage_seconds(
         problem.decode_times(1, depth), pipeline.order, pipeline.ends
     )

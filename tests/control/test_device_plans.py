@@ -20,9 +20,6 @@ from pxd.control.several_models import PlanRequest, plan_models
 from pxd.doctor.executor_check import check_several_devices
 from pxd.models.catalog import catalog
 from pxd.page.dashboard import build_dashboard
-from pxd.planning.auto.cutting import score_placement
-from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import is_redundant
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ReplanInputs
 from pxd.serving.status.planner_inputs import export_planner_inputs
@@ -137,18 +134,6 @@ async def test_a_machine_goes_with_all_its_devices(
     await leader.run_for(5)
     assert [line.id for line in leader.model().pipelines] == [kept.id]
     assert not any(spare.node == "b" for spare in leader.model().spares if change)
-
-
-async def test_pipelines_are_redundant_only_without_a_machine_in_common(clock: MockClock) -> None:
-    basis = (await planned(a=box(4, 4), b=box(4), c=box(4))).model().basis
-    assert basis is not None
-    problem = Problem(basis.inputs)
-
-    def redundant(*pairs: tuple[str, str]) -> bool:
-        return is_redundant([score_placement(problem, ((x, 0, 3), (y, 3, 6))) for x, y in pairs])
-
-    assert redundant(("a", "a#1"), ("b", "c"))
-    assert not redundant(("a", "b"), ("a#1", "c"))
 
 
 async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockClock) -> None:

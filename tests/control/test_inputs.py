@@ -7,8 +7,8 @@ from pxd.cluster.plan_memory import bytes_reserved_by_pipelines
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import Device, PeerLink
 from pxd.control.inputs import inputs_from_members
-from pxd.planning.auto.problem import fill_in_speeds
 from pxd.planning.capacity import compute_budget
+from pxd.planning.problem import fill_in_speeds
 from pxd.planning.result import ReplanInputs
 from tests.control.member_records import member
 from tests.planning.clusters import model_of

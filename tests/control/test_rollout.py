@@ -162,7 +162,7 @@ async def test_other_models_do_not_spread_while_a_node_is_away(clock: MockClock)
     await serving(leader)
     before = leader.model().pipelines
     assert nodes(before) == [["a", "b", "c"]]
-    assert sorted(nodes(leader.model("little").pipelines)) == [["a", "b"], ["c"]]
+    assert sorted(map(sorted, nodes(leader.model("little").pipelines))) == [["a", "b"], ["c"]]
     await away(leader, "b")
     # There would be room for a second pipeline of it on a, without what a holds of the other one.
     assert {spare.node for spare in leader.model().spares} == {"a", "b", "c"}

@@ -7,13 +7,12 @@ from itertools import pairwise
 
 from hypothesis import strategies as st
 
-from pxd.planning.auto.cutting import score_placement
-from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import total_score
 from pxd.planning.links import Link
 from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
+from pxd.planning.problem import Problem
 from pxd.planning.replan import can_serve, replan
 from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs, Spare, Workload
+from pxd.planning.session import SessionTimer, sessions_per_hour
 
 GIB = 1 << 30
 SETTINGS = PlanSettings(weight_share=0.75, kv_share=0.2)
@@ -110,9 +109,7 @@ def random_inputs(
     draw: st.DrawFn, least: int = 1, most: int = 6, most_layers: int = 10
 ) -> PlanInputs:
     offers = draw(random_offers(least, most))
-    limit = draw(st.sampled_from((0.5, 0.05)))
-    workload = Workload(token_limit_s=limit)
-    return inputs_of(draw(random_models(most_layers)), offers, draw(random_links(offers)), workload)
+    return inputs_of(draw(random_models(most_layers)), offers, draw(random_links(offers)))
 
 
 def placements_of(plan: ClusterPlan) -> tuple[Placement, ...]:
@@ -173,4 +170,6 @@ def objective_of(inputs: PlanInputs, placements: Sequence[Placement]) -> float:
         if not can_serve(problem, placement):
             nodes = ", ".join(node for node, _, _ in placement)
             raise ValueError(f"the nodes {nodes} cannot serve the layers they are given")
-    return total_score([score_placement(problem, placement) for placement in placements])
+    return sessions_per_hour(
+        [SessionTimer(problem).time_placement(placement) for placement in placements]
+    )

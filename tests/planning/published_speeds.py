@@ -17,9 +17,9 @@ from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import Repository, find_catalog_entry
 from pxd.models.read_cost import scale_cost
-from pxd.planning.auto.problem import Problem, StepTimes
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
+from pxd.planning.problem import Problem, StepTimes
 from pxd.planning.speed import PREFILL_CHUNK
 
 PUBLISHED = Path(__file__).parent / "data/published_speeds.json"

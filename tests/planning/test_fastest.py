@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, without_machine
 from pxd.models.catalog import find_catalog_entry
-from pxd.planning.auto.problem import Problem
 from pxd.planning.forecast import forecast
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
 from pxd.planning.model import ModelCost
+from pxd.planning.problem import Problem
 from pxd.planning.result import PlanInputs
 from pxd.planning.session import SessionTimer
 

@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from pxd.planning.auto.cutting import LoadedRanges, score_placement
-from pxd.planning.auto.problem import Problem
 from pxd.planning.model import DeviceOffer, ModelCost, Placement
-from pxd.planning.spares import assign_spares
+from pxd.planning.problem import Problem
+from pxd.planning.session import SessionTimer
+from pxd.planning.spares import LoadedRanges, assign_spares
 from tests.planning.clusters import GIB, inputs_of, model_of, offer
 
 EIGHT = model_of(8)
@@ -22,7 +22,7 @@ def standing(
     """What the spares hold beside pipelines of cards that hold five layers each."""
     used = [offer(node, "rtx4090") for placement in placements for node, _, _ in placement]
     problem = Problem(inputs_of(model, (*used, *spares)))
-    cuts = [score_placement(problem, placement) for placement in placements]
+    cuts = [SessionTimer(problem).time_placement(placement) for placement in placements]
     found = assign_spares(problem, cuts, [spare.id for spare in spares], held)
     return {spare.node: (spare.start, spare.end) for spare in found}
 
@@ -43,9 +43,9 @@ def test_the_stage_with_most_bytes_comes_first() -> None:
     assert standing([(("a", 0, 5), ("b", 5, 8))], [card("x")]) == {"x": (0, 5)}
 
 
-def test_a_pipeline_with_more_tokens_per_second_comes_first() -> None:
-    uneven: Placement = (("c", 0, 5), ("d", 5, 8))
-    assert standing([uneven, PAIR], [card("x")]) == {"x": (0, 4)}
+def test_the_fastest_pipeline_comes_first() -> None:
+    with_more_hops = (("c", 0, 5), ("d", 5, 6), ("e", 6, 8))
+    assert standing([with_more_hops, PAIR], [card("x")]) == {"x": (0, 4)}
 
 
 def test_who_holds_a_range_goes_on_doing_so() -> None:

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from pxd.planning.auto.estimate import estimate_pipeline, score_pipeline
-from pxd.planning.auto.problem import Problem
+from pxd.planning.estimate import estimate_pipeline
 from pxd.planning.links import Link
 from pxd.planning.model import DeviceOffer, ModelCost
+from pxd.planning.problem import Problem
 from pxd.planning.result import PlanInputs, Workload
 from pxd.planning.session import SessionTimer
 from pxd.scheduler.batch import PlannedStep
@@ -106,9 +106,7 @@ def test_the_planners_throughput_is_reached(speeds: tuple[float, ...], rtt: floa
     order = range(len(speeds))
     ends = [LAYERS * (place + 1) // len(speeds) for place in order]
     ends = [given.cut_index[end] for end in ends]
-    promised = score_pipeline(given, order, ends)
-    reached = tokens_per_s(given, order, ends, promised.num_requests)
-    assert reached == pytest.approx(
-        estimate_pipeline(given, SessionTimer(given), promised).tokens_per_s, rel=0.05
-    )
-    assert tokens_per_s(given, order, ends, 1) < 1.01 / promised.token_s
+    timer = SessionTimer(given)
+    promised = estimate_pipeline(given, timer, timer.time_pipeline(order, ends))
+    reached = tokens_per_s(given, order, ends, promised.requests)
+    assert reached == pytest.approx(promised.tokens_per_s, rel=0.05)

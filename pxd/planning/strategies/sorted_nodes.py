@@ -10,9 +10,9 @@ from itertools import accumulate, pairwise
 
 import msgspec
 
-from pxd.planning.auto.problem import fill_in_speeds
 from pxd.planning.capacity import Budget, StageSizes, compute_budget
 from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
+from pxd.planning.problem import fill_in_speeds
 from pxd.planning.strategies.given_order import split_exactly, split_near_targets, water_fill
 
 

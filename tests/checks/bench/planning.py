@@ -28,7 +28,7 @@ SETTINGS = CLASSIC_RATIOS
 
 
 class Timing(msgspec.Struct, frozen=True):
-    """CPU seconds per strategy; `objectives` in tokens/s."""
+    """CPU seconds per strategy; `objectives` in sessions per hour."""
 
     nodes: int
     cluster: str

@@ -11,15 +11,12 @@ from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.control.divide_kv import divide_kv
 from pxd.control.several_models import PlanRequest, plan_models
-from pxd.planning.auto.local_search import group_nodes_by_latency
-from pxd.planning.auto.problem import Problem
 from pxd.planning.context import make_plan_settings
 from pxd.planning.forecast import forecast
 from pxd.planning.links import GroupPath, Link
 from pxd.planning.model import DeviceOffer, ModelCost, Sharding, VisionCost, make_device_id
 from pxd.planning.result import PlanInputs, ReplanInputs
 from pxd.planning.tensor_parallel.goal import TpConstraints
-from pxd.planning.tensor_parallel.groups import Group
 from pxd.views.groups import explain_no_group
 from tests.specs import spec
 
@@ -128,12 +125,3 @@ def test_plans_fit_their_devices_and_are_accepted(seed: int) -> None:
     request = PlanRequest(empty, ReplanInputs(inputs=backwards), grouping=TpConstraints())
     [again] = plan_models([request], BytesByDevice())
     assert [line.id for line in again.pipelines] == [line.id for line in made.pipelines]
-
-
-def test_a_group_is_as_near_to_other_nodes_as_its_first_rank() -> None:
-    group = Group((("a", 4), ("b", 4)), all_reduce_s=1e-4, bandwidth=1.0)
-    inputs = inputs_of(*(offer(name, 30) for name in ("a", "b", "near", "far")))
-    links = (Link("a", "near", 0.001), Link("a", "far", 0.1))
-    problem = Problem(replace(inputs, groups=(group,), links=links))
-    nodes = [problem.node_ids.index(name) for name in (group.id, "near", "far")]
-    assert group_nodes_by_latency(problem, nodes) == [[sorted(nodes[:2]), nodes[2:]]]

@@ -1,25 +1,19 @@
-"""What the default planner promises. `brute_force` says what the best plans are."""
+"""What the default planner promises."""
 
 import random
-from itertools import combinations, combinations_with_replacement
+from itertools import combinations
 
 import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.auto.problem import Problem
-from pxd.planning.auto.redundancy import MAX_REDUNDANCY_COST
 from pxd.planning.links import Link
-from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost
+from pxd.planning.model import DeviceOffer, MeasuredSpeed
 from pxd.planning.planner import plan_cluster, plan_in_given_order
-from pxd.planning.result import ClusterPlan, PlanInputs, Workload
+from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.planning.session import Session
-from tests.markers import extended_except
-from tests.planning.brute_force import best_objectives
 from tests.planning.clusters import (
-    GIB,
-    MACHINES,
     check_plan,
     inputs_of,
     model_of,
@@ -27,56 +21,11 @@ from tests.planning.clusters import (
     offers_of,
     placements_of,
     random_inputs,
-    random_models,
-    random_offers,
 )
 
 ROUNDING = 1 + 1e-6
-NEAR = 1 - MAX_REDUNDANCY_COST
 
 pytestmark = pytest.mark.slow
-
-
-def near_best(inputs: PlanInputs) -> None:
-    """Two pipelines are best where they are near the best of all plans, and else that is."""
-    plan, (best, several) = plan_cluster(inputs), best_objectives(Problem(inputs))
-    if len(plan.pipelines) > 1:
-        assert several * 0.98 <= plan.objective <= several * ROUNDING
-        assert plan.objective * ROUNDING >= best * NEAR * 0.98
-    else:
-        assert best * 0.98 <= plan.objective <= best * ROUNDING
-        assert several * 0.98 <= best * NEAR * ROUNDING
-
-
-@pytest.mark.parametrize("layers", extended_except([1, 4, 12], 1, 4))
-def test_within_two_percent_of_the_best_for_every_small_cluster(layers: int) -> None:
-    for nodes in range(1, 6):
-        for machines in combinations_with_replacement(MACHINES, nodes):
-            near_best(inputs_of(model_of(layers), offers_of(machines)))
-
-
-@pytest.mark.parametrize("layers", extended_except([7, 9, 12], 7))
-def test_and_where_every_pipeline_breaks_the_latency_bound(layers: int) -> None:
-    strict = Workload(token_limit_s=0.02)
-    for nodes in range(1, 5):
-        for machines in combinations_with_replacement(MACHINES, nodes):
-            near_best(inputs_of(model_of(layers, 6.0), offers_of(machines), workload=strict))
-
-
-@given(random_models(most_layers=10), random_offers(most=4), st.sampled_from((0.5, 0.02)))
-def test_within_two_percent_of_the_best_for_unequal_layers_and_any_machines(
-    model: ModelCost, offers: tuple[DeviceOffer, ...], limit: float
-) -> None:
-    near_best(inputs_of(model, offers, workload=Workload(token_limit_s=limit)))
-
-
-def test_an_order_that_is_better_only_when_scored_exactly_is_found() -> None:
-    model = model_of(4, 1.0, attention_flops=(16384,) * 4)
-    offers = (
-        DeviceOffer(id="small", memory=4 * GIB, tflops=30.0, bandwidth=1008.0),
-        DeviceOffer(id="large", memory=6 * GIB, tflops=30.0, bandwidth=2039.0),
-    )
-    near_best(inputs_of(model, offers))
 
 
 def check_against_classic(inputs: PlanInputs) -> None:
@@ -85,8 +34,7 @@ def check_against_classic(inputs: PlanInputs) -> None:
     for strategy in ("greedy", "dp"):
         classic = plan_cluster(inputs, strategy)
         check_plan(inputs, classic)
-        share = NEAR if len(plan.pipelines) > 1 >= len(classic.pipelines) else 1
-        assert plan.objective * ROUNDING >= classic.objective * share
+        assert plan.objective * ROUNDING >= classic.objective
 
 
 @given(random_inputs(most=5, most_layers=6))
@@ -100,19 +48,6 @@ def test_nor_are_they_for_clusters_too_large_to_try_everything(inputs: PlanInput
     check_against_classic(inputs)
 
 
-@given(random_inputs())
-def test_the_objective_is_tokens_per_second_less_what_the_latency_bound_takes(
-    inputs: PlanInputs,
-) -> None:
-    # Prompts count, too, but these are next to nothing beside their answers.
-    inputs = msgspec.structs.replace(inputs, workload=Workload(prompt=1, output=1000))
-    plan, limit = plan_cluster(inputs), inputs.workload.token_limit_s
-    assert plan.objective == pytest.approx(
-        sum(each.tokens_per_s * min(1, limit / each.token_s) ** 2 for each in plan.estimates),
-        rel=0.01,
-    )
-
-
 @given(random_inputs(), st.randoms(use_true_random=False))
 def test_the_order_of_offers_and_links_does_not_matter(
     inputs: PlanInputs, shuffler: random.Random
@@ -122,16 +57,6 @@ def test_the_order_of_offers_and_links_does_not_matter(
     shuffler.shuffle(links)
     shuffled = msgspec.structs.replace(inputs, offers=tuple(offers), links=tuple(links))
     assert plan_cluster(shuffled) == plan_cluster(inputs)
-
-
-@given(random_inputs(most=5))
-def test_one_more_node_lowers_the_objective_only_for_a_second_pipeline(
-    inputs: PlanInputs,
-) -> None:
-    fewer = plan_cluster(msgspec.structs.replace(inputs, offers=inputs.offers[:-1]))
-    more = plan_cluster(inputs)
-    share = NEAR if len(more.pipelines) > 1 >= len(fewer.pipelines) else 1
-    assert more.objective * ROUNDING >= fewer.objective * share
 
 
 def sites(nodes: int, count: int) -> tuple[tuple[DeviceOffer, ...], tuple[Link, ...]]:
@@ -158,26 +83,6 @@ def test_a_pipeline_across_sites_is_better_than_none() -> None:
     assert [len(placement) for placement in placements_of(plan)] == [2]
 
 
-def test_the_latency_bound_decides_between_much_and_soon() -> None:
-    hub = DeviceOffer("hub", 16 * GIB, 312.0, 2000.0)
-    slow = DeviceOffer("slow-but-near", 16 * GIB, 312.0, 45.0)
-    fast = DeviceOffer("fast-but-far", 16 * GIB, 312.0, 2000.0)
-    links = (
-        Link("hub", "slow-but-near", 0.001, 1.0),
-        Link("hub", "fast-but-far", 0.3, 1.0),
-        Link("slow-but-near", "fast-but-far", 0.3, 1.0),
-    )
-
-    def members(token_limit_s: float) -> set[str]:
-        workload = Workload(token_limit_s=token_limit_s)
-        plan = plan_cluster(inputs_of(model_of(12, 1.5), (hub, slow, fast), links, workload))
-        (placement,) = placements_of(plan)
-        return {node for node, _, _ in placement}
-
-    assert members(1.0) == {"hub", "fast-but-far"}
-    assert members(0.05) == {"hub", "slow-but-near"}
-
-
 def layers_of(plan: ClusterPlan) -> dict[str, int]:
     return {
         node: end - start for placement in placements_of(plan) for node, start, end in placement
@@ -187,13 +92,12 @@ def layers_of(plan: ClusterPlan) -> dict[str, int]:
 def test_measured_speeds_replace_rooflines() -> None:
     offers = offers_of(["rtx5090", "rtx5090"])
     model = model_of(12, 2.9, embedding_bytes=0, lm_head_bytes=0)
-    assert layers_of(plan_cluster(inputs_of(model, offers))) == {"rtx5090-0": 6, "rtx5090-1": 6}
-    times = (0.010, 0.020)
+    times = (0.020, 0.010)
     measured = tuple(
         msgspec.structs.replace(offer, measured=MeasuredSpeed(0, 6, seconds))
         for offer, seconds in zip(offers, times, strict=True)
     )
-    assert layers_of(plan_cluster(inputs_of(model, measured))) == {"rtx5090-0": 8, "rtx5090-1": 4}
+    assert layers_of(plan_cluster(inputs_of(model, measured))) == {"rtx5090-0": 4, "rtx5090-1": 8}
 
 
 def test_who_has_not_measured_itself_is_as_far_off_as_the_others() -> None:

@@ -148,16 +148,12 @@ class Problem:
             self.class_index if self.links.is_uniform else tuple(range(len(usable)))
         )
         """A label for each node. Nodes with the same label are interchangeable."""
-        multi_device = {offer.node for offer in inputs.offers if offer.device != 0}
-        machines = enumerate(self.offers[node_id].node for node_id in usable)
-        self._machines = {index: machine for index, machine in machines if machine in multi_device}
 
         self.prompt_tokens, self.output_tokens = _clip_workload(inputs)
         self._speed_model = SpeedModel(
             model, [node_class.speed for node_class in self.node_classes]
         )
         self._decode_cache: dict[tuple[int, float], StepTimes] = {}
-        self._balancing_cache: dict[int, StepTimes] = {}
         self._fit_cache: dict[int, Bools] = {}
         self._max_requests_cache: dict[int, npt.NDArray[np.int16]] = {}
 
@@ -197,10 +193,6 @@ class Problem:
     def machine_of(self, node: int) -> str:
         """The machine of a node; for a group, that of rank 0."""
         return self.offers[self.node_ids[node]].node
-
-    def multi_device_machines(self, order: Sequence[int]) -> frozenset[str]:
-        """Return those machines of the nodes in `order` that have several devices."""
-        return frozenset(self._machines[node] for node in order if node in self._machines)
 
     def can_hold(self, node_id: str, start: int, end: int) -> bool:
         """Whether layers [start, end) lie between cuts and fit the node."""
@@ -333,22 +325,6 @@ class Problem:
         return self._build_step_times(
             self._speed_model.prefill(tokens, depth), self._prefill_scales, tokens
         )
-
-    def balancing_times(self, batch: int) -> StepTimes:
-        """Return the decode times by which to balance stages for mixed prefill and decode.
-
-        `lm_head` is idle during prefill, so its time is weighted by decode's share of all work.
-        """
-        if batch not in self._balancing_cache:
-            step = self._speed_model.decode(batch, self.prompt_tokens + self.output_tokens / 2)
-            chunk = self._speed_model.prefill(PREFILL_CHUNK, self.prompt_tokens / 2)
-            chunks_per_step = batch * self.prompt_tokens / self.output_tokens / PREFILL_CHUNK
-            decoding = step.layers.sum(axis=1)
-            all_work = decoding + chunk.layers.sum(axis=1) * chunks_per_step
-            share = decoding / np.maximum(all_work, np.finfo(float).tiny)
-            step = step._replace(lm_head=step.lm_head * share)
-            self._balancing_cache[batch] = self._build_step_times(step, self._decode_scales, batch)
-        return self._balancing_cache[batch]
 
     def hop_seconds(self, order: Sequence[int], positions: float = 1) -> list[float]:
         """Seconds of the hop after each stage, for the hidden states of some positions.

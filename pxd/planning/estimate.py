@@ -8,32 +8,12 @@ from collections.abc import Sequence
 from functools import cache
 from typing import NamedTuple
 
-import msgspec
 import numpy as np
 
-from pxd.planning.auto.problem import Problem
+from pxd.planning.problem import Problem
 from pxd.planning.result import PipelineEstimate, StageEstimate
-from pxd.planning.session import SessionTimer
+from pxd.planning.session import SessionTimer, TimedPipeline
 from pxd.planning.speed import Floats
-
-
-class ScoredPipeline(msgspec.Struct, frozen=True):
-    """A candidate pipeline and its estimated performance."""
-
-    order: tuple[int, ...]
-    """The node of each stage, as an index into `Problem.node_ids`."""
-    ends: tuple[int, ...]
-    """The layer boundary at which each stage ends, as an index into `Problem.cuts`."""
-    score: float
-    """Peak tokens/s, reduced if `token_s` exceeds the workload's latency bound."""
-    token_s: float
-    """The time per token of a single request."""
-    num_requests: int
-    """The concurrent requests at the peak."""
-    batch_size: int
-    """The requests per micro-batch at the peak."""
-    multi_device_machines: frozenset[str] = frozenset()
-    """The machines that it could share with another pipeline."""
 
 
 class Batching(NamedTuple):
@@ -61,33 +41,17 @@ def batching_options(num_stages: int, max_requests: int) -> tuple[Batching, ...]
     return tuple(sorted(options, reverse=True))
 
 
-def score_pipeline(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> ScoredPipeline:
-    """Score a pipeline by its tokens/s under the best load that its KV cache holds."""
+def _estimate_peak(
+    problem: Problem, order: Sequence[int], ends: Sequence[int]
+) -> tuple[float, int]:
+    """Return a pipeline's highest tokens/s, and the concurrent requests that give them."""
     hops_s = sum(problem.hop_seconds(order))
-    token_s = float(problem.stage_seconds(problem.decode_times(1), order, ends).sum()) + hops_s
-    best_speed = 0.0
-    best_requests = 0
-    best_batch = 1
-    for requests, num_batches, batch in batching_options(
-        len(order), _max_requests(problem, order, ends)
-    ):
-        seconds = problem.stage_seconds(problem.balancing_times(batch), order, ends)
-        speed = requests / _round_seconds(seconds, num_batches, hops_s)
-        if speed > best_speed:
-            best_speed = speed
-            best_requests = requests
-            best_batch = batch
-    # Tokens/s count for less by the square of how far the latency bound is broken.
-    score = best_speed * min(1.0, problem.workload.token_limit_s / token_s) ** 2
-    return ScoredPipeline(
-        tuple(order),
-        tuple(ends),
-        score,
-        token_s,
-        best_requests,
-        best_batch,
-        problem.multi_device_machines(order),
-    )
+    peaks = []
+    for batching in batching_options(len(order), _max_requests(problem, order, ends)):
+        seconds = problem.stage_seconds(problem.decode_times(batching.batch_size), order, ends)
+        round_s = _round_seconds(seconds, batching.num_micro_batches, hops_s)
+        peaks.append((batching.num_requests / round_s, batching.num_requests))
+    return max(peaks)
 
 
 def _round_seconds(seconds: Floats, num_batches: int, hops: float) -> float:
@@ -106,23 +70,22 @@ def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -
 
 
 def estimate_pipeline(
-    problem: Problem, timer: SessionTimer, pipeline: ScoredPipeline
+    problem: Problem, timer: SessionTimer, pipeline: TimedPipeline
 ) -> PipelineEstimate:
     """Estimate a pipeline's session time, latencies and peak throughput."""
     order = pipeline.order
     ends = pipeline.ends
     decode_s = problem.stage_seconds(timer.decode_times, order, ends)
     chunk_s = problem.stage_seconds(timer.chunk_times, order, ends)
-    batched_decode_s = problem.stage_seconds(problem.decode_times(pipeline.batch_size), order, ends)
+    tokens_per_s, num_requests = _estimate_peak(problem, order, ends)
     hops = problem.hop_seconds(order)
     return PipelineEstimate(
-        session_s=timer.session_seconds(order, ends),
+        session_s=pipeline.seconds,
         prompt_tokens=timer.session.prompt,
         ttft_s=timer.prompt_seconds(order, ends),
         token_s=float(decode_s.sum()) + sum(hops),
-        tokens_per_s=pipeline.num_requests
-        / _round_seconds(batched_decode_s, pipeline.num_requests // pipeline.batch_size, sum(hops)),
-        requests=pipeline.num_requests,
+        tokens_per_s=tokens_per_s,
+        requests=num_requests,
         bottleneck=int(np.argmax(problem.stage_seconds(timer.serial_times, order, ends))),
         stages=tuple(
             StageEstimate(float(token), float(chunk) * timer.num_chunks, hop)
