@@ -1,7 +1,7 @@
-"""Starts three nodes, splits the built-in model, and kills a node in the middle of an answer.
+"""Splits a real model over nodes on this machine, and kills one in the middle of an answer.
 
-The model would fit on any one node, so each is limited to 4 of its 8 layers: it takes at least two.
-Run it with scripts/demo, which makes the environment first.
+The model is SmolLM2-135M-Instruct: 270 MB, kept in the Hugging Face cache. Without the hub, it is
+pxd's tiny built-in one. Each of the three nodes is limited, so that it takes two to hold it.
 """
 
 import argparse
@@ -17,27 +17,78 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx
+import huggingface_hub
+import trio
 from rich.console import Console
+from rich.markup import escape
 from rich.text import Text
 
+from pxd.control.inputs import stage_overhead
+from pxd.executors.client.executor_choice import choose_executor, installed_kinds
+from pxd.memory_budget import DAEMON_BYTES
+from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models.read_cost import read_cost
+from pxd.planning.capacity import StageSizes
+from pxd.planning.context import make_plan_settings
+from pxd.planning.model import ModelCost
 from pxd.units import format_layer_range
 from pxd.views.tables import BLUE, GREEN, RED
 
 NAMES = ("anna", "ben", "carl")
-QUESTION = "Count from 1 to 20."
-EXPECTED = ", ".join(str(number) for number in range(1, 21))
-KILL_AFTER = "1, 2, 3,"
-START_TIMEOUT_S = 120.0
-MAX_LAYERS = 4
+REPOSITORY = "HuggingFaceTB/SmolLM2-135M-Instruct"
+KILL_AFTER_TOKENS = 6
+MAX_TOKENS = 120
+MODEL_SHARE = 0.75
+"""The part of the weights and the KV cache for which a node has room."""
+START_TIMEOUT_S = 240.0
 
 console = Console(highlight=False)
 
 
 class DemoError(Exception):
     """The demo cannot go on; the message says why."""
+
+
+class DemoModel(NamedTuple):
+    name: str
+    cost: ModelCost
+    executor: str
+    question: str
+
+
+def choose_model() -> DemoModel:
+    """Download the real model, or fall back to the built-in one."""
+    announce(f"fetching {REPOSITORY} (270 MB, once)")
+    try:
+        # Unlike a download, this does not retry for minutes.
+        huggingface_hub.model_info(REPOSITORY, timeout=10)
+        directory = huggingface_hub.snapshot_download(
+            REPOSITORY, allow_patterns=["*.json", "*.txt", "model.safetensors"]
+        )
+    except Exception as error:  # noqa: BLE001 - its types vary with the hub's HTTP library
+        announce(f"the download from Hugging Face failed: {escape(str(error))}")
+        announce("using the tiny built-in model instead, which knows only a few questions")
+        return DemoModel("demo", read_cost(DEMO_DIRECTORY), "mlx", "Count from 1 to 20.")
+    executor = "torch" if sys.platform == "linux" and "torch" in installed_kinds() else "mlx"
+    return DemoModel(
+        REPOSITORY,
+        read_cost(Path(directory)),
+        executor,
+        "What is gravity? Answer in two sentences.",
+    )
+
+
+def memory_limit(model: DemoModel) -> int:
+    """Return the bytes with which one node cannot hold the model, and two can."""
+    cost = model.cost
+    device = trio.run(choose_executor, model.executor)
+    settings = make_plan_settings(cost)
+    kv_bytes = StageSizes(cost, cost.context).min_kv_bytes(0, cost.layers)
+    fixed_bytes = DAEMON_BYTES + stage_overhead(device, cost) + settings.working_bytes
+    return fixed_bytes + int(MODEL_SHARE * (cost.total_bytes + kv_bytes))
 
 
 class DemoNode:
@@ -48,9 +99,7 @@ class DemoNode:
         self.data_dir = root / name
         self.log = root / f"{name}.log"
         command = [sys.executable, "-m", "pxd", "start", "--name", name, "--no-mdns"]
-        command += ["--data-dir", str(self.data_dir), "--model", "demo"]
-        # The fastest with a model as small as this.
-        command += ["--max-layers", str(MAX_LAYERS), "--executor", "mlx"]
+        command += ["--data-dir", str(self.data_dir)]
         command += ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", *options]
         # A ticket holds the cluster key, and a command line is visible to every user.
         environment = {**os.environ, "PXD_JOIN": join} if join else dict(os.environ)
@@ -70,10 +119,13 @@ class DemoNode:
             return None
         return found
 
-    def pxd(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a pxd command against this node."""
+    def pxd(self, *arguments: str) -> str:
+        """Run a pxd command against this node, and return its output."""
         command = [sys.executable, "-m", "pxd", *arguments, "--data-dir", str(self.data_dir)]
-        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=START_TIMEOUT_S)
+        if done.returncode:
+            raise DemoError(done.stderr)
+        return done.stdout
 
     def leave(self) -> None:
         if self.process.poll() is None:
@@ -141,15 +193,17 @@ def announce(text: str) -> None:
     console.print(f"[bold]==>[/bold] {text}")
 
 
-def stream_answer(url: str) -> Iterator[str]:
+def stream_answer(url: str, question: str) -> Iterator[str]:
     """Ask the question as any OpenAI client would, and yield the text as it arrives."""
     body = {
-        "model": "demo",
-        "messages": [{"role": "user", "content": QUESTION}],
+        "max_tokens": MAX_TOKENS,
+        "messages": [{"role": "user", "content": question}],
         "temperature": 0,
         "stream": True,
     }
-    with httpx.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=60) as response:
+    with httpx.stream(
+        "POST", f"{url}/v1/chat/completions", json=body, timeout=START_TIMEOUT_S
+    ) as response:
         if response.status_code != 200:
             raise DemoError(f"HTTP {response.status_code}: {response.read().decode()}")
         for line in response.iter_lines():
@@ -161,45 +215,62 @@ def stream_answer(url: str) -> Iterator[str]:
             for choice in chunk["choices"]:
                 if text := choice["delta"].get("content"):
                     yield text
+                if choice.get("finish_reason") == "length":
+                    console.print(f" (the demo stops at {MAX_TOKENS} tokens)", end="")
 
 
-def ask_and_kill(url: str, victim: DemoNode) -> None:
-    """Show an answer as it streams, kill `victim` in the middle of it, and check the result."""
-    answer = ""
+def ask_and_kill(url: str, question: str, victim: DemoNode) -> bool:
+    """Show an answer as it streams, and kill `victim`. Return whether that interrupted it."""
     arrivals = []
-    for text in stream_answer(url):
+    column = 0
+    for text in stream_answer(url, question):
         arrivals.append(time.monotonic())
-        answer += text
-        console.print(text, end="", style=f"bold {GREEN}")
-        if answer.startswith(KILL_AFTER) and victim.process.poll() is None:
+        # Words arrive in pieces, so break lines while a long one still fits.
+        if text.startswith(" ") and column > console.width - 16:
+            text = "\n" + text[1:]
+        column = len(text.rpartition("\n")[2]) + (0 if "\n" in text else column)
+        console.print(Text(text, f"bold {GREEN}"), end="", soft_wrap=True)
+        if len(arrivals) == KILL_AFTER_TOKENS:
             victim.process.kill()
             victim.process.wait()
             console.print(f"  [bold {RED}]<- kill -9 {victim.name}[/]")
+            column = 0
     console.print("\n")
-    if answer.strip() != EXPECTED:
-        raise DemoError(f"the answer should have been {EXPECTED!r}, not {answer!r}")
     metrics = httpx.get(f"{url}/metrics").text
     if not re.search(r"^pxd\w*_recoveries_total\S* [1-9]", metrics, flags=re.M):
-        raise DemoError(f"the answer was complete before {victim.name} died; run the demo again")
+        return False
     pause = max(later - earlier for earlier, later in pairwise(arrivals))
-    announce(f"the same stream went on after {pause:.1f} s, with no token lost or repeated")
+    announce(f"the others took over, and the same stream went on after {pause:.1f} s")
+    return True
 
 
 def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
+    model = choose_model()
+    is_real = model.name == REPOSITORY
+    if is_real:
+        limit = ["--memory", f"{memory_limit(model) >> 20}MiB"]
+    else:
+        # Its 2 MiB are less than what the size of a process varies by.
+        limit = ["--max-layers", str(model.cost.layers // 2)]
+    options = ["--executor", model.executor, *limit, *arguments.options]
     root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-demo-")))
     nodes: list[DemoNode] = []
     stack.callback(stop_all, nodes)
 
     def start(name: str, join: str | None) -> str:
-        announce(f"starting node [{BLUE}]{name}[/]")
-        node = DemoNode(name, root, join, arguments.option)
+        announce(f"starting node [{BLUE}]{name}[/] with {' '.join(limit)}")
+        node = DemoNode(name, root, join, options)
         nodes.append(node)
         return wait_for_url(node)
 
     urls = [start(NAMES[0], None)]
-    ticket = nodes[0].pxd("ticket").stdout.strip()
-    urls += [start(name, ticket) for name in NAMES[1:]]
-    announce(f"splitting the built-in model (at most {MAX_LAYERS} layers on each node)")
+    ticket = nodes[0].pxd("ticket").strip()
+    urls.append(start(NAMES[1], ticket))
+    announce(f"splitting the model: no node can hold it with a context of {model.cost.context:,}")
+    nodes[0].pxd("pull", model.name)
+    nodes[0].pxd("set", model.name, "--context", str(model.cost.context))
+    nodes[0].pxd("pin", model.name)
+    urls.append(start(NAMES[2], ticket))
     # A picture shows no spinner.
     recorded, console.record = console.record, False
     statuses = wait_for_split(nodes, urls)
@@ -214,10 +285,15 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
     survivors = [node for node in nodes if node is not victim]
     ingress = survivors[-1]
     url = wait_for_url(ingress)
-    announce(f"asking [{BLUE}]{ingress.name}[/]: [bold]{QUESTION}[/bold]\n")
-    ask_and_kill(url, victim)
-    announce(f"pxd status, as {ingress.name} sees it\n")
-    show_status(ingress)
+    question = arguments.question or model.question
+    announce(f"asking [{BLUE}]{ingress.name}[/]: [bold]{escape(question)}[/bold]\n")
+    if not ask_and_kill(url, question, victim):
+        if not arguments.question:
+            raise DemoError(f"the answer was complete before {victim.name} died; try again")
+        announce("that answer was too short to interrupt; ask for a longer one")
+    if is_real:
+        announce(f"pxd status, as {ingress.name} sees it\n")
+        show_status(ingress)
     if arguments.picture:
         # Code hosts show no picture's fonts from elsewhere.
         drawn = re.sub(
@@ -225,7 +301,7 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
         )
         Path(arguments.picture).write_text(drawn)
     if arguments.stay:
-        stay(survivors, url)
+        stay(survivors, url, model.question)
 
 
 def show_status(node: DemoNode) -> None:
@@ -247,11 +323,13 @@ def show_status(node: DemoNode) -> None:
     console.print(shown, soft_wrap=True)
 
 
-def stay(nodes: list[DemoNode], url: str) -> None:
+def stay(nodes: list[DemoNode], url: str, question: str) -> None:
     pxd = Path(sys.executable).parent / "pxd"
     console.print("\nThe cluster stays up until Ctrl-C. Try, in another terminal:")
-    console.print(f"  {pxd} run --node {url}", soft_wrap=True)
-    console.print(f"  {pxd} status --node {url} --watch", soft_wrap=True)
+    body = json.dumps({"messages": [{"role": "user", "content": question}]})
+    print(f"  curl {url}/v1/chat/completions -H 'Content-Type: application/json' -d '{body}'")
+    print(f"  {pxd} run --node {url}")
+    print(f"The web page is at {url}", flush=True)
     while all(node.process.poll() is None for node in nodes):
         time.sleep(0.5)
     raise DemoError("a node has ended; stopping the others")
@@ -261,8 +339,10 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/demo", description=__doc__)
     parser.add_argument("--stay", action="store_true", help="keep the cluster up until Ctrl-C")
     parser.add_argument("--picture", metavar="FILE", help="draw this terminal as an SVG")
-    parser.add_argument("option", nargs="*", help="further options for every `pxd start`, after --")
-    return parser.parse_args()
+    parser.add_argument("question", nargs="?", help="your own question")
+    parser.epilog = "Options after -- go to every `pxd start`."
+    end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
+    return parser.parse_args(sys.argv[1:end], argparse.Namespace(options=sys.argv[end + 1 :]))
 
 
 def main() -> int:
@@ -277,7 +357,7 @@ def main() -> int:
             console.print("\n[bold]==>[/bold] stopping the nodes")
             return 0 if arguments.stay else 130
         except (DemoError, httpx.HTTPError, subprocess.SubprocessError) as error:
-            console.print(f"[{RED}]{error}[/]", markup=True)
+            console.print(Text(str(error), RED))
             return 1
     return 0
 
