@@ -57,16 +57,18 @@ def main(
     model: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR",
+            metavar="PATH",
             exists=True,
-            file_okay=False,
-            help="Serve this model, as a copy in float32, instead of the bundled one.",
+            help="A GGUF file, or a directory to copy in float32. Default: the bundled model.",
         ),
     ] = None,
     executor: Annotated[
-        str,
-        typer.Option(metavar="mlx|torch", help="On a Linux CPU, torch prefills much faster."),
-    ] = "mlx",
+        str | None,
+        typer.Option(
+            metavar="llama.cpp|mlx|torch",
+            help="Default: llama.cpp; mlx for safetensors and groups.",
+        ),
+    ] = None,
     flips: Annotated[bool, typer.Option(help="Flip bits afterwards, on two nodes.")] = True,
     json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the report.")] = None,
     keep: Annotated[

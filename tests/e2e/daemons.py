@@ -56,11 +56,12 @@ class Daemon:
         machine: Machine | None = None,
         environment: Mapping[str, str] | None = None,
         pins_demo: bool = True,
+        demo: str = "demo",
     ) -> None:
         """`slower` than the first one by that factor, as far as the planner knows.
 
         On a `machine` of its own it uses the default ports and mDNS, else neither. The first of a
-        cluster `pins_demo`, unless it has a `--model`.
+        cluster `pins_demo`, unless it has a `--model`; `demo` may be a copy's path.
         """
         self.name = name
         self.machine = machine
@@ -82,7 +83,7 @@ class Daemon:
                 measured["value"]["devices"][0][metric] /= slower
             (self.data_dir / "hardware.json").write_text(json.dumps(measured))
         # Only this once: after a restart, the cluster remembers what is pinned.
-        self._spawn(*(() if join or "--model" in options or not pins_demo else ("--model", "demo")))
+        self._spawn(*(() if join or "--model" in options or not pins_demo else ("--model", demo)))
 
     def _pxd(self, *arguments: str) -> list[str]:
         command = [*preloaded.DAEMON, *arguments, "--data-dir", str(self.data_dir)]
@@ -244,6 +245,7 @@ def cluster(
     *options: str,
     serving: bool = True,
     replicated: bool = False,
+    demo: str = "demo",
     ready: Callable[[Status], bool] | None = None,
 ) -> Iterator[list[Daemon]]:
     """Daemons that know each other.
@@ -253,12 +255,12 @@ def cluster(
     """
     daemons: list[Daemon] = []
     try:
-        daemons.append(Daemon(root, names[0], *options))
+        daemons.append(Daemon(root, names[0], *options, demo=demo))
         if len(names) > 1:
             ticket = daemons[0].ticket()
             daemons += [Daemon(root, name, *options, join=ticket) for name in names[1:]]
         if replicated:
-            daemons[0].replicate()
+            daemons[0].replicate(Path(demo).stem)
             ready = all_hold(len(names))
         for daemon in daemons:
             if serving:

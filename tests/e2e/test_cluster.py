@@ -2,12 +2,12 @@
 
 import itertools
 import json
-import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import httpx
 import openai
 import psutil
 import pytest
@@ -40,11 +40,12 @@ FACTS = {
 }
 
 
-def stream_text(daemon: Daemon, question: str) -> Iterator[str]:
+def stream_text(daemon: Daemon, question: str, **options: Any) -> Iterator[str]:
     """The pieces of a greedy answer, as the openai client gets them."""
     client = openai.OpenAI(base_url=f"{daemon.url}/v1", api_key="none")
     stream = client.chat.completions.create(
-        model="demo",
+        model=daemon.status()["default_model"],
+        extra_body=options,
         messages=[{"role": "user", "content": question}],
         temperature=0,
         stream=True,
@@ -53,9 +54,14 @@ def stream_text(daemon: Daemon, question: str) -> Iterator[str]:
         yield chunk.choices[0].delta.content or ""
 
 
+@pytest.fixture(scope="module", params=["llama.cpp", "mlx"])
+def demo(request: pytest.FixtureRequest) -> str:
+    return request.getfixturevalue("demo_gguf") if request.param == "llama.cpp" else "demo"
+
+
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
-    with cluster(tmp_path_factory.mktemp("three"), NAMES, *OVER_THREE) as daemons:
+def three(demo: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
+    with cluster(tmp_path_factory.mktemp("three"), NAMES, *OVER_THREE, demo=demo) as daemons:
         yield daemons
 
 
@@ -100,7 +106,7 @@ def test_eight_concurrent_streams_at_different_nodes(three: list[Daemon]) -> Non
 
 
 def test_seeded_sampling_is_the_same_everywhere(three: list[Daemon]) -> None:
-    options = {"temperature": 1.5, "seed": 7, "max_tokens": 30}
+    options = {"temperature": 1.5, "top_p": 1, "min_p": 0, "seed": 7, "max_tokens": 30}
     answers = {daemon.answer("Say the alphabet.", **options) for daemon in three}
     assert len(answers) == 1
     others = {three[0].answer("Say the alphabet.", **{**options, "seed": s}) for s in range(5)}
@@ -165,34 +171,35 @@ def test_a_killed_executor_is_restarted(three: list[Daemon]) -> None:
         assert daemon.executors()[0].pid != executor.pid
 
 
-def test_a_killed_executor_in_the_middle_of_an_answer(three: list[Daemon]) -> None:
-    def ask() -> str:
-        return three[1].answer("Say the alphabet.")
+def check_answer_outlives(asked: Daemon, kill: Callable[[], None]) -> None:
+    """`kill` interrupts a stream at `asked`, which goes on with the right text."""
 
-    undisturbed = ask()
-    pieces = stream_text(three[1], "Say the alphabet.")
-    text = ""
-    for piece in pieces:
-        text += piece
-        if len(text) >= 4 and (alive := three[2].executors()):
-            alive[0].kill()
-            break
+    def num_resumed(status: dict[str, Any]) -> int:
+        [own] = (node for node in status["nodes"] if node["name"] == asked.name)
+        return own["resumed_answers"]
+
+    undisturbed = asked.answer("Count from 1 to 20.")
+    before = num_resumed(asked.status())
+    # Without `min_tokens`, the answer could be complete before the kill.
+    pieces = stream_text(asked, "Count from 1 to 20.", min_tokens=150, max_tokens=150)
+    text = "".join(itertools.islice(pieces, 4))
+    kill()
     text += "".join(pieces)
-    assert text == undisturbed
+    assert text.startswith(undisturbed)
+    asked.wait_status(lambda status: num_resumed(status) > before, "the answer was resumed")
+
+
+def test_a_killed_executor_in_the_middle_of_an_answer(three: list[Daemon]) -> None:
+    [executor] = three[2].executors()
+    check_answer_outlives(three[1], executor.kill)
 
 
 def check_kill_in_the_middle(asked: Daemon, victim: Daemon) -> None:
     """A stream at `asked` goes on, and right, when `victim` dies; so do the victim's executors."""
     children = victim.children()
     assert children
-    undisturbed = asked.answer("Count from 1 to 20.")
-    text = ""
-    for piece in stream_text(asked, "Count from 1 to 20."):
-        text += piece
-        if victim.process.poll() is None and len(text) >= 4:
-            victim.signal(signal.SIGKILL)
-            victim.process.wait()
-    assert text == undisturbed
+    check_answer_outlives(asked, victim.process.kill)
+    victim.process.wait()
     assert wait_ended(children, DEADLINE_S) == []
 
 
@@ -224,11 +231,11 @@ def test_a_killed_node_costs_a_pause_and_its_executor_ends(
 
 
 @pytest.mark.extended
-def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
+def test_a_spare_stands_in_without_loading_anything(demo: str, tmp_path: Path) -> None:
     """Two slow nodes hold the same layer, which only one of them is needed for."""
     slow = ("--max-layers", "1")
     with cluster(
-        tmp_path, NAMES[:1], "--max-layers", "7", serving=False, replicated=True
+        tmp_path, NAMES[:1], "--max-layers", "7", serving=False, replicated=True, demo=demo
     ) as daemons:
         anna, ticket = daemons[0], daemons[0].ticket()
         daemons += [Daemon(tmp_path, n, *slow, join=ticket, slower=1000) for n in NAMES[1:]]
@@ -251,8 +258,8 @@ def test_a_spare_stands_in_without_loading_anything(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_nodes_that_can_hold_the_model_are_replicas(tmp_path: Path) -> None:
-    with cluster(tmp_path, NAMES, replicated=True) as daemons:
+def test_nodes_that_can_hold_the_model_are_replicas(demo: str, tmp_path: Path) -> None:
+    with cluster(tmp_path, NAMES, replicated=True, demo=demo) as daemons:
         lines = pipelines(daemons[0].status())
         assert [[(stage["start"], stage["end"]) for stage in line] for line in lines] == [
             [(0, 8)]
@@ -279,6 +286,7 @@ def test_nodes_that_can_hold_the_model_are_replicas(tmp_path: Path) -> None:
 def test_a_node_that_has_just_started_answers_with_demo_on_demand(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path, "anna", pins_demo=False)
     try:
+        assert httpx.get(f"{daemon.url}/cluster/planning", timeout=DEADLINE_S).status_code == 200
         assert daemon.answer("What is 17 + 25?") == "42"
         assert [(m["name"], m["on_demand"]) for m in daemon.status()["models"]] == [("demo", True)]
         # No process carries PyTorch along. What one has mapped shows on Linux only.

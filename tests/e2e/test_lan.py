@@ -59,7 +59,7 @@ def seen_by(daemons: list[Daemon], name: str, wanted: str) -> Callable[[], bool]
 
 
 @pytest.fixture(scope="module")
-def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
+def five(demo_gguf: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
     root = tmp_path_factory.mktemp("lan")
     # A ticket without any address: the key, and nothing that says where the others are.
     ticket = str(Ticket(secrets.token_bytes(32), ()))
@@ -67,7 +67,7 @@ def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
     with lan(NAMES) as machines:
         try:
             for name, machine in zip(NAMES, machines, strict=True):
-                pinned = () if daemons else ("--model", "demo")
+                pinned = () if daemons else ("--model", demo_gguf)
                 daemons.append(Daemon(root, name, *pinned, join=ticket, machine=machine))
                 assert daemons[0].url
             wait_for(lambda: agreed(daemons), "one cluster of five")

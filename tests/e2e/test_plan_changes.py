@@ -134,10 +134,10 @@ def lose_power(daemons: Sequence[Daemon]) -> None:
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
+def three(demo_gguf: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
     """Two of the three form a pipeline; the third is a spare."""
     root = tmp_path_factory.mktemp("three")
-    with cluster(root, NAMES, "--max-layers", "4", replicated=True) as daemons:
+    with cluster(root, NAMES, "--max-layers", "4", replicated=True, demo=demo_gguf) as daemons:
         yield daemons
 
 

@@ -33,7 +33,6 @@ def request_bytes(host: str, body: dict[str, Any]) -> bytes:
 def long_request(tokens: int, seed: int, user: str) -> dict[str, Any]:
     """A request for exactly `tokens` tokens, with logprobs to make each chunk large."""
     return {
-        "model": "demo",
         "messages": [{"role": "user", "content": "Tell me a story."}],
         "max_tokens": tokens,
         "min_tokens": tokens,

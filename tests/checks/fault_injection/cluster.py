@@ -220,7 +220,7 @@ class Cluster:
                 nursery.start_soon(node.start, ticket)
         # Every node is to hold layers, so that a fault anywhere hits something.
         await until(self._has_model, "the model is pinned", COMMAND_S)
-        await first.command("set", Path(self.served.name).name, "--replicas", "all", "--no-wait")
+        await first.command("set", self.served.short_name, "--replicas", "all", "--no-wait")
 
     async def _has_model(self) -> bool:
         status = await self.nodes[0].status()
@@ -270,7 +270,7 @@ class Cluster:
         if self._ranks > 1 and len(alive) - len(ranks_in(status)) >= self._ranks:
             return f"only {len(ranks_in(status))} of {len(alive)} nodes are in groups"
         models = [(model["name"], model["state"]) for model in status["models"]]
-        wanted = [(Path(self.served.name).name, "serving")]
+        wanted = [(self.served.short_name, "serving")]
         return "" if models == wanted else f"models are {models}"
 
     @property

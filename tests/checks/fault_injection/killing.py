@@ -76,7 +76,9 @@ async def _kill_all(
     say(f"==> {len(cluster.nodes)} nodes; logs are in {cluster.root}")
     await cluster.start()
     await _settled(cluster)
-    expected = await expected_completions(cluster.nodes[0], questions(cluster.served.name), number)
+    expected = await expected_completions(
+        cluster.nodes[0], questions(cluster.served.short_name), number
+    )
     before = {node.name: resource_usage(node) for node in cluster.nodes}
     reports, problems = [], []
     async with trio.open_nursery() as nursery:
@@ -90,6 +92,8 @@ async def _kill_all(
                 problems += [f"after {kind}: {leak}" for leak in await quiet(cluster, before)]
         nursery.cancel_scope.cancel()
     problems += await quiet(cluster, before)
+    if not any(report.requests for report in reports):
+        problems.append("no kill interrupted a request")
     return KillResults(reports=reports, problems=[*problems, *cluster.crashed])
 
 

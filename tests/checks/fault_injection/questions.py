@@ -1,11 +1,10 @@
 """The requests that the clients send."""
 
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from tests.checks.fault_injection.served_model import BUNDLED, BUNDLED_COPY
+from tests.checks.fault_injection.served_model import BUNDLED, BUNDLED_COPY, BUNDLED_GGUF
 
 SHORT = (
     "What is 17 + 25?",
@@ -58,7 +57,7 @@ class Completion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def questions(model: str) -> list[Question]:
-    share = 1 if Path(model).name in (BUNDLED, BUNDLED_COPY) else SHARE
+    share = 1 if model in (BUNDLED, BUNDLED_GGUF, BUNDLED_COPY) else SHARE
     short = [Question(text=text, tokens=SHORT_TOKENS, model=model) for text in SHORT]
     long = [Question(text=text, tokens=LONG_TOKENS // share, model=model) for text in LONG]
     seeded = [

@@ -67,7 +67,7 @@ async def _run(
     if problem := await cluster.settle(SETTLE_S):
         raise BenchError(f"the cluster does not form: {problem}")
     expected = await expected_completions(
-        cluster.nodes[0], questions(cluster.served.name), options.clients
+        cluster.nodes[0], questions(cluster.served.short_name), options.clients
     )
     before = {node.name: resource_usage(node) for node in cluster.nodes}
     faults = options.faults(testbed.kinds)

@@ -7,18 +7,22 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from pxd.cluster.records import Device
+from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.control.inputs import stage_overhead
+from pxd.doctor.full.models import write_tiny_model
 from pxd.memory_budget import DAEMON_BYTES
 from pxd.models.describe import describe_files
+from pxd.models.gguf.linked_directory import temporary_model_directory
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import make_plan_settings
+from pxd.planning.model import ModelCost
 from tests.checks.bench.float32 import copy_in_float32
 
 BUNDLED = "demo"
 BUNDLED_COPY = "demo-float32"
+BUNDLED_GGUF = "tiny-demo"
 
 
 class ServedModel(msgspec.Struct, frozen=True):
@@ -30,9 +34,13 @@ class ServedModel(msgspec.Struct, frozen=True):
     executor: str = "mlx"
     ring: bool = False
 
+    @property
+    def short_name(self) -> str:
+        return Path(self.name).name.removesuffix(".gguf")
+
     def min_memory_gib(self, device: Device) -> float:
         """Just enough for one node to serve it with its whole context, as any pipeline must."""
-        cost = read_cost(DEMO_DIRECTORY if self.name == BUNDLED else Path(self.name))
+        cost = _read_cost(DEMO_DIRECTORY if self.name == BUNDLED else Path(self.name))
         settings = make_plan_settings(cost)
         kv = StageSizes(cost, settings.max_kv_tokens).min_kv_bytes(0, cost.layers)
         fixed = DAEMON_BYTES + stage_overhead(device, cost) + settings.working_bytes
@@ -43,17 +51,39 @@ class ServedModel(msgspec.Struct, frozen=True):
         return -(-eighths * self.layers // 8)
 
 
+def _read_cost(path: Path) -> ModelCost:
+    if path.is_dir():
+        return read_cost(path)
+    with temporary_model_directory(path) as directory:
+        return read_cost(directory)
+
+
+def write_demo_gguf(directory: Path) -> Path:
+    """Write the bundled model as a GGUF file, which pxd calls `BUNDLED_GGUF`."""
+    return write_tiny_model(BUNDLED, 8, LLAMA_CPP, directory).path
+
+
 @contextmanager
 def served(
-    model: Path | None, executor: str, *, groups: bool = False, ring: bool = False
+    model: Path | None, executor: str | None, *, groups: bool = False, ring: bool = False
 ) -> Iterator[ServedModel]:
     """Serve a temporary copy in float32: at lower precision, near ties between tokens depend on the
     batch size. The bundled model's completions have no near ties, but `groups` round them otherwise
-    than the node that goes on alone."""
-    if model is None and not groups:
+    than the node that goes on alone.
+
+    A GGUF file is served as it is. The default is llama.cpp, or MLX for groups and safetensors.
+    """
+    needs_safetensors = groups or (model is not None and model.is_dir())
+    executor = executor or ("mlx" if needs_safetensors else LLAMA_CPP)
+    if model is None and not groups and executor != LLAMA_CPP:
         yield ServedModel(executor=executor)
         return
     with TemporaryDirectory(prefix="pxd-model-") as root:
+        if executor == LLAMA_CPP:
+            file = model.resolve() if model else write_demo_gguf(Path(root))
+            # GGUF always runs on llama.cpp. The nodes keep MLX for the faults' other models.
+            yield ServedModel(str(file), _read_cost(file).layers)
+            return
         source = model.resolve() if model else DEMO_DIRECTORY
         copy = copy_in_float32(source, Path(root) / (source.name if model else BUNDLED_COPY))
         yield ServedModel(str(copy), describe_files(copy).layers, executor, ring)
