@@ -120,6 +120,12 @@ def nvidia_driver() -> str:
     return output.partition("\n")[0].strip()
 
 
+def nvidia_capabilities() -> list[float]:
+    """Return the compute capability of each NVIDIA GPU, such as 8.6 for an RTX 3090."""
+    output = _run_command("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
+    return [float(number) for number in re.findall(r"^\d+\.\d+", output, re.M)]
+
+
 def has_nvidia_card(system: Path = Path("/")) -> bool:
     """Return whether an NVIDIA GPU is on the PCI bus, with or without a driver."""
     return "NVIDIA" in display_controllers(system).values()

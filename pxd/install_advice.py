@@ -8,6 +8,8 @@ import os
 import sys
 from pathlib import Path
 
+from pxd import hardware
+
 _ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -24,9 +26,18 @@ def is_from_wheel() -> bool:
     return not (is_from_installer() or is_single_file or is_clone)
 
 
+def suggest_sglang() -> str:
+    """Return a sentence that offers SGLang, if it suits this machine's GPU and is not there."""
+    is_installed = Path(f"{sys.prefix}-sglang").exists()
+    if is_installed or max(hardware.nvidia_capabilities(), default=0) < 8:
+        return ""
+    return f"On this GPU, SGLang (10 GB) runs most safetensors faster: {how_to_add('sglang')}."
+
+
 def how_to_add(component: str) -> str:
     """Return the instruction that adds an engine, or `vlm`, as the middle of a sentence."""
-    if not is_from_wheel():
+    # SGLang needs the CUDA toolkit that only the installer links.
+    if component == "sglang" or not is_from_wheel():
         return f"run `scripts/install {component}`"
     if component == "mlx":  # MLX is a plain dependency, and has no extra.
         return "reinstall pxd with its dependencies"

@@ -78,7 +78,7 @@ from pxd.serving.operations.served_models import ServedModels, choice_from_state
 from pxd.serving.plan_sync import PlanSync
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.ingress import ChatIngress
-from pxd.serving.requests.model_loader import ModelLoader
+from pxd.serving.requests.model_loader import FIND_TIMEOUT_S, ModelLoader
 from pxd.serving.self_test import SelfTest
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.former_members import with_former_members
@@ -541,7 +541,10 @@ class Node:
     async def doctor(self) -> DoctorReport:
         return await self._doctor.examine()
 
-    def planning(self, model: str) -> Planning | None:
+    async def planning(self, model: str) -> Planning | None:
+        with trio.move_on_after(FIND_TIMEOUT_S):
+            while self.cluster.plan is None:
+                await self.cluster.changed.event.wait()
         model = model or default_model(self.cluster, may_load=False)
         inputs = export_planner_inputs(self.cluster.plan, self.cluster.members, model)
         if inputs is None:

@@ -11,7 +11,7 @@ from pxd import install_advice
 PYPROJECT = Path(__file__).parent.parent / "pyproject.toml"
 
 
-@pytest.mark.parametrize("component", ["llama.cpp", "torch", "sglang", "vlm"])
+@pytest.mark.parametrize("component", ["llama.cpp", "torch", "vlm"])
 def test_a_wheel_names_one_of_its_extras(
     component: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -20,3 +20,12 @@ def test_a_wheel_names_one_of_its_extras(
     monkeypatch.setattr(sys, "prefix", str(tmp_path / "env"))
     named = install_advice.how_to_add(component).split("`")[1]
     assert named in tomllib.loads(PYPROJECT.read_text())["project"]["optional-dependencies"]
+
+
+@pytest.mark.parametrize(("gpus", "suits"), [("", False), ("7.5\n", False), ("6.1\n8.6\n", True)])
+def test_sglang_is_offered_on_gpus_that_suit_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, gpus: str, suits: bool
+) -> None:
+    monkeypatch.setattr("sys.prefix", str(tmp_path))
+    monkeypatch.setattr("pxd.hardware._run_command", lambda *_: gpus)
+    assert ("scripts/install sglang" in install_advice.suggest_sglang()) == suits

@@ -64,8 +64,8 @@ class Daemon(Protocol):
     async def doctor(self) -> DoctorReport:
         """Examine this node and its connections to others; takes up to ten seconds."""
 
-    def planning(self, model: str) -> Planning | None:
-        """Return the planner's current inputs, or None while the cluster is forming.
+    async def planning(self, model: str) -> Planning | None:
+        """Return the planner's current inputs, or None if the cluster does not form in time.
 
         They are for `model` if that is loaded. An empty name means the default model.
         """

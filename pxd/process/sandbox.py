@@ -155,6 +155,8 @@ def _list_gpu_and_cache_paths() -> Iterator[Path]:
         yield from (Path("/dev"), Path("/proc"))
         yield from (home / name for name in _GPU_CACHES_IN_HOME)
         yield from (caches / name for name in _GPU_CACHES)
+        # Some, such as SGLang, ignore XDG_CACHE_HOME.
+        yield from (home / ".cache" / name for name in _GPU_CACHES)
     if os.path.exists(_VULKAN_DEVICES):
         yield from (Path(_VULKAN_DEVICES), caches / "mesa_shader_cache")
 

@@ -184,7 +184,7 @@ def install(wheel: Path, *, needs_gpu: bool) -> None:
         *_, why = (
             f"status {done.returncode}\n{done.stderr.decode(errors='replace')}".strip().splitlines()
         )
-        raise Unavailable(f"it does not work here: {why[:200]}")
+        raise Unavailable(f"it does not work here: {why[-300:]}")
 
 
 def add(backend: str, *, portable: bool, may_build: bool = True) -> None:
@@ -241,7 +241,7 @@ def main(arguments: list[str]) -> int:
             print("`scripts/install llama.cpp` tries again.")
         return 0
     subprocess.run([UV, "pip", "uninstall", "-qq", "--python", sys.executable, "llama-cpp-python"])
-    print(f"llama.cpp could not be installed, so GGUF models are refused: {'; '.join(failures)}.")
+    print(f"llama.cpp could not be installed: {'; '.join(failures)}.")
     print("`scripts/install llama.cpp` tries again.")
     return 1
 

@@ -511,7 +511,7 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return self.examined
 
-    def planning(self, model: str) -> Planning | None:
+    async def planning(self, model: str) -> Planning | None:
         return self.other_plans.get(model, self.plans)
 
     def ticket(self) -> str:

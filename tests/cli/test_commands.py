@@ -68,6 +68,20 @@ def test_list_and_open_start_a_node(
     assert "Started a node" in result.stderr
 
 
+def test_a_command_starts_the_service_if_there_is_one(
+    server: LiveServer, default_instance: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Service:
+        definition = tmp_path
+
+        def restart(self) -> None:
+            write_daemon_file(default_instance, server.url)
+
+    monkeypatch.setattr("pxd.cli.autostart.service_manager", Service)
+    monkeypatch.delattr("pxd.cli.autostart.start_detached")
+    assert pxd("open", "--url", "https://anna.example").exit_code == 0
+
+
 def test_status_of_a_named_data_dir(server: LiveServer, tmp_path: Path) -> None:
     write_daemon_file(tmp_path / "anna", server.url)
     assert pxd("status", "--data-dir", str(tmp_path / "anna")).exit_code == 0

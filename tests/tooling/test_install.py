@@ -62,6 +62,7 @@ echo ${PXD_TORCH:-} "$@" ${PXD_RESOLVE:-} >>"$HOME/setups"
 [ -z "${PXD_RESOLVE:-}" ] || exit 0
 mkdir -p "$PXD_VENV/bin"
 [ "$*" != sglang ] || [ ! -e "$HOME/no-network" ] || exit 1
+rm -f "$PXD_VENV"/bin/*
 printf '#!/bin/sh\\n[ "$1" != ticket ]' | tee "$PXD_VENV/bin/pxd" >"$PXD_VENV/bin/python"
 cp "$HOME/bin/fake-uv" "$PXD_VENV/bin/uv"
 chmod +x "$PXD_VENV"/bin/*
@@ -70,7 +71,7 @@ UV = """
 while [ "$1" != --target ]; do shift; done
 mkdir -p "$2/nvidia/cu13/bin" && cp "$HOME/bin/fake-nvcc" "$2/nvidia/cu13/bin/nvcc"
 """
-TOOLS = "awk cat chmod cp fold head ln mkdir mktemp rm sed sort tail tee"
+TOOLS = "awk cat chmod cp fold head ln mkdir mktemp mv rm sed sort tail tee"
 
 
 class Linux:
@@ -90,6 +91,7 @@ class Linux:
         }
         write_commands(self.bin, LINUX | commands)
         write_commands(directory / "source/scripts", {"setup": SETUP, "install": ""})
+        write_commands(directory / "source/scripts/packaging", {"check_system": ""})
         for tool in TOOLS.split():
             (self.bin / tool).symlink_to(shutil.which(tool) or tool)
 
@@ -110,14 +112,14 @@ class Linux:
 @pytest.mark.parametrize(
     ("gpus", "setups", "words"),
     [
-        (("580.95.05", "8.9"), ["cu130 torch", "sglang"], ""),
-        (("590.44", "12.1"), ["cu130 torch", "sglang"], ""),
+        (("580.95.05", "8.9"), ["cu130 torch"], "scripts/install sglang"),
+        (("590.44", "12.1"), ["cu130 torch"], "scripts/install sglang"),
         (("580.95.05", "7.5"), ["cu130 torch"], ""),
         (("580.95.05", "6.1"), ["cu126 torch"], ""),
-        (("580.95.05", "8.6", "7.0"), ["cu126 torch", "sglang"], ""),
-        (("580.95.05", "12.0", "6.1"), ["cu130 torch", "sglang"], "older than Turing are not used"),
+        (("580.95.05", "8.6", "7.0"), ["cu126 torch"], "scripts/install sglang"),
+        (("580.95.05", "12.0", "6.1"), ["cu130 torch"], "older than Turing are not used"),
         (("570.133.07", "12.0"), ["cu130 torch"], "580 or later, not 570. Models run on the CPU"),
-        (("550.54", "8.6"), ["cu126 torch"], "SGLang, which is faster"),
+        (("550.54", "8.6"), ["cu126 torch"], ""),
         (("515.65", "8.6"), ["cu126 torch"], "525 or later, not 515"),
         (("470.256", "3.7"), ["cpu torch"], "too old"),
         (("",), ["cpu torch"], "nvidia-smi fails"),
@@ -141,13 +143,31 @@ def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) ->
     machine.has("550.54", "8.9")
     assert machine.install("vlm")[0] == ["cu126 vlm torch"]
     machine.has("580.95", "8.9")
-    assert machine.install()[0] == ["cu130 vlm torch", "sglang"]
+    assert machine.install("sglang")[0] == ["cu130 vlm torch", "sglang"]
     machine.has("")
     assert machine.install()[0] == ["cu130 vlm torch", "sglang"]
-    machine.has("580.95", "8.9")
-    for arguments in (["--no-sglang"], []):
-        assert machine.install(*arguments)[0] == ["cu130 torch"]
-        assert not machine.sglang.exists()
+
+
+def test_a_broken_update_fails_and_goes_back(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    machine.install()
+    python = tmp_path / ".local/lib/pxd/env/bin/python"
+    working = python.read_text()
+    broken = 'echo "; exit 1" >>"$PXD_VENV/bin/python"'
+    write_commands(tmp_path / "source/scripts", {"setup": SETUP + broken})
+    output = machine.install(status=1)[1]
+    assert "Went back" in output
+    assert "Updated" not in output
+    assert python.read_text() == working
+
+
+def test_one_line_names_all_missing_packages(tmp_path: Path) -> None:
+    write_commands(tmp_path, {"uname": "echo Linux", "id": "echo 1000", "ldconfig": ""})
+    command = ["/bin/bash", INSTALL.parent / "packaging/check_system", "llama.cpp"]
+    variables = {"PATH": tmp_path, "HOME": tmp_path}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=variables)
+    assert done.returncode == 1
+    assert done.stderr.endswith("  sudo apt install curl python3 libgomp1 g++\n")
 
 
 @pytest.mark.parametrize("trouble", ["see above", "install g++", "3 GB are free", "12 work"])
@@ -162,22 +182,20 @@ def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -
         write_commands(machine.bin, {"fake-nvcc": "echo 'error: \"rsqrt\" differs'; exit 1"})
     else:
         write_commands(machine.bin, {"df": "echo; echo d 0 0 3000000"})
-    for output in (machine.install()[1], machine.install("sglang", status=1)[1]):
-        assert f"{trouble}), so pxd prefers GGUF models" in output
-        assert (tmp_path / ".local/bin/pxd").exists()
-        assert not machine.sglang.exists()
-
-
-def test_llama_cpp_is_added_unless_refused_and_pxd_works_without_it(tmp_path: Path) -> None:
-    machine = Linux(tmp_path)
-    failing = "printf '#!/bin/sh\\necho no compiler; exit 1' >\"$PXD_VENV/bin/python\""
-    write_commands(tmp_path / "source/scripts", {"setup": SETUP + failing})
-    assert "! no compiler" in machine.install()[1]
+    assert f"{trouble}), so pxd prefers GGUF models" in machine.install("sglang", status=1)[1]
     assert (tmp_path / ".local/bin/pxd").exists()
+    assert not machine.sglang.exists()
+
+
+def test_linux_needs_llama_cpp_unless_it_is_refused(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    failing = """echo '; [ $2 = -c ] || ! echo no compiler' >>"$PXD_VENV/bin/python" """
+    write_commands(tmp_path / "source/scripts", {"setup": SETUP + failing})
+    assert "no compiler" in machine.install(status=1)[1]
+    assert not (tmp_path / ".local/bin/pxd").exists()
     for arguments in (["vlm", "--no-llama.cpp"], []):
         assert "! " not in machine.install(*arguments)[1]
     assert machine.install("llama.cpp", status=1)[0] == ["cpu vlm torch"]
-    assert "! no compiler" in machine.install()[1]
 
 
 def test_a_dry_run_writes_nothing(tmp_path: Path) -> None:

@@ -54,11 +54,11 @@ class StatusRoutes:
 
     async def planning(self, request: Request) -> Response:
         """Respond with the planner's current inputs, for `pxd plan`."""
-        planning = self._daemon.planning(request.query_params.get("model", ""))
+        planning = await self._daemon.planning(request.query_params.get("model", ""))
         if planning is None:
             raise ApiError(
                 503,
-                "there is no plan yet; the cluster is still forming",
+                "the cluster has not agreed on a plan; `pxd doctor` says why",
                 type=SERVER_ERROR,
                 code="no_plan",
                 headers={"retry-after": str(RETRY_AFTER_S)},

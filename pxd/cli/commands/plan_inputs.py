@@ -123,7 +123,8 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     if model and not os.path.exists(model):
         stored_name = resolve_model_name(model, sources)
     wanted = stored_name or model or ""
-    live = client.get(f"/cluster/planning?model={quote(wanted, errors='replace')}", Planning)
+    path = f"/cluster/planning?model={quote(wanted, errors='replace')}"
+    live = client.get(path, Planning, no_timeout=True)  # It waits for the cluster to form.
     names = disambiguate_names(live.names)
     if model is None and not live.model:
         raise UsageError(

@@ -10,6 +10,7 @@ import json
 import os
 from pathlib import Path
 
+from pxd import hardware
 from pxd.executors.loading.model_files import as_executor_error
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
@@ -25,6 +26,7 @@ ARCHITECTURES = {
 }
 """The supported architectures, by the `model_type` of the language model."""
 QUANT_METHODS = ("awq", "compressed-tensors", "fp8", "gptq", "modelopt", "mxfp4")
+_EXPERT_COUNTS = ("num_experts", "num_local_experts", "n_routed_experts")
 
 CPU_ENGINE_ENV = "SGLANG_USE_CPU_ENGINE"
 """SGLang's own setting, without which it does not run on a CPU."""
@@ -61,6 +63,8 @@ def read_config(source: Path, model_files: ModelFiles, variant: ModelVariant) ->
     quantization = config.get("quantization_config")
     if isinstance(quantization, dict):
         _check_quantization(quantization)
+        if _is_fp8(quantization) and any(map(config.get, _EXPERT_COUNTS)):
+            _check_fp8_experts()
     return {**config, "architectures": [ARCHITECTURES[model_type].name]}
 
 
@@ -70,6 +74,18 @@ def _check_quantization(quantization: Config) -> None:
         raise ModelRefused(f"it is quantized with {method}, which pxd does not load on SGLang")
     if method == "gptq" and not (quantization.get("sym") and quantization.get("bits") in (4, 8)):
         raise ModelRefused("SGLang runs GPTQ only with 4 or 8 bits, and without zero points")
+
+
+def _is_fp8(quantization: Config) -> bool:
+    """Recognize FP8 in its own format, in ModelOpt's, and in that of compressed-tensors."""
+    names = map(quantization.get, ("quant_method", "quant_algo", "format"))
+    return any(name in ("fp8", "FP8", "float-quantized") for name in names)
+
+
+def _check_fp8_experts() -> None:
+    # On older GPUs, SGLang falls back to Marlin's kernels only for dense layers.
+    if any(capability < 8.9 for capability in hardware.nvidia_capabilities()):
+        raise ModelRefused("on SGLang, experts in FP8 need RTX 40, H100 or newer GPUs")
 
 
 def _extract_text_config(full_config: Config, tied: bool) -> Config:

@@ -161,6 +161,7 @@ def test_a_last_stage_has_a_copy_of_a_tied_embedding(tmp_path: Path) -> None:
 def installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(describe_module, "check_version", lambda: None)
     monkeypatch.delenv(CPU_ENGINE_ENV, raising=False)
+    monkeypatch.setattr("pxd.hardware.nvidia_capabilities", lambda: [8.9])
 
 
 def published(name: str, directory: Path, **changes: Any) -> Path:
@@ -193,6 +194,13 @@ def test_sizes(
     assert sum(found.kv_bytes_per_token) == token_kib * 1024
     assert sum(found.state_bytes) == state_mib * 2**20
     assert found.layer_bytes[0] == pytest.approx(describe_files(tmp_path).layer_bytes[0] * growth)
+
+
+@pytest.mark.usefixtures("installed")
+def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pxd.hardware.nvidia_capabilities", lambda: [8.6])
+    with pytest.raises(ModelRefused, match="RTX 40"):
+        describe_module.describe(published("deepseek-v3.1", tmp_path))
 
 
 @pytest.mark.usefixtures("installed")

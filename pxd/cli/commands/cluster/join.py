@@ -9,12 +9,16 @@ from typing import Annotated
 import typer
 
 from pxd.cli import progress
-from pxd.cli.autostart import start_local_node
+from pxd.cli.autostart import start_local_node, start_service
 from pxd.cli.commands.node.config_file import save_option, validate_option
-from pxd.cli.find_daemon import NotRunning, configured_data_dir, find_daemon_with_token
+from pxd.cli.find_daemon import (
+    NotRunning,
+    find_daemon_with_token,
+    local_data_dir,
+)
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, UsageError, build_help, fail
-from pxd.settings import DEFAULT_LISTEN, data_dir_option, expand_home, parse_endpoint
+from pxd.settings import DEFAULT_LISTEN, data_dir_option, parse_endpoint
 from pxd.views.formats import format_list
 
 HELP = build_help(
@@ -41,7 +45,7 @@ def join(
     ] = None,
     data_dir: DataDir = None,
 ) -> None:
-    root = expand_home(data_dir or configured_data_dir()).absolute()
+    root = local_data_dir(data_dir).absolute()
     dir_option = data_dir_option(data_dir) if data_dir else ""
     if memory is not None:
         validate_option(root, "memory", memory)
@@ -61,7 +65,7 @@ def join(
     ticket = _redeem_code(digits, endpoint)
     if memory is not None:
         save_option(root, "memory", memory)
-    if is_running:
+    if is_running or start_service(data_dir):
         client.control("join", dict[str, str], {"ticket": ticket})
     else:
         start_local_node(data_dir, ticket)

@@ -10,6 +10,7 @@ from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
+from pxd.install_advice import suggest_sglang
 from pxd.views.formats import sanitize
 from pxd.views.progress import CHECKING, Progress
 from pxd.views.status_types import ClusterStatus, PulledModelView, RemovedModel
@@ -59,7 +60,11 @@ def pull(
     result = pull_model(client, body, wait=not no_wait, quiet=as_json)
     model = sanitize(result.name)
     if result.state == "here":
-        text = f"Pulled {model}.{_format_usage_hint(client.status(), result.name)}"
+        status = client.status()
+        text = f"Pulled {model}.{_format_usage_hint(status, result.name)}"
+        formats = {stored.name: stored.details.format for stored in status.stored}
+        if formats.get(result.name) == "safetensors" and (advice := suggest_sglang()):
+            text += f"\n{advice}"
     else:
         text = f"Pulling {model} in the background. `pxd list` shows the progress."
     print_result(result, text, as_json=as_json)

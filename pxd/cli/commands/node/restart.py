@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from pxd.cli import progress
-from pxd.cli.commands.node.service import wait_for_service
-from pxd.cli.commands.node.service_managers import START_TIMEOUT_S, service_manager
+from pxd.cli.autostart import start_service
+from pxd.cli.commands.node.service_managers import START_TIMEOUT_S
 from pxd.cli.commands.node.stop import EXIT_GRACE_S, POLL_S, describe_shutdown_wait
 from pxd.cli.find_daemon import (
     NotRunning,
@@ -43,11 +43,8 @@ def restart(
     try:
         pid = find_daemon_with_token(None, data_dir).pid
     except NotRunning:
-        manager = service_manager()
-        if name or data_dir or not manager.definition.exists():
+        if name or not start_service(data_dir):
             raise
-        manager.restart()
-        wait_for_service(manager, local_data_dir(None))
         print("Started the service.")
         return
     client = Client(None, data_dir)

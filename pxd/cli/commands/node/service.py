@@ -4,18 +4,15 @@ import inspect
 import os
 import stat
 import sys
-import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import typer
 
-from pxd.cli import progress
+from pxd.cli.autostart import wait_for_service
 from pxd.cli.commands.models.pin import pin
 from pxd.cli.commands.node.service_managers import (
-    START_TIMEOUT_S,
     STOP_TIMEOUT_S,
     ServiceManager,
     service_manager,
@@ -78,9 +75,8 @@ def install(context: typer.Context, **options: Any) -> None:
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
     note = manager.install(command, settings.join)
-    print_wrapped("The service is running and will start at boot. `pxd status` shows the cluster.")
-    if note:
-        print_wrapped(note)
+    when = note or "It will start at boot."
+    print_wrapped(f"The service is running. {when} `pxd status` shows the cluster.")
     if settings.model:
         wait_for_service(manager, settings.data_dir)
         pin(settings.model, only=True, data_dir=settings.data_dir)
@@ -105,19 +101,6 @@ def _check_no_node_running(data_dir: Path) -> None:
         return
     stop = f"pxd stop{data_dir_option(data_dir)}"
     fail(f"a node is already running (process {pid}); stop it first with `{stop}`")
-
-
-def wait_for_service(manager: ServiceManager, data_dir: Path) -> None:
-    """Wait until the service's node is up. Unlike systemd, launchd returns before that."""
-    deadline = time.monotonic() + START_TIMEOUT_S
-    with progress.open_spinner() as show_progress:
-        show_progress("starting the node")
-        while time.monotonic() < deadline:
-            with suppress(NotRunning):
-                read_daemon_file(data_dir)
-                return
-            time.sleep(progress.POLL_INTERVAL_S)
-    fail(f"the node did not start; see `{manager.log_command}`")
 
 
 # Typer reads the options from the signature. A service has no --data-dir, so that other commands

@@ -89,7 +89,7 @@ class ServiceManager(Protocol):
     """Shows what the manager has logged, which includes crashes before pxd's own log opens."""
 
     def install(self, command: Sequence[str], ticket: str | None) -> str:
-        """Define the service, start it, and return what else its user should know."""
+        """Define the service, and start it. Return a note if it will not start at boot."""
 
     def restart(self) -> None: ...
 
