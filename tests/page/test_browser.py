@@ -15,6 +15,9 @@ import httpx
 import msgspec
 import psutil
 import pytest
+
+pytest.importorskip("playwright")
+
 from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright

@@ -12,6 +12,9 @@ import mlx.core as mx
 import mlx.nn as nn
 import numpy as np
 import pytest
+
+pytest.importorskip("torch")
+
 from mlx.utils import tree_flatten
 
 from pxd.cluster.records import FastPath

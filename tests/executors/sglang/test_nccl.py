@@ -3,6 +3,9 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+
+pytest.importorskip("torch")
+
 import torch
 
 from pxd.executors.protocol import ExecutorError

@@ -1,6 +1,9 @@
 """Linear layers in bfloat16 on processors that are slow at it."""
 
 import pytest
+
+pytest.importorskip("torch")
+
 import torch
 from torch import nn
 
