@@ -14,7 +14,7 @@ Two more kinds of marker appear below. A *lead* is what some models write before
 When editing, keep in mind that llguidance's lexer is greedy and never backtracks, so it matters
 which text forms one lexeme. `pxd.executors.sampling.structured_output` enforces the result.
 
-`ToolCallParser` must be able to read every call that a grammar allows.
+`OutputParser` must be able to read every call that a grammar allows.
 `tests/chat/test_grammars.py` checks that, and matches right and wrong outputs byte by byte.
 """
 
@@ -285,7 +285,7 @@ class _OutputGrammarBuilder:
         second_tag = first_marker(tool_format.opening.removeprefix(tool_format.trigger))
         if second_tag.startswith("<"):
             forbidden_markers.append(second_tag)
-        _, closing_tag = tool_format.outer_markers
+        closing_tag = tool_format.closing_tag
         if closing_tag.startswith("</") and closing_tag not in tool_format.text_end:
             forbidden_markers.append(closing_tag)
         patterns = [f".*{escape_regex(trigger)}" for trigger in forbidden_markers if trigger]

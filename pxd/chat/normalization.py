@@ -9,6 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, ToolCall
+from pxd.chat.message_forms import SYSTEM_ROLES
 
 _MAX_LABEL_ARGUMENT_CHARS = 200
 
@@ -22,7 +23,9 @@ def normalize_chat(chat: Sequence[Message]) -> list[Message]:
     assistant_names = {message.name for message in chat if message.role == "assistant"} - {""}
     matcher = _ResultMatcher()
     normalized: list[Message] = []
-    for are_results, messages in groupby(chat, lambda message: message.role == "tool"):
+    for are_results, messages in groupby(
+        _attach_notes(chat), lambda message: message.role == "tool"
+    ):
         if are_results:
             normalized += matcher.sort_results(list(messages))
             continue
@@ -37,6 +40,30 @@ def normalize_chat(chat: Sequence[Message]) -> list[Message]:
                 matcher.add_calls(message.calls, is_same_turn=is_same_turn)
             normalized.append(message)
     return normalized
+
+
+def _attach_notes(chat: Sequence[Message]) -> list[Message]:
+    """Append the notes that an agent sends after a tool's result to that result.
+
+    As a turn of its own, a note would make templates drop the reasoning of the whole task, or move
+    it to the top. Either way the model would read the task again.
+    """
+    attached: list[Message] = []
+    for message in chat:
+        if attached and attached[-1].role == "tool" and _is_note(message):
+            result = attached[-1]
+            attached[-1] = replace(result, content=f"{result.content}\n\n{message.content}")
+        else:
+            attached.append(message)
+    return attached
+
+
+def _is_note(message: Message) -> bool:
+    """Whether a message is from the agent itself, and has nothing from its user."""
+    if message.role != "user":
+        return message.role in SYSTEM_ROLES
+    *notes, rest = map(str.strip, message.content.split("</system-reminder>"))
+    return bool(notes) and not rest and all(note.startswith("<system-reminder>") for note in notes)
 
 
 def _normalize_arguments(call: ToolCall) -> ToolCall:

@@ -95,6 +95,7 @@ class FakeAnswer:
         self.prompt = ""
         self.prompt_logprobs = ()
         self.embedding = (0.6, 0.8)
+        self.sampling = None
         self.may_reason = False
         self.recoveries = 0
         self.notice = WaitNotice()

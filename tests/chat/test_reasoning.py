@@ -8,13 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pxd.chat.output_parser import OutputParser
 from pxd.chat.reasoning import (
     KNOWN_MARKERS,
     ReasoningMarkers,
-    ReasoningParser,
     detect_reasoning_markers,
 )
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused
+from pxd.chat.tools.tool_formats import GENERIC_FORMAT
 from pxd.serving.requests.generation import Message
 from tests.chat.template_tokenizers import tokenizer_with
 
@@ -27,8 +28,8 @@ MARKER = re.compile(r"</?think>")
 def divide(
     markers: ReasoningMarkers | None, pieces: list[str], *, starts_in_reasoning: bool = False
 ) -> tuple[str, str]:
-    parser = ReasoningParser(markers, starts_in_reasoning=starts_in_reasoning)
-    parts = [*(parser.add(piece) for piece in pieces), parser.finish()]
+    parser = OutputParser(GENERIC_FORMAT, (), markers, starts_in_reasoning=starts_in_reasoning)
+    parts = [*(parser.add(piece)[:2] for piece in pieces), parser.finish()[:2]]
     said_at = [place for place, (_, said) in enumerate(parts) if said]
     reasoning_at = [place for place, (reasoning, _) in enumerate(parts) if reasoning]
     assert not said_at or not reasoning_at or max(reasoning_at) <= min(said_at)
@@ -46,7 +47,14 @@ def divide(
         ("  Four.", False, "", "  Four."),
         ("<thi", False, "", "<thi"),
         ("<think>never ends </thi", False, "never ends </thi", ""),
-        ("<think>a</think>b</think>c", False, "a", "b</think>c"),
+        ("<think>a</think>b</think>c", False, "a", "bc"),
+        (
+            "a</think>End with </think>, or `</think>`.",
+            True,
+            "a",
+            "End with </think>, or `</think>`.",
+        ),
+        ('a</think>{"b": "c</think>"}', True, "a", '{"b": "c</think>"}'),
         ("<think> \n", False, "", ""),
         ("", False, "", ""),
     ],
@@ -87,12 +95,12 @@ def test_pieces_of_any_size_give_the_same(
     assert "".join(kept.split()) == "".join(MARKER.sub("", text).split())
 
 
-@given(st.text("<think>/ab \n"), st.text("<think>/ab \n"))
+@given(st.text("<think>/ab "), st.text("<think>/ab "))
 def test_without_markers_all_is_said_at_once(first: str, second: str) -> None:
-    parser = ReasoningParser(None)
-    assert parser.add(first) == ("", first)
-    assert parser.add(second) == ("", second)
-    assert parser.finish() == ("", "")
+    parser = OutputParser(GENERIC_FORMAT, ())
+    assert parser.add(first) == ("", first, ())
+    assert parser.add(second) == ("", second, ())
+    assert parser.finish() == ("", "", ())
 
 
 def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
@@ -110,18 +118,16 @@ def test_a_model_thinks_if_its_tokenizer_or_template_has_the_markers() -> None:
 
 def answer(tokenizer: ChatTokenizer, text: str, **options: object) -> tuple[str, str]:
     prompt = tokenizer.encode_chat((Message("user", text),), options)
-    parser = tokenizer.vocabulary.reasoning_parser(prompt)
-    (reasoning, said), rest = parser.add("so</think>it is"), parser.finish()
-    return reasoning + rest[0], said + rest[1]
+    return tokenizer.vocabulary.output_parser(prompt).finish("so </think>it is")[:2]
 
 
 @pytest.mark.parametrize("tokens", [("<think>", "</think>"), ()])
 def test_only_the_end_of_the_prompt_can_begin_reasoning(tokens: tuple[str, ...]) -> None:
     tokenizer = ChatTokenizer(tokenizer_with(*tokens))
     assert answer(tokenizer, "go", forced=1) == ("so", "it is")
-    assert answer(tokenizer, "go") == ("", "so</think>it is")
-    assert answer(tokenizer, "go <think>") == ("", "so</think>it is")
-    assert answer(tokenizer, "go", enable_thinking=False) == ("", "so</think>it is")
+    assert answer(tokenizer, "go") == ("", "so </think>it is")
+    assert answer(tokenizer, "go <think>") == ("", "so </think>it is")
+    assert answer(tokenizer, "go", enable_thinking=False) == ("", "so </think>it is")
 
 
 def test_options_reach_the_template_and_only_it() -> None:

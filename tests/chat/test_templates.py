@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from pxd.chat.normalization import normalize_chat
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Message, Tool, ToolCall
 from tests.chat.sample_templates import OFFER, template
@@ -146,3 +147,19 @@ def test_participants_keep_their_names() -> None:
     assert template(ANY).write(chat, {}) == "user:Ann: a;assistant:b;"
     chat.append(Message("assistant", "c", name="Critic"))
     assert template(ANY).write(chat, {}).endswith("assistant:Bot: b;assistant:Critic: c;")
+
+
+@pytest.mark.parametrize(
+    ("note", "is_attached"),
+    [
+        pytest.param(Message("system", "Use tabs."), True, id="system"),
+        pytest.param(
+            Message("user", "<system-reminder>Tabs.</system-reminder>"), True, id="reminder"
+        ),
+        pytest.param(Message("user", "Use tabs."), False, id="user"),
+    ],
+)
+def test_a_note_after_a_result_is_no_turn_of_its_own(note: Message, is_attached: bool) -> None:
+    chat = [Message("tool", "42"), note]
+    attached = [Message("tool", f"42\n\n{note.content}")]
+    assert normalize_chat(chat) == (attached if is_attached else chat)

@@ -3,6 +3,7 @@
 A question is rendered with the generation prompt, and again with an assistant's message. The
 difference is what the model writes. pxd must read the message back from it, whole and token by
 token. Its grammars must allow it, and the next prompt must show the call in the same syntax.
+With one marker damaged, a call must be read rightly or not at all.
 """
 
 import json
@@ -25,6 +26,7 @@ from pxd.models.errors import ModelError
 from pxd.patches import accept_llama_cpp_templates, cache_transformers_index, hide_torch
 from pxd.serving.requests.outputs.output_text import OutputText
 from scripts.packaging.llama_cpp_source import llama_cpp_source
+from tests.chat.damaged_calls import damage_markers
 
 
 def _object(**properties: dict[str, Any]) -> dict[str, Any]:
@@ -99,6 +101,8 @@ class TemplateCheck:
         self._tokenizer.add_tokens(self._ends, special_tokens=True)
         eos = tuple(self._tokenizer.convert_tokens_to_ids(self._ends))
         self.chat = ChatTokenizer(self._tokenizer, eos)
+        self.slips: Counter[str] = Counter()
+        """How many damaged outputs had each result."""
         self._table = build_token_table(self.chat.vocabulary)
 
     def _render(self, messages: list[dict[str, Any]]) -> str:
@@ -192,6 +196,20 @@ class TemplateCheck:
                 continue  # Without escapes, this is not Python.
             for fault in self._faults_in(message, prompt, output):
                 yield f"{name}: {fault}: {output!r}"
+            if message.calls and not (message.content or message.reasoning):
+                yield from self._faults_after_damage(message, prompt, output)
+
+    def _faults_after_damage(self, message: Message, prompt_end: str, output: str) -> Iterator[str]:
+        prompt = self._tokenizer.encode(prompt_end)
+        meant = [(call.name, json.loads(call.arguments)) for call in message.calls]
+        for damaged in damage_markers(output):
+            parsed = self.chat.vocabulary.output_parser(prompt, TOOLS).finish(damaged)
+            calls = [(call.name, json.loads(call.arguments)) for call in parsed.calls]
+            if any(call not in meant for call in calls):
+                self.slips["a wrong call"] += 1
+                yield f"damaged: read as {calls}: {damaged!r}"
+            else:
+                self.slips["the right call" if calls == meant else "no call"] += 1
 
     def _faults_in(self, message: Message, prompt_end: str, output: str) -> Iterator[str]:
         prompt = self._tokenizer.encode(prompt_end)
@@ -235,8 +253,8 @@ class TemplateCheck:
         return matcher.consume_tokens(tokens) and matcher.is_accepting()
 
 
-def check_file(path: Path) -> tuple[str, list[str]]:
-    """Return the result for a template, and the details."""
+def check_file(path: Path, slips: Counter[str]) -> tuple[str, list[str]]:
+    """Return the result for a template, and the details. Add to the counts in `slips`."""
     source = path.read_text()
     check = TemplateCheck(source)
     try:
@@ -245,6 +263,7 @@ def check_file(path: Path) -> tuple[str, list[str]]:
         result, details = "refused", [str(error)]
     else:
         result, details = ("WRONG", faults) if faults else ("passed", [])
+    slips.update(check.slips)
     if check.chat.vocabulary.tool_format.origin != "template" and result != "refused":
         details.append(check.chat.vocabulary.tool_format.describe())
     return result if "tool" in source or result == "WRONG" else f"{result} without tools", details
@@ -254,11 +273,13 @@ def main(arguments: list[str]) -> int:
     hide_torch()
     cache_transformers_index()
     totals: Counter[str] = Counter()
+    slips: Counter[str] = Counter()
     for root in [*map(Path, arguments)] or [llama_cpp_source() / "models/templates"]:
         for path in sorted(root.glob("*.jinja")) if root.is_dir() else [root]:
-            result, details = check_file(path)
+            result, details = check_file(path, slips)
             totals[result] += 1
             print(f"{path.stem}: {result}", *details, sep="\n    ", flush=True)
+    print("Damaged calls:", ", ".join(f"{count} gave {result}" for result, count in slips.items()))
     print(", ".join(f"{count} {result}" for result, count in sorted(totals.items())))
     return 1 if totals["WRONG"] else 0
 

@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from pxd.chat.grammars import ToolConstraint, write_grammar
-from pxd.chat.reasoning import ReasoningParser
+from pxd.chat.output_parser import OutputParser
 from pxd.chat.schemas import find_schema_violation
 from pxd.chat.tokenization.chat_worker import CompiledGrammar
 from pxd.chat.tokenization.tokenizer import MAX_TOKENS, ChatTokenizer, PromptTooLong
@@ -169,8 +169,8 @@ class FakeTokenizer:
     def has_token(self, token: int) -> bool:
         return token < VOCABULARY
 
-    def reasoning_parser(self, prompt: list[int]) -> ReasoningParser:
-        return ReasoningParser(None)
+    def output_parser(self, prompt: list[int], tools: tuple = ()) -> OutputParser:
+        return OutputParser(self.tool_format, tools)
 
     def piece(self, token: int) -> bytes:
         return self.add([token]).encode()

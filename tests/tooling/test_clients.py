@@ -8,8 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from pxd.chat.conversation import Message, Tool, ToolCall
+from pxd.chat.output_parser import OutputParser
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
-from pxd.chat.tools.tool_calls import ToolCallParser
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from tests.checks.clients import __main__ as clients
@@ -46,7 +46,7 @@ def answer(*chat: Message, tools: tuple[Tool, ...] = ()) -> str:
 def test_the_script_calls_an_agents_own_tool_and_then_ends(
     tools: tuple[Tool, ...], name: str, arguments: dict[str, str]
 ) -> None:
-    said, [call] = ToolCallParser(GENERIC_FORMAT, tools).add(answer(ASKED, tools=tools))
+    _, said, [call] = OutputParser(GENERIC_FORMAT, tools).add(answer(ASKED, tools=tools))
     assert (said, call.name, json.loads(call.arguments)) == ("", name, arguments)
     called = Message("assistant", "", "", (ToolCall("1", call.name, call.arguments),))
     done = Message("tool", "written", tool_call_id="1")
@@ -56,7 +56,7 @@ def test_the_script_calls_an_agents_own_tool_and_then_ends(
 def test_a_schema_is_filled_as_text_or_through_a_tool() -> None:
     asked = Message("user", PERSON.format(name="Ada", age=36))
     assert json.loads(answer(asked)) == {"name": "Ada", "age": 36}
-    _, [call] = ToolCallParser(GENERIC_FORMAT, TOOLS).add(
+    _, _, [call] = OutputParser(GENERIC_FORMAT, TOOLS).add(
         answer(asked, tools=(tool("result", "name", "age"),))
     )
     assert json.loads(call.arguments) == {"name": "Ada", "age": 36}

@@ -22,6 +22,7 @@ from pxd.serving.requests.generation import (
     ToolCall,
 )
 from pxd.serving.requests.recovery import RequestStream
+from pxd.wire import SamplingParams
 
 MAX_CHOICES = 2048
 """The maximum number of choices in one request: prompts times `n`."""
@@ -74,6 +75,8 @@ class Choice:
         self.prompt_logprobs: Sequence[TokenLogprobs] = ()
         self.embedding: Sequence[float] = ()
         """The prompt's embedding, if it was requested."""
+        self.sampling: SamplingParams | None = None
+        """With the model's defaults; None until the request is submitted."""
         self.may_reason = True
         """False once it is known that the output is unlikely to begin with reasoning."""
         self.text = ""
@@ -163,7 +166,7 @@ class ResponseFormatter(ABC):
         """Return the events that close a stream, once all choices are complete."""
         return b""
 
-    def format_stream_error(self, error: ApiError) -> bytes:
+    def format_stream_error(self, _: Sequence[Choice], error: ApiError, /) -> bytes:
         """Return the event that closes a stream after an error."""
         return encode_sse_event(error.body())
 

@@ -313,6 +313,15 @@ def format_usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
     }
 
 
+def format_empty_chunk(envelope: dict[str, Any]) -> bytes:
+    """Return a keep-alive event for a client that has asked for usage.
+
+    Benchmarks take the first chunk with a choice for the first token. Other clients may index
+    `choices` blindly, but one that asks for usage has to expect an empty list.
+    """
+    return encode_sse_event({**envelope, "choices": [], "usage": None})
+
+
 class ChatFormatter(ResponseFormatter):
     """Formats a chat completion. The envelope is the fields that every chunk repeats."""
 
@@ -362,6 +371,8 @@ class ChatFormatter(ResponseFormatter):
         return data
 
     def format_keep_alive(self, choice: Choice) -> bytes:
+        if self._include_usage and choice.first_token_ns is None:
+            return format_empty_chunk(self._envelope)
         return self._start_choices_up_to(choice) or self._encode_chunk(
             choice.index, {"content": ""}
         )

@@ -16,7 +16,7 @@ from pxd.api.dialects.base import (
     ResponseFormatter,
     encode_sse_event,
 )
-from pxd.api.dialects.chat_completions import StreamOptions, format_usage
+from pxd.api.dialects.chat_completions import StreamOptions, format_empty_chunk, format_usage
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.sampling_params import SamplingFields
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
@@ -168,6 +168,8 @@ class CompletionFormatter(ResponseFormatter):
         return encode_sse_event({**self._envelope, "choices": [entry]})
 
     def format_keep_alive(self, choice: Choice) -> bytes:
+        if self._include_usage and choice.first_token_ns is None:
+            return format_empty_chunk(self._envelope)
         return encode_sse_event(
             {**self._envelope, "choices": [_format_choice(choice.index, "", (), None)]}
         )
@@ -205,13 +207,18 @@ def _format_legacy_logprobs(logprobs: Sequence[TokenLogprobs], text_offset: int)
     return {
         "tokens": [_token_text(position.token) for position in logprobs],
         "token_logprobs": [position.token.logprob for position in logprobs],
-        "top_logprobs": [
-            # Partial characters may have the same text. The likeliest comes last, and so wins.
-            {_token_text(other): other.logprob for other in reversed(position.top)} or None
-            for position in logprobs
-        ],
+        "top_logprobs": [_format_top_logprobs(position) for position in logprobs],
         "text_offset": list(accumulate(lengths))[:-1],
     }
+
+
+def _format_top_logprobs(position: TokenLogprobs) -> dict[str, float | None] | None:
+    """List the likeliest tokens and, as OpenAI does, the one that is there."""
+    if position.token.logprob is None:
+        return None
+    # Partial characters may have the same text. The likeliest comes last, and so wins.
+    tokens = (position.token, *reversed(position.top))
+    return {_token_text(token): token.logprob for token in tokens}
 
 
 def _token_text(token: ScoredPiece) -> str:

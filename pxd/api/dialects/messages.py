@@ -268,12 +268,7 @@ def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
     system = build_message("system", pieces)
     chat = [system] if system.content or system.images else []
     for index, turn in enumerate(request.messages):
-        for message in _parse_turn(turn, f"messages[{index}].content"):
-            if chat and chat[-1].role == "tool" and _is_reminder(message):
-                # As a user's turn, it would make templates drop the reasoning of the whole task.
-                chat[-1] = replace(chat[-1], content=f"{chat[-1].content}\n\n{message.content}")
-            else:
-                chat.append(message)
+        chat += _parse_turn(turn, f"messages[{index}].content")
     return tuple(chat)
 
 
@@ -306,14 +301,6 @@ def _parse_turn(turn: Turn, param: str) -> list[Message]:
     if results and is_empty:
         return results
     return [*results, rest]
-
-
-def _is_reminder(message: Message) -> bool:
-    """Whether a message has only notes of Claude Code itself, and nothing from its user."""
-    if message.role not in ("user", "system") or message.images:
-        return False
-    *notes, rest = map(str.strip, message.content.split("</system-reminder>"))
-    return bool(notes) and not rest and all(note.startswith("<system-reminder>") for note in notes)
 
 
 def _mark_as_error(result: Message) -> Message:

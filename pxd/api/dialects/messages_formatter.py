@@ -19,7 +19,7 @@ from pxd.serving.requests.generation import (
 _MAX_BARE_PINGS = 24
 """Pings before a content block must open: four minutes. Clients give up after five or ten."""
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
-
+_UNUSED_FIELDS = {"container": None, "stop_details": None}
 
 _ERROR_TYPES = {
     401: "authentication_error",
@@ -48,7 +48,7 @@ class MessagesFormatter(ResponseFormatter):
         if choice.reasoning:
             content.append({"type": "thinking", "thinking": choice.reasoning, "signature": ""})
         if choice.text or not choice.calls:
-            content.append({"type": "text", "text": choice.text})
+            content.append({"type": "text", "text": choice.text, "citations": None})
         content += [_format_tool_use(call) for call in choice.calls]
         return self._format_message(choice) | {"content": content}
 
@@ -59,6 +59,7 @@ class MessagesFormatter(ResponseFormatter):
             "role": "assistant",
             "model": choice.model,
             "content": [],
+            **_UNUSED_FIELDS,
             **self._stop_fields(choice),
             "usage": _format_usage(choice),
         }
@@ -112,9 +113,11 @@ class MessagesFormatter(ResponseFormatter):
 
     def _append_text(self, kind: str, text: str) -> bytes:
         """Add to a block of `text` or `thinking`."""
-        block = {"type": kind, kind: ""}
+        block: dict[str, str | None] = {"type": kind, kind: ""}
         if kind == "thinking":
             block["signature"] = ""
+        else:
+            block["citations"] = None
         data = self._switch_block(kind, block)
         return data + self._encode_block_delta({"type": f"{kind}_delta", kind: text})
 
@@ -144,12 +147,14 @@ class MessagesFormatter(ResponseFormatter):
         return (
             self._close_block()
             + self._encode_event(
-                "message_delta", delta=self._stop_fields(choice), usage=_format_usage(choice)
+                "message_delta",
+                delta=self._stop_fields(choice) | _UNUSED_FIELDS,
+                usage=_format_usage(choice),
             )
             + self._encode_event("message_stop")
         )
 
-    def format_stream_error(self, error: ApiError) -> bytes:
+    def format_stream_error(self, _: Sequence[Choice], error: ApiError, /) -> bytes:
         return encode_sse_event(format_error_body(error), "error")
 
 
@@ -163,18 +168,29 @@ class TokenCountFormatter(ResponseFormatter):
         return {"input_tokens": choice.prompt_tokens}
 
 
-def _format_usage(choice: Choice) -> dict[str, int]:
+def _format_usage(choice: Choice) -> dict[str, int | None]:
     return {
         "input_tokens": choice.prompt_tokens - choice.cached_tokens,
         "cache_read_input_tokens": choice.cached_tokens,
         "cache_creation_input_tokens": 0,
         "output_tokens": choice.output_tokens,
+        "cache_creation": None,
+        "inference_geo": None,
+        "output_tokens_details": None,
+        "server_tool_use": None,
+        "service_tier": None,
     }
 
 
 def _format_tool_use(call: ToolCall) -> dict[str, Any]:
     arguments = msgspec.Raw(call.arguments.encode())
-    return {"type": "tool_use", "id": call.id, "name": call.name, "input": arguments}
+    return {
+        "type": "tool_use",
+        "id": call.id,
+        "name": call.name,
+        "input": arguments,
+        "caller": {"type": "direct"},
+    }
 
 
 def format_error_body(error: ApiError) -> dict[str, Any]:

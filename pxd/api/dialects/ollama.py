@@ -63,6 +63,8 @@ class OllamaOptions(msgspec.Struct, kw_only=True):
     frequency_penalty: Penalty | None = None
     num_predict: int | None = None
     seed: int | None = None
+    mirostat: Any = None
+    """Ignored, as Ollama does. In the other APIs it is llama.cpp's field, and refused."""
     stop: StopString | Annotated[list[StopString], Meta(max_length=MAX_STOPS)] | None = None
 
 
@@ -373,7 +375,7 @@ class OllamaFormatter(ResponseFormatter):
         )
         return msgspec.json.encode(line) + b"\n"
 
-    def format_stream_error(self, error: ApiError) -> bytes:
+    def format_stream_error(self, _: Sequence[Choice], error: ApiError, /) -> bytes:
         return msgspec.json.encode(format_error_body(error)) + b"\n"
 
 

@@ -14,15 +14,18 @@ from pxd.api.dialects.base import (
 from pxd.api.dialects.chat_completions import format_logprobs
 from pxd.api.dialects.responses_tools import (
     ClientTools,
+    ResponsesTool,
 )
 from pxd.api.dialects.responses_types import (
     CALL_ID_PREFIXES,
     INCLUDE_ENCRYPTED_REASONING,
     REASONING_PREFIX,
     Item,
+    ReasoningOptions,
     ResponsesRequest,
 )
 from pxd.api.errors import ApiError
+from pxd.api.parsing.fields import first_not_none
 from pxd.api.parsing.response_format import ResponseFormat
 from pxd.serving.requests.generation import (
     CallDelta,
@@ -88,6 +91,9 @@ class ResponsesFormatter(ResponseFormatter):
         else:
             status = "completed"
         request = self._request
+        reasoning = request.reasoning or ReasoningOptions()
+        # The model's defaults are unknown until it is loaded.
+        sampling = choice.sampling or request
         usage = {
             "input_tokens": choice.prompt_tokens,
             "input_tokens_details": {
@@ -102,7 +108,9 @@ class ResponsesFormatter(ResponseFormatter):
             "id": f"resp_{choice.id}",
             "object": "response",
             "created_at": self._created,
+            "completed_at": int(time.time()) if status == "completed" else None,
             "status": status,
+            "background": False,
             "error": None,
             "incomplete_details": (
                 {"reason": "max_output_tokens"} if status == "incomplete" else None
@@ -113,16 +121,25 @@ class ResponsesFormatter(ResponseFormatter):
             "output": self._items,
             "parallel_tool_calls": request.parallel_tool_calls is not False,
             "previous_response_id": request.previous_response_id,
-            "reasoning": {"effort": None, "summary": None},
+            "reasoning": {"effort": reasoning.effort, "summary": reasoning.summary},
             "store": self._store is not None,
-            "temperature": request.temperature,
+            "temperature": first_not_none(sampling.temperature, 1.0),
             "text": {"format": _format_json(request.text.format if request.text else None)},
             "tool_choice": request.tool_choice or "auto",
-            "tools": [tool for tool in request.tools or () if tool.type == "function"],
-            "top_p": request.top_p,
+            "tools": [
+                _format_function(tool) for tool in request.tools or () if tool.type == "function"
+            ],
+            "top_p": first_not_none(sampling.top_p, 1.0),
+            "presence_penalty": sampling.presence_penalty or 0.0,
+            "frequency_penalty": sampling.frequency_penalty or 0.0,
+            "top_logprobs": request.top_logprobs or 0,
             "truncation": "disabled",
             "usage": usage if choice.finish_reason else None,
-            "metadata": {},
+            "metadata": request.metadata or {},
+            "max_tool_calls": request.max_tool_calls,
+            "prompt_cache_key": request.prompt_cache_key,
+            "safety_identifier": request.safety_identifier,
+            "service_tier": "default",
         }
 
     def _encode_event(self, kind: str, **fields: Any) -> bytes:
@@ -166,7 +183,7 @@ class ResponsesFormatter(ResponseFormatter):
         data = b""
         new_text = call.arguments
         if call.id:
-            # This parses the arguments, which relies on `ToolCallParser` emitting whole calls.
+            # This parses the arguments, which relies on `OutputParser` emitting whole calls.
             item = self._tools.build_call_item(call.name, call.arguments)
             if item["type"] in _STREAMED_CALL_FIELDS:
                 # The item opens with this field empty, and the text follows as a delta.
@@ -247,9 +264,23 @@ class ResponsesFormatter(ResponseFormatter):
             f"response.{status}", response=self._build_response(choice)
         )
 
-    def format_stream_error(self, error: ApiError) -> bytes:
-        fields = {"code": error.code or error.type, "message": error.message, "param": error.param}
-        return self._encode_event("error", **fields)
+    def format_stream_error(self, choices: Sequence[Choice], error: ApiError, /) -> bytes:
+        """Report an error twice: OpenAI's libraries raise at one event, and Codex at the other."""
+        reason = {"code": error.code or error.type, "message": error.message}
+        fields = {**reason, "param": error.param}
+        data = self._encode_event("error", **fields, error={"type": error.type, **fields})
+        response = self._build_response(choices[0]) | {"status": "failed", "error": reason}
+        return data + self._encode_event("response.failed", response=response)
+
+
+def _format_function(tool: ResponsesTool) -> dict[str, Any]:
+    return {
+        "type": tool.type,
+        "name": tool.name,
+        "description": tool.description,
+        "parameters": tool.parameters,
+        "strict": bool(tool.strict),
+    }
 
 
 def _format_json(text_format: ResponseFormat | None) -> dict[str, Any]:
@@ -258,5 +289,7 @@ def _format_json(text_format: ResponseFormat | None) -> dict[str, Any]:
             "type": text_format.type,
             "name": text_format.name,
             "schema": text_format.schema or {},
+            "description": None,
+            "strict": True,
         }
     return {"type": text_format.type if text_format else "text"}

@@ -87,6 +87,7 @@ class TextOptions(msgspec.Struct):
 
 class ReasoningOptions(msgspec.Struct):
     effort: str | None = None
+    summary: Label | None = None
     max_tokens: TokenCount | None = None
     """OpenRouter's field for the reasoning budget."""
 
@@ -108,3 +109,7 @@ class ResponsesRequest(ReasoningFields, kw_only=True):
     stream: bool | None = None
     user: Label | None = None
     prompt_cache_key: Label | None = None
+    # These are only sent back. `max_tool_calls` limits server-side tools, of which pxd has none.
+    metadata: dict[str, Any] | None = None
+    safety_identifier: Label | None = None
+    max_tool_calls: int | None = None

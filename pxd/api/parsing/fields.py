@@ -54,7 +54,8 @@ def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
         files.append(EncodedFile(value))
         return files[-1]
 
-    decoded = msgspec.json.decode(text, type=kind, dec_hook=as_file)
+    # Like other servers, take 2.0 for an integer.
+    decoded = msgspec.json.decode(text, type=kind, dec_hook=as_file, strict=False)
     check_text_size(text, len(text) - sum(len(file.text) for file in files))
     return decoded
 

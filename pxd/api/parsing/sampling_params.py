@@ -106,7 +106,7 @@ class SamplingFields(KeepAliveFields, kw_only=True):
                 f"min_tokens: {min_tokens} is more than max_tokens, which is {limit}",
                 param="min_tokens",
             )
-        seed = self.seed
+        seed = None if self.seed == -1 else self.seed  # -1 is random in llama.cpp and vLLM.
         default_temperature = 1.0 if self.default_temperature is None else self.default_temperature
         return Generation(
             max_tokens=MAX_CONTEXT if limit == -1 else limit,

@@ -14,17 +14,15 @@ UNSUPPORTED_IF_SET = frozenset(
         # vLLM's
         *("add_special_tokens", "allowed_token_ids", "bad_words", "chat_template", "documents"),
         *("include_stop_str_in_output", "logits_processors"),
-        *("logprob_token_ids", "prompt_embeds", "repetition_detection", "return_prompt_text"),
-        *("return_token_ids", "return_tokens_as_token_ids", "structural_tag", "use_beam_search"),
+        *("prompt_embeds", "repetition_detection", "structural_tag", "use_beam_search"),
         *("vllm_xargs", "watermarking"),
         # SGLang's and Parallax's
         *("custom_logit_processor", "custom_params", "input_ids", "lora_path", "no_stop_trim"),
-        *("return_hidden_states", "sampling_params", "session_params", "stop_regex", "task"),
+        *("sampling_params", "session_params", "stop_regex", "task"),
         "watermark",
         # llama.cpp's and Ollama's
         *("context", "dry_multiplier", "dynatemp_range", "images", "lora", "min_keep", "mirostat"),
-        *("n_indent", "n_probs", "reasoning_budget_message"),
-        *("response_fields", "return_tokens", "samplers"),
+        *("n_indent", "reasoning_budget_message", "samplers"),
         *("t_max_predict_ms", "template", "xtc_probability"),
     )
 )
@@ -36,14 +34,11 @@ HARMLESS_VALUES: dict[str, tuple[Any, ...]] = {
     "include_reasoning": (True,),
     "length_penalty": (1,),
     "modalities": (["text"],),
-    "penalize_newline": (True,),
-    "prompt_logprobs": (),
     "reasoning_budget_tokens": (-1,),
     "reasoning_format": ("auto", "deepseek"),
     "separate_reasoning": (True,),
     "skip_special_tokens": (True,),
     "spaces_between_special_tokens": (True,),
-    "tfs_z": (1,),
     "thinking_budget": (-1,),
     "thinking_budget_tokens": (-1,),
     "thinking_token_budget": (-1,),

@@ -194,6 +194,7 @@ class ChoiceRunner:
             choice.id = stream.id
         choice.model = stream.model
         choice.prompt_tokens = stream.prompt_tokens
+        choice.sampling = stream.sampling
         choice.may_reason = stream.may_reason
         choice.load_s = lease.waited_s
         if self.formatter.echoes_prompt:

@@ -29,13 +29,9 @@ from pxd.serving.requests.generation import (
     Delta,
     RequestError,
 )
-from pxd.serving.requests.notice import WaitNotice
 
-KEEP_ALIVE_S = 10.0
-FIRST_KEEP_ALIVE_S = 40.0
-"""How long to wait before a keep-alive event starts the response. Until then, a failure is still an
-HTTP error. This does not apply if the request is known to wait, e.g. for its model to load.
-"""
+KEEP_ALIVE_S = 9.0
+"""The longest silence, also before the headers: some clients wait only 10 s for those."""
 NOTICES_HEADER = b"x-pxd-notices"
 
 
@@ -48,7 +44,7 @@ class EventStreamResponse(Response):
         self._formatter = runner.formatter
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        writer = _BodyWriter(send, self._formatter.media_type, self._runner.notice)
+        writer = _BodyWriter(send, self._formatter.media_type)
         wants_notices = any(name == NOTICES_HEADER for name, _ in scope["headers"])
         stream = partial(self._stream, writer, wants_notices=wants_notices)
         try:
@@ -57,7 +53,8 @@ class EventStreamResponse(Response):
         except RequestError as error:
             if not writer.has_started:
                 raise
-            await writer.write(self._formatter.format_stream_error(from_request_error(error)))
+            failure = from_request_error(error)
+            await writer.write(self._formatter.format_stream_error(self._runner.choices, failure))
         await writer.end()
 
     async def _stream(self, writer: "_BodyWriter", *, wants_notices: bool) -> None:
@@ -132,9 +129,8 @@ class EventStreamResponse(Response):
 class _BodyWriter:
     """Writes a response's body in pieces. The response begins with the first of them."""
 
-    def __init__(self, send: Send, media_type: str, notice: WaitNotice) -> None:
+    def __init__(self, send: Send, media_type: str) -> None:
         self._send = send
-        self._notice = notice
         self.headers = {
             "content-type": media_type,
             "cache-control": "no-cache",
@@ -178,16 +174,12 @@ class _BodyWriter:
     async def send_keep_alives(self, keep_alive_event: Callable[[], bytes]) -> None:
         """Write `keep_alive_event()` after each long silence, until cancelled."""
         while True:
-            max_silence_s = (
-                KEEP_ALIVE_S if self.has_started or self._notice.text else FIRST_KEEP_ALIVE_S
-            )
-            due = self._last_event_at + max_silence_s
+            due = self._last_event_at + KEEP_ALIVE_S
             if trio.current_time() >= due:
                 self._last_event_at = trio.current_time()
                 await self.write(keep_alive_event())
             else:
-                # Wake up early, since a notice or a first chunk shortens the allowed silence.
-                await trio.sleep_until(min(due, trio.current_time() + KEEP_ALIVE_S))
+                await trio.sleep_until(due)
 
     async def end(self) -> None:
         await self._send({"type": "http.response.body", "body": b"", "more_body": False})

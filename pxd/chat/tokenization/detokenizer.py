@@ -9,7 +9,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from pxd.chat.reasoning import THINK, ReasoningMarkers, ReasoningParser
+from pxd.chat.conversation import Tool
+from pxd.chat.output_parser import OutputParser
+from pxd.chat.reasoning import THINK, ReasoningMarkers
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT, ToolCallFormat
 from pxd.models.config import RequestDefaults
 from pxd.models.pooling import EmbeddingConfig
@@ -73,9 +75,14 @@ class Vocabulary(msgspec.Struct, frozen=True):
             return b""
         return self.pieces[token] or b""
 
-    def reasoning_parser(self, prompt: Sequence[int]) -> ReasoningParser:
+    def output_parser(self, prompt: Sequence[int], tools: Sequence[Tool] = ()) -> OutputParser:
         """Make a parser for the completion of `prompt`, which may end inside the reasoning."""
-        return ReasoningParser(self.markers, starts_in_reasoning=self.ends_in_reasoning(prompt))
+        return OutputParser(
+            self.tool_format,
+            tools,
+            self.markers,
+            starts_in_reasoning=self.ends_in_reasoning(prompt),
+        )
 
     def ends_in_reasoning(self, prompt: Sequence[int]) -> bool:
         """Whether a prompt ends inside the reasoning."""

@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Message, Tool, ToolCall
+from pxd.chat.output_parser import OutputParser
 from pxd.chat.reasoning import ReasoningMarkers
-from pxd.chat.tools.tool_calls import ToolCallParser
 from pxd.chat.tools.tool_formats import (
     FALLBACK_FORMATS,
     GENERIC_FORMAT,
@@ -343,14 +343,12 @@ class FormatLearner:
             return  # The template has no way to write this.
         types = {key: {"type": get_json_type(value)} for key, value in calls[0].items()}
         tools = [replace(tool, parameters={"properties": types}) for tool in _TOOLS]
-        parser = ToolCallParser(tool_format, tools)
+        parser = OutputParser(tool_format, tools)
         # End the output at the first EOS after the last call's name, and keep any earlier one.
-        text, deltas = parser.add(
+        _, text, deltas = parser.finish(
             content[:last_name_offset] + self._truncate_at_eos(content[last_name_offset:])
         )
-        last_text, last_deltas = parser.finish()
-        text += last_text
-        actual = [(call.name, json.loads(call.arguments)) for call in deltas + last_deltas]
+        actual = [(call.name, json.loads(call.arguments)) for call in deltas]
         expected = [(tool.name, call) for tool, call in zip(_TOOLS, calls, strict=False)]
         if actual != expected or text.strip() not in ("", TEXT, REASONING):
             raise ValueError(f"{content!r} is read as {actual!r} and {text!r}")

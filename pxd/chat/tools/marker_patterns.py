@@ -11,18 +11,25 @@ import regex
 from pxd.chat.tools.tool_formats import (
     TAG,
     TAG_GROUP,
+    ToolCallFormat,
 )
 
-SPACE = r"\s*+"
+MAX_SPACE = 32
+"""The longest run of white space in a marker. Without a bound, searching would be quadratic."""
+SPACE = rf"\s{{0,{MAX_SPACE}}}+"
+OUTPUT_END = r"(?![\s\S])"
+"""Unlike `\\Z`, this makes a partial match wait for further text."""
 # The pattern for each placeholder of a marker.
 PLACEHOLDER_PATTERNS = {
-    "{name}": r'(?P<name>[^\s<>"\[\]{}()]{1,256}+)',
+    "{name}": r'(?P<name>[^\s<>"\[\]{}()|=]{1,256}+(?<!/))',
     "{id}": r'(?P<id>[^\s<>"\[\]{}]{1,64}+)',
     "{number}": r"\d{1,9}+",
     "{key}": r'(?P<key>(?!/)[^\n<>"]{1,256}+)',
-    "{type}": r"(?P<type>\w++)",
+    "{type}": r"(?P<type>\w{1,32}+)",
     # Kimi's ids, which it sometimes shortens.
-    "functions.{name}:{number}": r"(?P<id>(?:functions\.)?+(?P<name>[^\s:<]{1,256}+)(?::\d++)?+)",
+    "functions.{name}:{number}": (
+        r"(?P<id>(?:functions\.)?+(?P<name>[^\s:<]{1,256}+)(?::\d{1,9}+)?+)"
+    ),
 }
 # Splits a marker into placeholders, tags, words and single characters.
 _PIECE = regex.compile("|".join([*map(regex.escape, PLACEHOLDER_PATTERNS), TAG.pattern, r"\w+|\S"]))
@@ -50,6 +57,13 @@ def closing_marker_to_regex(marker: str) -> str:
     """
     lengths = {len(marker), *(tag.end() for tag in TAG_GROUP.finditer(marker))}
     return any_of(marker_to_regex(marker[:length]) for length in sorted(lengths, reverse=True))
+
+
+def closing_tags_to_regex(tool_format: ToolCallFormat) -> str:
+    """Return a pattern for any one of the tags that end calls, or a misspelling of one."""
+    ends = [tool_format.section_end, tool_format.call_end]
+    tags = TAG_GROUP.findall(" ".join(ends))
+    return any_of([*map(marker_to_regex, ends + tags), r"</[^<>\s]{0,64}+>?+"])
 
 
 def any_of(patterns: Iterable[str]) -> str:

@@ -94,17 +94,24 @@ class ToolCallFormat(msgspec.Struct, frozen=True):
         return self.section_begin + self.call_begin
 
     @property
+    def inner_opening(self) -> str:
+        """The opening without its outer tag; empty unless a tag and the tool's name are left."""
+        inner = self.opening.strip().removeprefix(first_marker(self.opening)).strip()
+        if self.section_begin:
+            inner = self.call_begin.strip()
+        return inner if "<" in first_marker(inner) and "{name}" in inner else ""
+
+    @property
     def trigger(self) -> str:
         """The marker that begins calls after a text; empty if calls can only begin the output."""
         marker = first_marker(self.lead_after_text + self.opening)
         return "" if marker == "[" else marker  # A bare bracket is common in ordinary text.
 
     @property
-    def outer_markers(self) -> tuple[str, str]:
-        """The texts with which calls begin and end; both are empty unless both exist."""
-        begin = first_marker(self.opening)
-        closing = TAG_GROUP.findall(self.call_end + self.section_end)
-        return (begin, closing[-1]) if "<" in begin and closing else ("", "")
+    def closing_tag(self) -> str:
+        """The last tag of calls; empty unless they begin with a tag too."""
+        tags = TAG_GROUP.findall(self.call_end + self.section_end)
+        return tags[-1] if tags and "<" in first_marker(self.opening) else ""
 
     def describe(self) -> str:
         """Say in one line which syntax the model's calls have, and why."""
@@ -186,7 +193,7 @@ def first_marker(text: str) -> str:
 GENERIC_FORMAT = ToolCallFormat(
     call_begin="<tool_call>\n", call_end="\n</tool_call>", separator="\n", origin="generic"
 )
-"""The format for models whose templates do not know tools. It is understood from any model."""
+"""The format for models whose templates do not know tools."""
 
 HARMONY_FORMAT = ToolCallFormat(
     "json",

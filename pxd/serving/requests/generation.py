@@ -9,7 +9,7 @@ from pxd.chat.conversation import Message as Message
 from pxd.chat.conversation import TextPair as TextPair
 from pxd.chat.conversation import Tool as Tool
 from pxd.chat.conversation import ToolCall as ToolCall
-from pxd.chat.tools.tool_calls import CallDelta as CallDelta
+from pxd.chat.output_parser import CallDelta as CallDelta
 from pxd.wire import Finish
 
 

@@ -78,6 +78,7 @@ from pxd.wire import (
     Finish,
     Logprobs,
     Output,
+    SamplingParams,
     scored_tokens,
 )
 
@@ -165,7 +166,9 @@ class RequestStream:
         self._output_text = OutputText(
             vocabulary, stops, prompt, generation.tools, one_call=generation.one_call
         )
-        self._reasoning_budget = ReasoningBudget(vocabulary, prompt, generation.reasoning_budget)
+        self._reasoning_budget = ReasoningBudget(
+            vocabulary, prompt, generation.reasoning_budget, generation.tools
+        )
 
         # The attempts.
         self._attempt: RequestAttempt | None = None
@@ -188,6 +191,10 @@ class RequestStream:
     @property
     def prompt_ids(self) -> Sequence[int]:
         return self._prepared.tokens
+
+    @property
+    def sampling(self) -> SamplingParams:
+        return self._prepared.sampling
 
     @property
     def _quota_holder(self) -> str:

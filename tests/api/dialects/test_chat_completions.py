@@ -203,7 +203,7 @@ def test_defaults(server: LiveServer) -> None:
         ({"stop": "end"}, Generation(stop=("end",))),
         ({"max_tokens": 5}, Generation(max_tokens=5)),
         ({"max_tokens": 5, "max_completion_tokens": 6}, Generation(max_tokens=6)),
-        ({"seed": -1}, Generation(seed=(1 << 63) - 1)),
+        ({"seed": -2}, Generation(seed=(1 << 63) - 2)),
         ({"temperature": 0}, Generation(sampling=Sampling(temperature=0.0))),
         ({"logprobs": True}, Generation(logprobs=0)),
         ({"logprobs": False, "top_logprobs": 0}, Generation()),

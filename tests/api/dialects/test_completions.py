@@ -51,4 +51,4 @@ def test_log_probabilities(server: LiveServer, client: openai.OpenAI) -> None:
     completion = client.completions.create(model="demo", prompt="x", max_tokens=1, logprobs=1)
     logprobs = completion.choices[0].logprobs
     assert (logprobs.tokens, logprobs.token_logprobs) == (["a"], [-0.5])
-    assert (logprobs.top_logprobs, logprobs.text_offset) == ([{"b": -1.0}], [0])
+    assert (logprobs.top_logprobs, logprobs.text_offset) == ([{"a": -0.5, "b": -1.0}], [0])

@@ -1,12 +1,10 @@
 """POST /v1/messages as Anthropic's client sees it."""
 
-import json
 from collections.abc import Iterator
 
 import anthropic
 import pytest
 
-from pxd.api.dialects import messages
 from pxd.serving.requests.generation import Delta, GenerationFailed, Message
 from tests.api.fakes import LiveServer
 
@@ -93,20 +91,3 @@ def test_a_failure_in_mid_stream(server: LiveServer, claude: anthropic.Anthropic
 def test_tokens_are_counted(claude: anthropic.Anthropic) -> None:
     counted = claude.messages.count_tokens(model="demo", messages=HELLO, system="Be brief.")
     assert counted.input_tokens == 4
-
-
-@pytest.mark.parametrize(
-    ("text", "roles"),
-    [
-        pytest.param("<system-reminder>Use tabs.</system-reminder>\n", ["tool"], id="reminder"),
-        pytest.param("Use tabs.", ["tool", "user"], id="user"),
-    ],
-)
-def test_a_reminder_behind_a_result_is_no_turn_of_the_user(text: str, roles: list[str]) -> None:
-    result = {"type": "tool_result", "tool_use_id": "a", "content": "42"}
-    turn = {"role": "user", "content": [result, {"type": "text", "text": text}]}
-    request, _ = messages.parse_request(json.dumps({"max_tokens": 1, "messages": [turn]}).encode())
-    [chat] = request.prompts
-    assert [message.role for message in chat] == roles
-    assert chat[0].content.startswith("42")
-    assert chat[-1].content.endswith(text)

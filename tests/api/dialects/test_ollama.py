@@ -31,10 +31,15 @@ def test_options(server: LiveServer) -> None:
     assert generation.constraint == Constraint("json_schema", '{"type":"object"}')
 
 
-@pytest.mark.parametrize(("option", "value"), [("mirostat", 1), ("top_p", 2)])
+@pytest.mark.parametrize(("option", "value"), [("typical_p", 0.5), ("top_p", 2)])
 def test_options_that_are_refused(server: LiveServer, option: str, value: float) -> None:
     with pytest.raises(ollama.ResponseError, match=f"options.{option}"):
         ollama.Client(server.url).generate("demo", "one", options={option: value})
+
+
+def test_options_that_ollama_has_dropped_are_ignored(server: LiveServer) -> None:
+    options = {"mirostat": 2, "penalize_newline": False, "tfs_z": 2}
+    assert ollama.Client(server.url).generate("demo", "one", options=options).done
 
 
 def test_nothing_to_say_loads_the_model(server: LiveServer) -> None:

@@ -1,5 +1,7 @@
 """POST /v1/responses as the openai client sees it."""
 
+import json
+
 import openai
 import pytest
 
@@ -82,5 +84,19 @@ def test_a_truncated_output(server: LiveServer, client: openai.OpenAI) -> None:
 
 def test_a_failure_in_mid_stream(server: LiveServer, client: openai.OpenAI) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), GenerationFailed("all heads gone")])
-    *_, last = client.responses.create(model="demo", input="one", stream=True)
-    assert (last.type, last.message) == ("error", "all heads gone")
+    request = {"model": "demo", "input": "one", "stream": True}
+    with pytest.raises(openai.APIError, match="all heads gone"):
+        list(client.responses.create(**request))
+    server.daemon.ingress.scripts.append([Delta("so", 1), GenerationFailed("all heads gone")])
+    with client.responses.with_streaming_response.create(**request) as response:
+        last = json.loads(response.text().rpartition("data: ")[2])
+    assert (last["type"], last["response"]["status"]) == ("response.failed", "failed")
+    assert last["response"]["error"]["message"] == "all heads gone"
+
+
+def test_settings_come_back_as_sent(client: openai.OpenAI) -> None:
+    response = client.responses.create(
+        model="demo", input="one", metadata={"a": "b"}, reasoning={"effort": "low"}, temperature=0
+    )
+    assert (response.metadata, response.reasoning.effort) == ({"a": "b"}, "low")
+    assert (response.temperature, response.top_p) == (0, 1)

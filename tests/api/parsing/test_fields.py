@@ -80,7 +80,7 @@ def refused(fields: dict[str, Any]) -> InvalidRequest:
         ({"chat_template_kwargs": ["enable_thinking"]}, "chat_template_kwargs"),
         ({"chat_template_kwargs": {f"a{n}": 1 for n in range(33)}}, "chat_template_kwargs"),
         ({"stream": "yes"}, "stream"),
-        ({"stream_options": {"include_usage": 1}}, "stream_options.include_usage"),
+        ({"stream_options": {"include_usage": 2}}, "stream_options.include_usage"),
         ({"model": 5}, "model"),
         ({"model": "m" * 513}, "model"),
         ({"messages": []}, "messages"),
@@ -116,7 +116,6 @@ def test_values_that_mean_nothing(fields: dict[str, Any], param: str) -> None:
         ("bad_words", ["x"]),
         ("mirostat", 1),
         ("include_reasoning", False),
-        ("prompt_logprobs", 0),
         ("sampling_params", {"temperature": 1}),
         ("conversation", "conv_1"),
         ("continue_final_message", True),
@@ -131,6 +130,7 @@ def test_fields_that_would_change_the_output(field: str, value: Any) -> None:
 @pytest.mark.parametrize(
     "fields",
     [
+        {"return_token_ids": True, "prompt_logprobs": 0, "seed": -1, "n": 1.0},
         {"n": 1, "tools": [], "tool_choice": "none", "logprobs": False, "top_logprobs": 0},
         {"response_format": {"type": "text"}, "logit_bias": {}, "presence_penalty": 0},
         {"modalities": ["text"], "verbosity": "low", "store": True, "stop": "", "best_of": 1},

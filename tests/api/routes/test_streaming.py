@@ -19,8 +19,8 @@ from openai.types.responses import ResponseStreamEvent
 from pydantic import TypeAdapter
 
 from pxd.api.app import create_app
-from pxd.api.routes.streaming import FIRST_KEEP_ALIVE_S, KEEP_ALIVE_S, NOTICES_HEADER
-from pxd.chat.tools.tool_calls import CallDelta
+from pxd.api.routes.streaming import KEEP_ALIVE_S, NOTICES_HEADER
+from pxd.chat.output_parser import CallDelta
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
 from pxd.views.progress import Progress
 from tests.api.fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, Step
@@ -160,7 +160,7 @@ async def test_silence_is_filled_with_empty_chunks(autojump_clock: trio.testing.
     request = await run_with_pauses(
         autojump_clock, [(65, Delta("a", 1)), (71, Delta("b", 1)), (82, Delta("", 0, "stop"))]
     )
-    assert [at for at, _ in request.pieces] == [FIRST_KEEP_ALIVE_S, 50, 60, 65, 71, 81, 82, 82]
+    assert [at for at, _ in request.pieces] == [*range(9, 65, 9), 65, 71, 80, 82, 82]
     assert request.pieces[-1] == (82, b"data: [DONE]\n\n")
 
 
@@ -185,11 +185,20 @@ async def test_comments_say_why_a_request_waits(
 async def test_only_clients_that_ask_hear_of_progress(
     autojump_clock: trio.testing.MockClock, headers: list[bytes]
 ) -> None:
-    script = [(1, Progress("Reading", 5, "5%")), (FIRST_KEEP_ALIVE_S + 1, Delta("a", 1, "stop"))]
+    script = [(1, Progress("Reading", 5, "5%")), (KEEP_ALIVE_S + 1, Delta("a", 1, "stop"))]
     request = await run_with_pauses(autojump_clock, script, CHAT, *headers)
     comment = b': progress: {"label":"Reading","percent":5,"note":"5%"}\n\n'
     assert [piece for _, piece in request.pieces if piece[:1] == b":"] == [comment] * len(headers)
-    assert request.pieces[0][0] == (1 if headers else FIRST_KEEP_ALIVE_S)
+    assert request.pieces[0][0] == (1 if headers else KEEP_ALIVE_S)
+
+
+@pytest.mark.parametrize("path", [CHAT, "/v1/completions"])
+async def test_a_benchmark_sees_no_choice_before_the_first_token(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    monkeypatch.setitem(BODY, "stream_options", {"include_usage": True})
+    request = await run_with_pauses(autojump_clock, [(20, Delta("a", 1, "stop"))], path)
+    assert [b'"choices":[]' in piece for at, piece in request.pieces if at < 20] == [True, True]
 
 
 async def test_tokens_without_text_do_not_count_as_speech(
@@ -198,7 +207,7 @@ async def test_tokens_without_text_do_not_count_as_speech(
     pauses = [(float(at), Delta("", 1)) for at in range(0, 24, 3)]
     request = await run_with_pauses(autojump_clock, [*pauses, (25, Delta("a", 0, "stop"))])
     # The first token begins the answer.
-    assert [at for at, piece in request.pieces if b'{"content":""}' in piece] == [10, 20]
+    assert [at for at, piece in request.pieces if b'{"content":""}' in piece] == [9, 18]
 
 
 @pytest.mark.parametrize(
@@ -224,7 +233,7 @@ async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
                 yield delta
 
     async def late(*_: Any) -> FakeAnswer:
-        await trio.sleep(FIRST_KEEP_ALIVE_S + 25)
+        await trio.sleep(KEEP_ALIVE_S + 25)
         return Slow(0, "demo", 1, [])
 
     async def full_name(*_: Any, **__: Any) -> str:
@@ -306,6 +315,6 @@ async def test_a_failure_after_an_empty_chunk_is_an_event(
 async def test_a_failure_before_the_first_chunk_is_an_ordinary_error(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    request = await run_with_pauses(autojump_clock, [(35, NotReady("all are gone"))])
+    request = await run_with_pauses(autojump_clock, [(KEEP_ALIVE_S - 1, NotReady("all are gone"))])
     assert request.received[0][1]["status"] == 503
     assert dict(request.received[0][1]["headers"])[b"retry-after"] == b"5"

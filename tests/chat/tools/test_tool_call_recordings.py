@@ -17,7 +17,6 @@ VOCABULARY = vocabulary_of(BYTE_LEVEL)
 NAMES = {VOCABULARY.piece(token): token for token in reversed(range(256))}
 
 TEXT = {
-    "glm/glm47-missing-last-close-arg-value",
     "gpt-oss/llamacpp-builtin-python-recipient",
     "gpt-oss/harmony-truncated-in-header",
     "kimi/k2i-vllm-noise-between-markers",

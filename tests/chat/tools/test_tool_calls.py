@@ -2,12 +2,9 @@
 """Calls in the words of each family of models, whole and in pieces."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from pxd.chat.tools.tool_calls import MAX_CALL_LENGTH, MAX_FALSE_ENDS, ToolCallParser
-from pxd.serving.requests.generation import ToolCall
-from tests.chat.made_up_templates import TEMPLATES, format_of
+from pxd.chat.output_parser import MAX_READS, OutputParser
+from tests.chat.made_up_templates import format_of
 from tests.chat.tools.parsed_output import TOOLS, divide
 
 PARIS = ("get_weather", {"city": "Paris"})
@@ -179,8 +176,8 @@ def test_each_family_is_understood(key: str, text: str, said: str, calls: list) 
 
 
 def test_a_models_own_ids_count() -> None:
-    calls = ToolCallParser(format_of("kimi"), TOOLS)
-    said, [delta] = calls.add(
+    calls = OutputParser(format_of("kimi"), TOOLS)
+    _, said, [delta] = calls.add(
         "<|tool_calls_section_begin|><|tool_call_begin|>functions.get_time:7"
         "<|tool_call_argument_begin|>{}<|tool_call_end|><|tool_calls_section_end|>"
     )
@@ -214,9 +211,8 @@ def test_a_broken_call_does_not_spoil_the_next() -> None:
 
 def test_too_much_is_text_and_so_is_all_after_it() -> None:
     call = '<tool_call>{"name": "get_time"}</tool_call>'
-    for begun in (" " * MAX_CALL_LENGTH, "</tool_call>" * (MAX_FALSE_ENDS + 1)):
-        text = '<tool_call>{"name": "' + begun
-        assert divide("qwen3-hermes", [text, call]) == (text + call, [])
+    text = '<tool_call>{"name": "' + "</tool_call>" * 3 * MAX_READS
+    assert divide("qwen3-hermes", [text, call]) == (text + call, [])
 
 
 def test_without_tools_calls_are_text() -> None:
@@ -227,34 +223,3 @@ def test_without_tools_calls_are_text() -> None:
 def test_a_call_on_a_line_of_its_own_is_found_in_pieces() -> None:
     call = "to=functions.get_time<|channel|>commentary<|constrain|>json<|message|>{}<|call|>"
     assert divide("gpt-oss", list("\n" + call)) == ("", [TIME])
-
-
-MARKERS = [
-    "<tool_call>",
-    "</tool_call>",
-    "<",
-    "{",
-    "}",
-    "[",
-    "]",
-    '"',
-    "'",
-    "\n",
-    " ",
-    "a",
-    "(",
-    ":",
-]
-
-
-@given(st.data(), st.sampled_from(sorted(TEMPLATES)))
-def test_any_text_gives_the_same_in_pieces(data: st.DataObject, key: str) -> None:
-    parts = [
-        part for text in (text for k, text, *_ in RECORDED if k == key) for part in text.split()
-    ]
-    form = format_of(key)
-    call = form.write([ToolCall("1", "get_weather", '{"city": "Rome"}')])
-    parts += [call, call[: len(call) // 2], form.text_end, form.call_end, *form.text_begins]
-    words = st.lists(st.sampled_from([*MARKERS, *parts]), max_size=12)
-    text = "".join(data.draw(words))
-    assert divide(key, list(text)) == divide(key, [text])

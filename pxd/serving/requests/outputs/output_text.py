@@ -1,8 +1,7 @@
 """Turns output tokens into the text that the client sees, up to a stop string.
 
-Text passes through the detokenizer, the stop matcher, the reasoning parser and the tool call
-parser, in this order. Each may hold back text that is still ambiguous, and is flushed when the
-output finishes.
+Text passes through the detokenizer, the stop matcher and the output parser, in this order. Each may
+hold back text that is still ambiguous, and is flushed when the output finishes.
 
 Returned text is final, and the whole text must not depend on how the tokens were divided among
 calls (`tests/serving/requests/outputs/test_output_text.py`).
@@ -12,7 +11,6 @@ from collections import deque
 from collections.abc import Sequence
 
 from pxd.chat.tokenization.detokenizer import Vocabulary
-from pxd.chat.tools.tool_calls import CallDelta, ToolCallParser
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
 from pxd.serving.requests.outputs.stop_strings import StopMatcher
 from pxd.wire import Finish, Logprobs
@@ -40,13 +38,8 @@ class OutputText:
         self._vocabulary = vocabulary
         self._detokenizer = vocabulary.detokenizer()
         self._stop_matcher = StopMatcher(stops)
-        self._reasoning_parser = vocabulary.reasoning_parser(prompt)
-        allowed = [tool for tool in tools if tool.is_allowed]
-        self._tool_call_parser = ToolCallParser(vocabulary.tool_format, allowed)
+        self._parser = vocabulary.output_parser(prompt, tools)
         self._one_call = one_call
-        if allowed:
-            # Tell the reasoning parser which markers enclose a tool call.
-            self._reasoning_parser.tool_call_markers = vocabulary.tool_format.outer_markers
         # How many characters have entered the stop matcher, and how many it has passed on.
         self._decoded_chars = 0
         self._emitted_chars = 0
@@ -79,7 +72,10 @@ class OutputText:
         self._emitted_chars += len(text)
         is_all_emitted = finish is not None and self._emitted_chars == self._decoded_chars
         finish_reason: Finish | None = "stop" if stopped else finish
-        reasoning, content, calls = self._parse(text, finish_reason)
+        if finish_reason is None:
+            reasoning, content, calls = self._parser.add(text)
+        else:
+            reasoning, content, calls = self._parser.finish(text, cut=stopped or finish == "length")
         if self._one_call and calls:
             calls = calls[:1]
             finish_reason = "stop"
@@ -93,20 +89,6 @@ class OutputText:
             stopped_by=self._stop_matcher.matched_stop,
             token_ids=tuple(tokens),
         )
-
-    def _parse(self, text: str, finish: Finish | None) -> tuple[str, str, tuple[CallDelta, ...]]:
-        """Split new text into reasoning, content and tool calls. A `finish` flushes the parsers."""
-        reasoning, content = self._reasoning_parser.add(text)
-        if finish is not None:
-            reasoning_rest, content_rest = self._reasoning_parser.finish()
-            reasoning += reasoning_rest
-            content += content_rest
-        content, calls = self._tool_call_parser.add(content)
-        if finish is not None:
-            content_rest, last_calls = self._tool_call_parser.finish(cut=finish == "length")
-            content += content_rest
-            calls += last_calls
-        return reasoning, content, calls
 
     def _match_stops(self, piece: str) -> tuple[str, bool]:
         """Return the text that is safe to emit, and whether a stop string was found."""

@@ -7,6 +7,7 @@ are output like any other.
 
 from collections.abc import Sequence
 
+from pxd.chat.conversation import Tool
 from pxd.chat.tokenization.detokenizer import Vocabulary
 
 MIN_TO_WRAP_UP = 256
@@ -17,9 +18,15 @@ the appended tokens count too."""
 class ReasoningBudget:
     """Counts the reasoning tokens of one output."""
 
-    def __init__(self, vocabulary: Vocabulary, prompt: Sequence[int], tokens: int | None) -> None:
-        """`tokens` None means no limit."""
-        self._parser = vocabulary.reasoning_parser(prompt)
+    def __init__(
+        self,
+        vocabulary: Vocabulary,
+        prompt: Sequence[int],
+        tokens: int | None,
+        tools: Sequence[Tool] = (),
+    ) -> None:
+        """`tokens` None means no limit. A call of one of the `tools` is never cut."""
+        self._parser = vocabulary.output_parser(prompt, tools)
         self._detokenizer = vocabulary.detokenizer()
         # The tokens of a sentence that leads from the reasoning over to the answer.
         wrap_up = vocabulary.wrap_up if (tokens or 0) >= MIN_TO_WRAP_UP else ()
