@@ -1,6 +1,6 @@
 """Adds up the memory that planned stages need, so that several models can share devices.
 
-A stage reserves its weights, its overheads, and KV cache for the context that it was planned for.
+A stage reserves its weights, its overheads, its layout, and KV cache for its planned context.
 Its cache may grow into free memory, but shrinks back when another stage needs that.
 
 Sizes are computed from the planner's inputs, which each model's plan carries in `model.basis`.
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spares_as_pipelines
 from pxd.cluster.records import NodeRecord
 from pxd.planning.capacity import StageSizes
+from pxd.planning.context import bisect_max_tokens
 from pxd.planning.model import DeviceOffer, ModelCost, make_device_id
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
@@ -37,18 +38,20 @@ def get_stage_sizes(model: ModelPlan) -> StageSizes | None:
 def split_into_ranks(
     model: ModelPlan, sizes: StageSizes | None, stage: StagePlan
 ) -> list[tuple[StagePlan, StageSizes | None]]:
-    """Return each rank of a stage as a stage of its own, with the sizes of its shard.
+    """Return each rank of a stage as a stage of its own, with the sizes of its shard and layout.
 
     `sizes` are those of the unsharded model.
     """
+    offers = model.basis.inputs.offers if model.basis else ()
+    # All ranks of a group have the same executor and kind of device.
+    device_id = stage.device_id
+    offer = next((offer for offer in offers if offer.id == device_id), DeviceOffer(device_id, 0))
+    if sizes is not None:
+        sizes = sizes.with_layout(stage.layout, offer.memory_kind)
     if not stage.other_ranks:
         return [(stage, sizes)]
-    devices = {rank.device_id for rank in stage.ranks}
-    offers = model.basis.inputs.offers if model.basis else ()
-    # All ranks of a group have the same executor.
-    executor = next((offer.executor for offer in offers if offer.id in devices), "")
     return [
-        (stage.on_rank(rank), sizes.for_shard(stage.shard(rank), executor) if sizes else None)
+        (stage.on_rank(rank), sizes.for_shard(stage.shard(rank), offer.executor) if sizes else None)
         for rank in range(len(stage.ranks))
     ]
 
@@ -89,12 +92,25 @@ def pipeline_kv_capacity(model: ModelPlan, pipeline: PipelinePlan) -> int:
 def iter_kv_capacities(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
     """Yield each stage or rank of a pipeline, with the number of tokens that its KV cache holds."""
     for stage in pipeline.stages:
-        unsharded = get_stage_sizes(model) if stage.other_ranks else None
+        if stage.context:
+            yield stage, stage.context  # llama.cpp allocates for a fixed number of tokens.
+            continue
+        needs_sizes = stage.other_ranks or model.spec.cost.gguf
+        unsharded = get_stage_sizes(model) if needs_sizes else None
         for rank, sizes in split_into_ranks(model, unsharded, stage):
-            if rank.context:
-                yield rank, rank.context  # llama.cpp allocates for a fixed number of tokens.
+            if sizes and sizes.model.gguf and rank.kv_bytes and not model.encoder:
+                yield rank, _llama_cpp_tokens(sizes, rank)
             else:
                 yield rank, _kv_tokens(sizes.model if sizes else model.cost, rank)
+
+
+def _llama_cpp_tokens(sizes: StageSizes, stage: StagePlan) -> int:
+    """Invert the planner's own formula. A longer request would make it move weights to the host."""
+
+    def fits(tokens: int) -> bool:
+        return sizes.kv_bytes(stage.start, stage.end, tokens) <= stage.kv_bytes
+
+    return bisect_max_tokens(0, MAX_CONTEXT, fits)
 
 
 def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
@@ -107,11 +123,7 @@ def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
     )
     if not sizes.block_bytes:
         return MAX_CONTEXT
-    if cost.gguf:
-        # Invert the planner's own formula. `num_blocks` may give more, and a request that long
-        # would make the planner move weights to the host.
-        return sizes.tokens_for(stage.kv_bytes)
-    return sizes.num_blocks(stage.kv_bytes) * BLOCK_TOKENS
+    return sizes.num_blocks(stage.cache_bytes) * BLOCK_TOKENS
 
 
 def is_overcommitted(plan: Plan, record: NodeRecord) -> bool:

@@ -16,7 +16,15 @@ import msgspec
 
 from pxd.cluster.causes import Cause, Support
 from pxd.cluster.model_spec import ModelSpec
-from pxd.planning.model import EncoderTask, ModelCost, Placement, make_device_id, parse_device_id
+from pxd.planning.model import (
+    NO_LAYOUT,
+    EncoderTask,
+    Layout,
+    ModelCost,
+    Placement,
+    make_device_id,
+    parse_device_id,
+)
 from pxd.planning.result import ReplanInputs
 from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, NoGroupReason
 from pxd.planning.tensor_parallel.groups import group_id
@@ -92,6 +100,12 @@ class StagePlan(msgspec.Struct, frozen=True):
     """How the ranks of a group run their all-reduces."""
     context: Count = 0
     """On llama.cpp, the tokens for which it allocates its KV cache. `kv_bytes` are then a limit."""
+    layout: Layout = NO_LAYOUT
+
+    @property
+    def cache_bytes(self) -> int:
+        """What `kv_bytes` leave to the cache, beside the layout's working memory."""
+        return max(0, self.kv_bytes - self.layout.attention_bytes)
 
     @property
     def ranks(self) -> tuple[RankPlan, ...]:

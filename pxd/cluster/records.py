@@ -17,6 +17,7 @@ import msgspec
 
 from pxd.cluster.plans import Epoch
 from pxd.planning.links import GroupPath
+from pxd.planning.model import NO_LAYOUT, Layout, MemoryKind
 from pxd.scheduler.capabilities import Capabilities
 from pxd.units import MAX_LAYERS, cdiv
 from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Name, Reason, Shard
@@ -97,6 +98,12 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     def has_own_memory(self) -> bool:
         """Whether its memory is separate from the host's."""
         return self.kind in GPU_KINDS and not self.integrated
+
+    @property
+    def memory_kind(self) -> MemoryKind:
+        if self.kind in GPU_KINDS:
+            return "integrated" if self.integrated else "card"
+        return "metal" if self.kind == "metal" else "cpu"
 
     def executors_for_format(self, gguf: bool) -> tuple[str, ...]:
         """Return the device's executors for GGUF, or those for safetensors."""
@@ -198,6 +205,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The planned size that its `kv_tokens` result from. It lags behind a new plan."""
     context: Count = 0
     """The `StagePlan.context` that is in effect. It also lags behind a new plan."""
+    layout: Layout = NO_LAYOUT
+    """The `StagePlan.layout` that its executor was last given."""
     restarts: Count = 0
     """How often its executor died."""
     hangs: Count = 0

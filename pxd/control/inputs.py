@@ -270,6 +270,7 @@ def _build_offer(record: NodeRecord, index: int, model: str, cost: ModelCost) ->
         host=make_device_id(record.id, fallback_cpus[0]) if offloads and fallback_cpus else None,
         overhead=stage_overhead(device, cost) + executor_overhead,
         kind=device.kind,
+        memory_kind=device.memory_kind,
         executor=executor,
         software=record.software,
         ranks=1 if index in fallback_cpus else record.tensor_parallel,

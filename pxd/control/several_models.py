@@ -47,14 +47,15 @@ from pxd.planning.context import (
     bisect_max_tokens,
     can_hold_model,
     choose_context,
-    max_context_without_offloading,
     target_context,
 )
-from pxd.planning.model import parse_device_id
+from pxd.planning.layout import smallest_layout
+from pxd.planning.layout_choice import choose_layout, max_context_beside_layout
+from pxd.planning.model import StageAllocation, parse_device_id
 from pxd.planning.planner import allocate_stage
 from pxd.planning.problem import Problem
 from pxd.planning.replan import can_serve, choose_replan_context, replan
-from pxd.planning.result import ClusterPlan, ReplanInputs
+from pxd.planning.result import ClusterPlan, ReplanInputs, Spare
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import TpConstraints
 from pxd.planning.tensor_parallel.requested import choose_groups
@@ -139,9 +140,9 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     max_tokens = request.basis.inputs.settings.max_kv_tokens
     kept = keep_existing_pipelines(request, taken)
     if kept and kept.basis:
-        inputs = kept.basis.inputs
+        problem = Problem(kept.basis.inputs)
         contexts += [
-            max_context_without_offloading(inputs, pipeline.placement, max_tokens)
+            max_context_beside_layout(problem, pipeline.placement, max_tokens)
             for pipeline in kept.pipelines
         ]
     # This estimate for a new pipeline ignores TP groups.
@@ -266,7 +267,10 @@ def _has_target_context(plan: ModelPlan, request: PlanRequest) -> bool:
 
 
 def _with_first_pipeline(plan: ModelPlan) -> ModelPlan:
-    return replace(plan, pipelines=plan.pipelines[:1], spares=())
+    """Keep one pipeline, with the smallest layout: other models' contexts come before that."""
+    pipeline = plan.pipelines[0]
+    stages = (replace(stage, layout=smallest_layout(stage.layout)) for stage in pipeline.stages)
+    return replace(plan, pipelines=(replace(pipeline, stages=tuple(stages)),), spares=())
 
 
 def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> ModelPlan | None:
@@ -352,31 +356,33 @@ def _with_pipelines(
     shortest_s = min(estimate.session_s for estimate in cluster_plan.estimates)
     pipelines = []
     for allocation, estimate in zip(cluster_plan.pipelines, cluster_plan.estimates, strict=True):
-        stages = tuple(
-            _build_stage(problem, node_id, start, end, host_layers)
-            for node_id, start, end in allocation.placement
-        )
+        stages = tuple(_build_stage(problem, stage, host_layers) for stage in allocation.stages)
         new_id = pipeline_id(plan.name, plan.variant_id, stages)
         slowdown = min(estimate.session_s / shortest_s, MAX_SLOWDOWN)
         slowdown = _stabilize_slowdown(slowdown, old_slowdowns.get(new_id, 1.0))
         pipelines.append(PipelinePlan(new_id, stages, slowdown))
     spares = tuple(
-        _build_stage(problem, spare.node, spare.start, spare.end, host_layers)
+        _build_stage(problem, _allocate_spare(problem, spare), host_layers)
         for spare in cluster_plan.spares
         if spare.start < spare.end  # A node that can back up no stage has an empty range.
     )
     return replace(plan, pipelines=tuple(pipelines), spares=spares)
 
 
+def _allocate_spare(problem: Problem, spare: Spare) -> StageAllocation:
+    stage = (spare.node, spare.start, spare.end)
+    return allocate_stage(problem.with_layout(choose_layout(problem, (stage,))), *stage)
+
+
 def _build_stage(
     problem: Problem,
-    node_id: str,
-    start: int,
-    end: int,
+    allocated: StageAllocation,
     current_host_layers: dict[tuple[str, int, int], int],
 ) -> StagePlan:
-    """Build the stage of layers [start, end) on a device or TP group, with its reserved KV."""
-    allocated = allocate_stage(problem, node_id, start, end)
+    """Build a stage on a device or TP group, with its reserved KV and its layout."""
+    node_id = allocated.node
+    start = allocated.start
+    end = allocated.end
     if group := problem.groups.get(node_id):
         ranks = []
         for (device_id, share), rank in zip(group.ranks, allocated.ranks, strict=True):
@@ -384,13 +390,19 @@ def _build_stage(
             ranks.append(RankPlan(node, device, share, rank.kv_bytes))
         stage = StagePlan.from_device_id(ranks[0].device_id, start, end, ranks[0].kv_bytes)
         return replace(
-            stage, share=ranks[0].share, other_ranks=tuple(ranks[1:]), collective=group.collective
+            stage,
+            share=ranks[0].share,
+            other_ranks=tuple(ranks[1:]),
+            collective=group.collective,
+            layout=allocated.layout,
         )
     # "Host layers" keep their experts in RAM. Keep as many as the stage has now, to avoid a reload.
     max_host_layers = problem.sizes.max_host_layers(problem.budgets[node_id], start, end)
     kept_host_layers = min(current_host_layers.get((node_id, start, end), 0), max_host_layers)
     stage = StagePlan.from_device_id(node_id, start, end, allocated.kv_bytes)
-    return replace(stage, host_layers=max(allocated.host_layers, kept_host_layers))
+    return replace(
+        stage, host_layers=max(allocated.host_layers, kept_host_layers), layout=allocated.layout
+    )
 
 
 def _stabilize_slowdown(slowdown: float, published: float) -> float:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from pxd.cluster.records import FastPath
-from pxd.planning.model import NO_SHARDING, Refusals, Sharding, Shardings
+from pxd.planning.model import NO_LAYOUT, NO_SHARDING, Layout, Refusals, Sharding, Shardings
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import ConstraintError
 from pxd.wire import (
@@ -91,6 +91,7 @@ class CacheTarget(msgspec.Struct, frozen=True):
     context: int = 0  # the tokens that one request should be able to have
     min_context: int = 0  # the allocation fails if fewer tokens than this fit
     host_bytes: int = sys.maxsize  # host memory for a GPU's checkpoints, on top of `kv_bytes`
+    layout: Layout = NO_LAYOUT  # without one, the full layout
 
 
 class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,9 +103,10 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""  # whose layout the directory must have, unless empty
     variant: ModelVariant = DEFAULT_VARIANT
     kv_bytes: int = 0  # for the KV caches of all requests together
-    context: int = 0  # for this and the next two, see `CacheTarget`
+    context: int = 0  # for this and the next three, see `CacheTarget`
     min_context: int = 0
     host_bytes: int = sys.maxsize
+    layout: Layout = NO_LAYOUT
     has_mtp_memory: bool = True  # the plan has counted the MTP head
     host_layers: int = 0  # how many of the first layers keep their routed experts on the host
     working_bytes: int = 0  # for one step, beside weights and KV; 0 sets no limit
@@ -120,7 +122,9 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cache_target(self) -> CacheTarget:
-        return CacheTarget(self.kv_bytes, self.context, self.min_context, self.host_bytes)
+        return CacheTarget(
+            self.kv_bytes, self.context, self.min_context, self.host_bytes, self.layout
+        )
 
     @property
     def scratch_bytes(self) -> int:
@@ -181,6 +185,8 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     sharding: Sharding = NO_SHARDING
     shardings: Shardings = ()  # of all the node's executors that run the model
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
+    is_paged: bool = True  # for this and the next, see `ModelCost`
+    can_snapshot: bool = False
     why_no_images: Reason = ""  # why the executor runs a vision model as text only
     tools: ToolSupport = ToolSupport()
     # Cached validation results that hold for any `ModelVariant`; see `checks/cached_results.py`.

@@ -177,7 +177,12 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
     if kv_bits == 16:
         return cost
     sizes = (math.ceil(size * KV_8_BIT_SHARE) for size in cost.kv_bytes_per_token)
-    return replace(cost, kv_bytes_per_token=tuple(sizes))
+    cost = replace(cost, kv_bytes_per_token=tuple(sizes))
+    if not cost.gguf or not any(cost.windows):
+        return cost
+    # llama.cpp quantizes sliding windows, too.
+    windows = (math.ceil(size * KV_8_BIT_SHARE) for size in cost.state_bytes)
+    return replace(cost, state_bytes=tuple(windows))
 
 
 def _build_plan_inputs(

@@ -8,6 +8,7 @@ device that must dequantize needs `expansion` times as many. A GPU's host is the
 hold its routed experts.
 """
 
+import copy
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping
@@ -15,9 +16,20 @@ from itertools import accumulate, pairwise
 
 import msgspec
 
-from pxd.planning.model import MAX_SIZE, DeviceOffer, ModelCost, PlanSettings
+from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes, window_bytes_per_token
+from pxd.planning.layout import layout_on, smallest_layout
+from pxd.planning.model import (
+    MAX_SIZE,
+    NO_LAYOUT,
+    DeviceOffer,
+    Layout,
+    MemoryKind,
+    ModelCost,
+    PlanSettings,
+)
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import Group, shard_model_cost
+from pxd.planning.working_memory import compute_buffer_bytes, working_bytes_on
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import Shard
 
@@ -41,6 +53,7 @@ class Budget(msgspec.Struct, frozen=True, order=True):
     executor: str = ""
     is_fallback: bool = False
     """Whether this is the CPU beside a GPU."""
+    memory_kind: MemoryKind = "card"
 
     def kv_bytes_left(self, weights: int) -> int:
         """The bytes for KV that so many bytes of stored weights leave; negative if they exceed the
@@ -59,6 +72,7 @@ def compute_budget(offer: DeviceOffer, model: ModelCost, settings: PlanSettings)
         total_bytes=memory,
         expansion=offer.expansion,
         is_fallback=offer.fallback,
+        memory_kind=offer.memory_kind,
     )
 
 
@@ -74,6 +88,7 @@ def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> 
         ranks=ranks,
         shares=tuple(share for _, share in group.ranks),
         executor=executor,
+        memory_kind=ranks[0].memory_kind,
     )
 
 
@@ -181,13 +196,16 @@ class StageSizes:
             raise ValueError("a model needs one or more layers and each value for each of them")
         self.model = model
         self.min_kv_tokens = min_kv_tokens
+        self.layout = NO_LAYOUT
+        self._memory_kind: MemoryKind = "card"
         self._vision = model.vision_bytes
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
         # Prefix sums over the layers: the size of a range is the difference of two entries.
         self._weights = _prefix_sums(model.layer_bytes)
         self._kv = _prefix_sums(model.kv_bytes_per_token)
-        self._state = _prefix_sums(model.state_bytes or (0,) * model.layers)
+        self._state = _prefix_sums(bare_state_bytes(model))
+        self._window = _prefix_sums(window_bytes_per_token(model))
         self._experts = _prefix_sums(model.expert_bytes)
         # Even a stage without attention is charged for KV blocks. All stages get that minimum, so
         # that adding a layer never makes a stage smaller.
@@ -195,6 +213,16 @@ class StageSizes:
         if model.gguf:  # llama.cpp keeps its checkpoints outside the blocks.
             self._min_token_bytes = 1
         self._shard_cache: dict[tuple[bool, int, int, str], StageSizes] = {}
+        self._layout_cache: dict[tuple[Layout, MemoryKind], StageSizes] = {}
+
+    def with_layout(self, layout: Layout, memory_kind: MemoryKind = "card") -> "StageSizes":
+        """Return sizes whose KV bytes include `layout` on that kind of device. Methods that take a
+        budget use the budget's kind instead."""
+        if (layout, memory_kind) not in self._layout_cache:
+            sizes = self._layout_cache[layout, memory_kind] = copy.copy(self)
+            sizes.layout = layout
+            sizes._memory_kind = memory_kind
+        return self._layout_cache[layout, memory_kind]
 
     def for_shard(self, shard: Shard | None, executor: str) -> "StageSizes":
         """Return the sizes on one rank of a TP group, or `self` if `shard` is None."""
@@ -204,7 +232,7 @@ class StageSizes:
         if key not in self._shard_cache:
             model = shard_model_cost(self.model, self.model.sharding_on(executor), shard)
             self._shard_cache[key] = StageSizes(model, self.min_kv_tokens)
-        return self._shard_cache[key]
+        return self._shard_cache[key].with_layout(self.layout, self._memory_kind)
 
     def weight_bytes(self, start: int, end: int, host_layers: int = 0) -> int:
         """Return the stored bytes of layers [start, end), with any embedding and `lm_head`.
@@ -230,9 +258,39 @@ class StageSizes:
         return self._experts[start + layers] - self._experts[start]
 
     def kv_bytes(self, start: int, end: int, tokens: int) -> int:
-        """Bytes of a cache for `tokens` positions of layers [start, end), with their state."""
+        """Bytes of a cache for `tokens` positions of layers [start, end), with state and layout."""
         token_bytes = max(self._kv[end] - self._kv[start], self._min_token_bytes)
-        return CacheSizes(token_bytes, self._state[end] - self._state[start], 0).bytes_for(tokens)
+        state_bytes = self._state[end] - self._state[start]
+        cache_bytes = CacheSizes(token_bytes, state_bytes, 0).bytes_for(tokens)
+        if self.layout == NO_LAYOUT:
+            return cache_bytes
+        layout = layout_on(self.layout, self._memory_kind)
+        if not self.model.gguf:
+            return cache_bytes + layout.attention_bytes
+        return max(cache_bytes, self._llama_context_bytes(start, end, tokens, layout))
+
+    def _llama_context_bytes(self, start: int, end: int, tokens: int, layout: Layout) -> int:
+        """Return what llama.cpp takes for a layout, beyond what plans count for any stage."""
+        model = self.model
+        kind = self._memory_kind
+        cells = tokens
+        if layout.requests > 1 and any(model.windows):
+            cells = max(tokens, layout.requests * min(max(model.windows), tokens) + layout.batch)
+        # The weights' bytes already have one state of the spare sequence.
+        num_states = (layout.requests + 1) * (layout.snapshots + 1) - 1
+        # Each request leaves a checkpoint. A card's are in the host's RAM, if that has room.
+        num_states += 1 if kind == "card" else layout.requests
+        nbytes = cells * (self._kv[end] - self._kv[start])
+        nbytes += num_states * (self._state[end] - self._state[start])
+        nbytes += max(0, layout.batch - CPU_BATCH) * (self._window[end] - self._window[start])
+
+        # The rest of the working memory is for logits, frames and sampling.
+        unused_bytes = working_bytes_on(model, kind) * 5 // 8
+        if kind == "card" and start == 0 and not (model.tied and end == model.layers):
+            unused_bytes += model.embedding_bytes  # llama.cpp leaves this table on the host.
+        smallest_bytes = compute_buffer_bytes(model, smallest_layout(layout), tokens, kind)
+        buffer_bytes = compute_buffer_bytes(model, layout, cells, kind)
+        return nbytes + buffer_bytes - max(unused_bytes, smallest_bytes)
 
     def min_kv_bytes(self, start: int, end: int) -> int:
         """Bytes of a cache for `min_kv_tokens` positions."""
@@ -270,7 +328,8 @@ class StageSizes:
         weights += math.ceil(self.vision_bytes(start) / budget.expansion)
         if weights > budget.weight_bytes:
             return False
-        return self.min_kv_bytes(start, end) <= budget.kv_bytes_left(weights)
+        sizes = self.with_layout(self.layout, budget.memory_kind)
+        return sizes.min_kv_bytes(start, end) <= budget.kv_bytes_left(weights)
 
     def farthest_cut(self, budget: Budget, start_cut: int) -> int:
         """Index of the farthest cut that a stage from the cut at index `start_cut` can get to."""

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, compute_budgets
 from pxd.planning.fixed_layers import build_fixed_pipelines, has_fixed_layers
-from pxd.planning.model import AGENT_CONTEXT, ModelCost, Placement, PlanSettings
+from pxd.planning.model import AGENT_CONTEXT, NO_LAYOUT, Layout, ModelCost, Placement, PlanSettings
 from pxd.planning.result import PlanInputs
 from pxd.planning.strategies.farthest import find_farthest_chain
 from pxd.planning.working_memory import working_bytes
@@ -100,25 +100,20 @@ def find_max_context(inputs: PlanInputs, low: int, high: int) -> int:
 
 def max_context_of_placement(inputs: PlanInputs, placement: Placement, high: int) -> int:
     """The longest context up to `high` that a pipeline holds, if it holds `min_kv_tokens`."""
-    return _context_within(compute_budgets(inputs), inputs, placement, high)
+    return max_context_within(compute_budgets(inputs), inputs, placement, high)
 
 
-def max_context_without_offloading(inputs: PlanInputs, placement: Placement, high: int) -> int:
-    """Like `max_context_of_placement`, but without moving any more experts to RAM."""
-    sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
-    budgets = compute_budgets(inputs)
-    # Cap each stage's RAM for experts at what it already needs for `min_kv_tokens`.
-    for node, start, end in placement:
-        offloaded = sizes.expert_bytes(start, sizes.min_host_layers(budgets[node], start, end))
-        budgets[node] = replace(budgets[node], host_expert_bytes=offloaded)
-    return _context_within(budgets, inputs, placement, high)
-
-
-def _context_within(
-    budgets: Mapping[str, Budget], inputs: PlanInputs, placement: Placement, high: int
+def max_context_within(
+    budgets: Mapping[str, Budget],
+    inputs: PlanInputs,
+    placement: Placement,
+    high: int,
+    layout: Layout = NO_LAYOUT,
 ) -> int:
+    """Like `max_context_of_placement`, with given budgets and beside a layout."""
+
     def holds(tokens: int) -> bool:
-        sizes = StageSizes(inputs.model, tokens)
+        sizes = StageSizes(inputs.model, tokens).with_layout(layout)
         return all(sizes.fits(budgets[node], start, end) for node, start, end in placement)
 
     return bisect_max_tokens(inputs.settings.min_kv_tokens, high, holds)

@@ -62,6 +62,8 @@ def _round_seconds(seconds: Floats, num_batches: int, hops: float) -> float:
 def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> int:
     """The number of requests of the workload's length that fit the KV cache at once; at least
     one."""
+    if problem.sizes.layout.requests:
+        return min(problem.sizes.layout.requests, problem.workload.max_requests)
     stages = zip(order, (0, *ends), ends, strict=False)
     return min(
         int(problem.max_requests(problem.class_index[node])[start, end])
@@ -80,7 +82,7 @@ def estimate_pipeline(
     tokens_per_s, num_requests = _estimate_peak(problem, order, ends)
     hops = problem.hop_seconds(order)
     return PipelineEstimate(
-        session_s=pipeline.seconds,
+        session_s=timer.session_seconds(order, ends),
         prompt_tokens=timer.session.prompt,
         ttft_s=timer.prompt_seconds(order, ends),
         token_s=float(decode_s.sum()) + sum(hops),

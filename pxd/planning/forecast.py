@@ -3,15 +3,17 @@
 `pxd plan`, `pxd search` and the model recommendations use this. It follows the leader's two steps:
 
 1. Split the layers so that a target context fits, by default at most 65,536 tokens.
-2. Give the remaining memory to the KV cache, which may allow a longer context.
+2. Reserve the layout, and give the rest to the KV cache, which may allow a longer context.
 """
 
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.planning.context import MAX_RAM_CONTEXT, SYSTEM_RAM_DEVICES, max_context_without_offloading
+from pxd.planning.context import MAX_RAM_CONTEXT, SYSTEM_RAM_DEVICES
+from pxd.planning.layout_choice import max_context_beside_layout
 from pxd.planning.model import Placement
+from pxd.planning.problem import Problem
 from pxd.planning.replan import replan
 from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs
 from pxd.planning.tensor_parallel.goal import GroupingChoice, TpConstraints
@@ -44,7 +46,7 @@ def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
     # The context only grows here. With `--context`, the target may be above the limit already.
     max_tokens = max(_growth_limit(inputs, placement), plan.context)
     # Use only free memory: do not offload more MoE experts to RAM to make room.
-    context = max_context_without_offloading(resolved.inputs, placement, max_tokens)
+    context = max_context_beside_layout(Problem(resolved.inputs), placement, max_tokens)
     return Forecast(replace(plan, context=context), grouping)
 
 

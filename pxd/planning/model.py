@@ -22,6 +22,8 @@ Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 Layer = Annotated[int, msgspec.Meta(ge=0, le=4096)]
 Expansion = Annotated[float, msgspec.Meta(ge=1, le=1000)]
 PerLayer = Annotated[tuple[Size, ...], msgspec.Meta(max_length=4096)]
+MemoryKind = Literal["card", "integrated", "metal", "cpu"]
+"""Where a device keeps its layers. Only a card has memory apart from the host's."""
 
 
 def make_device_id(node: str, device: int) -> str:
@@ -88,6 +90,7 @@ class DeviceOffer(msgspec.Struct, frozen=True):
     software: Annotated[str, msgspec.Meta(max_length=64)] = ""
     ranks: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
     """The group size that `--tp` asks for."""
+    memory_kind: MemoryKind = "card"
 
     @property
     def node(self) -> str:
@@ -212,6 +215,9 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     """What an MTP head takes on the last stage. A plain step does not read it."""
     reserve_bytes: Size = 0
     """How much of `total_bytes` is not weights, but llama.cpp's fixed overhead for them."""
+    is_paged: bool = True
+    """For this and the next, see `llama_cpp_cache.LayerSizes`."""
+    can_snapshot: bool = False
 
     def sharding_on(self, executor: str) -> Sharding:
         """How a kind of executor divides it."""
@@ -303,6 +309,25 @@ class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):
 CLASSIC_RATIOS = PlanSettings(weight_share=0.75, kv_share=0.2)
 
 
+class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a stage has memory for beside its weights and its context; see `layout.py`.
+
+    It is part of the stage's `kv_bytes`. Fields that its engine does not have are 0.
+    """
+
+    batch: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
+    """llama.cpp: the max tokens of one pass."""
+    requests: Annotated[int, msgspec.Meta(ge=0, le=64)] = 0
+    """llama.cpp: how many run at once."""
+    snapshots: Annotated[int, msgspec.Meta(ge=0, le=31)] = 0
+    """llama.cpp: the earlier recurrent states of each request, to roll back draft tokens."""
+    attention_bytes: Size = 0
+    """MLX: further working memory, which keeps passes whole at the end of a long prompt."""
+
+
+NO_LAYOUT = Layout()
+
+
 class StageAllocation(msgspec.Struct, frozen=True):
     """Layers [start, end) on `node`, which take `weight_bytes` there and `kv_bytes` for the
     context, or for KV's share of memory. The routed experts of the first `host_layers` are on the
@@ -316,6 +341,7 @@ class StageAllocation(msgspec.Struct, frozen=True):
     kv_bytes: int
     host_layers: int = 0
     ranks: tuple["StageAllocation", ...] = ()
+    layout: Layout = NO_LAYOUT
 
 
 _Holder = Annotated[str, msgspec.Meta(min_length=1, max_length=1200)]

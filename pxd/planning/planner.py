@@ -14,6 +14,8 @@ from pxd.planning.context import choose_context
 from pxd.planning.estimate import estimate_pipeline
 from pxd.planning.fastest import SessionSearch
 from pxd.planning.fixed_layers import build_fixed_pipelines, has_fixed_layers
+from pxd.planning.layout import layout_on
+from pxd.planning.layout_choice import choose_layout
 from pxd.planning.model import Allocation, Placement, StageAllocation
 from pxd.planning.problem import Problem, fill_in_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
@@ -136,16 +138,24 @@ def build_cluster_plan(
     timer = SessionTimer(problem)
     placements = {timer.time_placement(placement): placement for placement in kept}
     allocations = []
+    estimates = []
     for pipeline in pipelines:
         placement = placements.get(pipeline) or as_placement(problem, pipeline)
-        stages = [allocate_stage(problem, node_id, start, end) for node_id, start, end in placement]
+        layout = choose_layout(problem, placement)
+        laid_out = problem.with_layout(layout)
+        estimates.append(
+            estimate_pipeline(laid_out, SessionTimer(laid_out, layout.batch), pipeline)
+        )
+        stages = [
+            allocate_stage(laid_out, node_id, start, end) for node_id, start, end in placement
+        ]
         allocations.append(Allocation(tuple(stages)))
     used = {problem.node_ids[node] for pipeline in pipelines for node in pipeline.order}
     used |= {device_id for group in problem.inputs.groups for device_id in group.device_ids}
     unused = [offer.id for offer in offers if offer.id not in used]
     return ClusterPlan(
         pipelines=tuple(allocations),
-        estimates=tuple(estimate_pipeline(problem, timer, pipeline) for pipeline in pipelines),
+        estimates=tuple(estimates),
         spares=assign_spares(problem, pipelines, unused, loaded_ranges or {}),
         objective=sessions_per_hour(pipelines),
         context=sizes.min_kv_tokens if pipelines else 0,
@@ -158,8 +168,9 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
 
     Weights count as stored in the files (`expansion=1`), even if the node dequantizes them.
     """
-    sizes = problem.sizes
     budget = problem.budgets[node]
+    layout = layout_on(problem.sizes.layout, budget.memory_kind)
+    sizes = problem.sizes.with_layout(layout, budget.memory_kind)
     if group := problem.groups.get(node):
         ranks = []
         for offer, shard in group.shards:
@@ -169,7 +180,7 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
             ranks.append(StageAllocation(offer, start, end, weights, kv))
         weights = sum(rank.weight_bytes for rank in ranks)
         kv = sum(rank.kv_bytes for rank in ranks)
-        return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks))
+        return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks), layout=layout)
     on_host = sizes.min_host_layers(budget, start, end)
     # Parallax's fixed ratios give KV a share of the memory, rather than what the context needs.
     kv = budget.kv_bytes if problem.inputs.settings.has_ratios else sizes.min_kv_bytes(start, end)
@@ -180,4 +191,5 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
         sizes.resident_bytes(start, end, expansion=1, host_layers=on_host),
         kv,
         on_host,
+        layout=layout,
     )

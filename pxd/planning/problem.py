@@ -15,7 +15,7 @@ Times come from `pxd.planning.speed`, scaled to what the nodes have measured.
 
 from collections.abc import Sequence
 from functools import cached_property
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import NamedTuple
 
 import msgspec
@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, compute_budgets
 from pxd.planning.links import Links
-from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost
+from pxd.planning.model import NO_LAYOUT, DeviceOffer, Layout, MeasuredSpeed, ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.planning.speed import (
     PREFILL_CHUNK,
@@ -95,11 +95,12 @@ class Problem:
     per-layer sizes.
     """
 
-    def __init__(self, inputs: PlanInputs) -> None:
+    def __init__(self, inputs: PlanInputs, layout: Layout = NO_LAYOUT) -> None:
         self.model = model = _with_fewer_cuts(inputs.model)
         self.inputs = inputs
         self.workload = inputs.workload
-        self.sizes = StageSizes(model, inputs.settings.min_kv_tokens)
+        bare_sizes = StageSizes(model, inputs.settings.min_kv_tokens)
+        self.sizes = bare_sizes.with_layout(layout)
         self.cuts = self.sizes.cuts
         self.last_cut_index = len(self.cuts) - 1
         """The index of the last cut, which is the end of the model."""
@@ -111,7 +112,7 @@ class Problem:
         self.groups = {group.id: group for group in inputs.groups}
         self.offers = by_id | {group.id: by_id[group.device_ids[0]] for group in inputs.groups}
         """The offers by id. A group's id maps to the offer of its rank 0."""
-        usable = [node_id for node_id in budgets if self.sizes.can_hold_any_stage(budgets[node_id])]
+        usable = [node_id for node_id in budgets if bare_sizes.can_hold_any_stage(budgets[node_id])]
         usable.sort(
             key=lambda node_id: (
                 -budgets[node_id].weight_bytes,
@@ -156,6 +157,15 @@ class Problem:
         self._decode_cache: dict[tuple[int, float], StepTimes] = {}
         self._fit_cache: dict[int, Bools] = {}
         self._max_requests_cache: dict[int, npt.NDArray[np.int16]] = {}
+        self._layout_cache: dict[Layout, Problem] = {}
+
+    def with_layout(self, layout: Layout) -> "Problem":
+        """Return the problem in which stages also need room for `layout`, with the same indices."""
+        if layout == self.sizes.layout:
+            return self
+        if layout not in self._layout_cache:
+            self._layout_cache[layout] = Problem(self.inputs, layout)
+        return self._layout_cache[layout]
 
     def _classify_node(self, node_id: str) -> NodeClass:
         budget = self.budgets[node_id]
@@ -265,8 +275,11 @@ class Problem:
 
     @cached_property
     def _stage_kv(self) -> Floats:
-        """The bytes of every stage's KV cache, but for rounding: (from cut, to cut)."""
-        return _range_sums(floats([0, *(self.sizes.min_kv_bytes(0, cut) for cut in self.cuts[1:])]))
+        """The bytes of every stage's KV cache on a card, (from cut, to cut)."""
+        nbytes = np.zeros((len(self.cuts), len(self.cuts)))
+        for (row, start), (column, end) in combinations(enumerate(self.cuts), 2):
+            nbytes[row, column] = self.sizes.min_kv_bytes(start, end)
+        return nbytes
 
     def _offloaded_bytes(self, budget: Budget) -> Floats:
         """The experts that every stage keeps in RAM, (from cut, to cut). Whole layers' experts go

@@ -35,6 +35,7 @@ from pxd.planning.context import (
 )
 from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, group_by_machine
 from pxd.planning.fixed_layers import has_fixed_layers
+from pxd.planning.layout_choice import make_room_for_layout
 from pxd.planning.loaded_stages import join_loaded_stages
 from pxd.planning.model import Placement, covers_all_layers, node_ids_of
 from pxd.planning.planner import build_cluster_plan, divide_into_pipelines, plan_fixed_layers
@@ -242,7 +243,7 @@ class _Replanner:
         # `--tp` asks for groups, whether or not they pay.
         groups = [node for node in nodes if problem.node_ids[node] in problem.groups]
         if grouped := self._search.find_fastest(groups, minimize_machines=minimize_machines):
-            return grouped
+            return make_room_for_layout(problem, grouped)
         best = self._search.find_fastest(nodes, minimize_machines=minimize_machines)
         if best is None:
             return None
@@ -251,7 +252,7 @@ class _Replanner:
         if no_fetch and no_fetch.seconds <= best.seconds * fetch_gain:
             best = no_fetch
             nodes = nodes_with_files
-        [pipeline] = self._reuse_loaded_layers([self._keep_previous_order(best)], nodes)
+        [pipeline] = self._adjust_new_pipelines([self._keep_previous_order(best)], nodes)
         return pipeline
 
     def _keep_previous_order(self, pipeline: TimedPipeline) -> TimedPipeline:
@@ -397,13 +398,14 @@ class _Replanner:
             ]
             if gpus and not standalone and (pipeline := self._search.find_fastest(machine)):
                 # The machine holds the model. Use only its GPUs if they suffice.
-                pipelines += divide_into_pipelines(problem, gpus) or [pipeline]
+                divided = divide_into_pipelines(problem, gpus) or [pipeline]
+                pipelines += self._adjust_new_pipelines(divided, machine)
             else:
                 leftover += gpus
         if leftover:
             num_missing = max(min_pipelines - len(pipelines), 0)
             divided = divide_into_pipelines(problem, sorted(leftover), num_missing)
-            pipelines += self._reuse_loaded_layers(divided, leftover)
+            pipelines += self._adjust_new_pipelines(divided, leftover)
 
         return sorted(pipelines, key=self._seconds_with_file_bonus)
 
@@ -422,14 +424,15 @@ class _Replanner:
         used = {node for pipeline in pipelines for node in pipeline.order}
         return [node for node in range(len(self._problem.node_ids)) if node not in used]
 
-    def _reuse_loaded_layers(
+    def _adjust_new_pipelines(
         self, pipelines: list[TimedPipeline], nodes: Sequence[int]
     ) -> list[TimedPipeline]:
-        """Give `nodes` the layers that they hold already, where that costs little.
+        """Make room for the layouts, and let `nodes` keep their layers where that costs little.
 
         First swap interchangeable nodes, which is free. Then shift the stage boundaries, unless
         that slows the session by more than `MOVE_GAIN`.
         """
+        pipelines = [make_room_for_layout(self._problem, pipeline) for pipeline in pipelines]
         if not self.loaded_ranges:
             return pipelines
         unclaimed = list(nodes)

@@ -77,15 +77,18 @@ class SessionTimer:
     the first of them, each takes as long as the slowest stage or link.
     """
 
-    def __init__(self, problem: Problem) -> None:
+    def __init__(self, problem: Problem, batch: int = 0) -> None:
+        """`batch` is the max tokens of a pass; 0 for `PREFILL_CHUNK`."""
+        batch = batch or PREFILL_CHUNK
         self._problem = problem
         self.session = session = Session.scaled_to(problem.sizes.min_kv_tokens)
-        self.num_chunks = math.ceil(session.prompt / PREFILL_CHUNK)
+        self.num_chunks = math.ceil(session.prompt / batch)
         self.chunk_tokens = math.ceil(session.prompt / self.num_chunks)
         self.chunk_times = problem.prefill_times(self.chunk_tokens, session.prompt / 2)
         self.decode_times = problem.decode_times(1, session.mean_context)
-        turn = problem.prefill_times(session.turn_input, session.mean_context)
-        self.serial_times = self.chunk_times.plus(TURNS, turn).plus(
+        turn_passes = math.ceil(session.turn_input / batch)
+        turn = problem.prefill_times(session.turn_input // turn_passes, session.mean_context)
+        self.serial_times = self.chunk_times.plus(TURNS * turn_passes, turn).plus(
             session.output, self.decode_times
         )
         """The time tables of all steps that do not overlap: the first chunk, every turn's input,

@@ -4,7 +4,10 @@ Working memory is a budget: each stage measures what its steps take, and keeps t
 other sizes were measured with `scripts/check memory_limit`.
 """
 
-from pxd.planning.model import ModelCost
+import math
+
+from pxd.planning.model import Layout, MemoryKind, ModelCost
+from pxd.wire import MAX_DRAFT_TOKENS
 
 _MIB = 1 << 20
 
@@ -15,6 +18,10 @@ MIN_CPU_BYTES = 24 * _MIB
 GPU_FACTOR = 4
 MIN_GPU_BYTES = 512 * _MIB
 """A GPU needs steps of about a thousand tokens."""
+
+BYTES_PER_ROOT_FLOP = 14
+"""A token's activations in llama.cpp, per square root of a layer's FLOPs, which grows with its
+widths. Simulated loads of Qwen, Gemma and gpt-oss took 10 to 14."""
 
 HELPER_BYTES = 64 * _MIB
 """The base memory of the tokenizer and grammar processes."""
@@ -32,6 +39,20 @@ def working_bytes_on(model: ModelCost, kind: str) -> int:
     if kind == "cpu":
         return max(working_bytes(model), MIN_CPU_BYTES)
     return max(GPU_FACTOR * working_bytes(model), MIN_GPU_BYTES)
+
+
+def compute_buffer_bytes(model: ModelCost, layout: Layout, cells: int, kind: MemoryKind) -> int:
+    """Estimate llama.cpp's buffers for a pass that attends to `cells` positions, rather high."""
+    activations = BYTES_PER_ROOT_FLOP * math.isqrt(max(model.layer_flops, default=0))
+    # A row of the float16 attention mask, and four hidden states in float32.
+    inputs = 2 * cells + 16 * model.hidden_size
+    if kind in ("metal", "integrated"):
+        inputs *= 2  # The host's copy is in the same memory.
+    logits = 4 * _vocab_size(model) * (max(layout.requests, MAX_DRAFT_TOKENS) + 1)
+    # Experts in RAM are uploaded for a pass, up to two of a layer's three tensors at a time.
+    layers = filter(None, model.experts if kind == "card" else ())
+    uploads = max((experts.total * experts.bytes_each for experts in layers), default=0) * 2 // 3
+    return layout.batch * (activations + inputs) + logits + uploads
 
 
 def helper_bytes(model: ModelCost) -> int:

@@ -1,14 +1,16 @@
 """Divides the memory of a stage's KV cache between KV blocks and per-request state.
 
 Recurrent and sliding-window layers keep a state of fixed size for each running request. If a model
-has such layers, a fifth of the budget `kv_bytes` is reserved for these states, or more if a single
-state needs more. The rest is divided into blocks.
+has such layers, a fifth of the budget `kv_bytes` is reserved for these states, or more if two
+states need more. The rest is divided into blocks.
 """
 
 from typing import NamedTuple
 
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 
+MIN_STATES = 2
+"""With one, a second person would wait for a whole answer, and drafts could not be rolled back."""
 MAX_RUNNING = 255
 """The max requests that a pipeline runs at once."""
 
@@ -36,19 +38,13 @@ class CacheSizes(NamedTuple):
         if not self.state_bytes:
             return paged_bytes
         # A quarter of the blocks' bytes is a fifth of the total.
-        return paged_bytes + max(self.state_bytes, paged_bytes // 4)
-
-    def tokens_for(self, kv_bytes: int) -> int:
-        """Invert `bytes_for`. `num_blocks` may give more, since it reserves only whole states."""
-        if self.state_bytes:
-            kv_bytes = min(kv_bytes - self.state_bytes, kv_bytes * 4 // 5)
-        return max(0, kv_bytes) // self.block_bytes * BLOCK_TOKENS
+        return paged_bytes + max(MIN_STATES * self.state_bytes, paged_bytes // 4)
 
     def max_requests(self, kv_bytes: int) -> int:
-        """How many states a fifth of `kv_bytes` holds, but at least one; 0 if there is no state."""
+        """How many states a fifth of `kv_bytes` holds, but at least two; 0 if there is no state."""
         if not self.state_bytes:
             return 0
-        return min(max(1, kv_bytes // 5 // self.state_bytes), MAX_RUNNING)
+        return min(max(MIN_STATES, kv_bytes // 5 // self.state_bytes), MAX_RUNNING)
 
     def num_blocks(self, kv_bytes: int) -> int:
         """Return how many blocks fit in `kv_bytes` beside the states of `max_requests` requests."""

@@ -59,6 +59,10 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The max tokens of a step that the working memory allows; 0 for no limit."""
     step_samples: Annotated[Count, lowest_limit] = 0
     """The max tokens that a step samples or scores, each of which needs logits; 0 for no limit."""
+    batch: Annotated[Count, lowest_limit] = 0
+    """The max tokens of one pass, if that is fixed at load. A longer step takes several passes."""
+    snapshots: Annotated[Count, min] = 0
+    """How many draft tokens of recurrent state can be rolled back without a copy."""
     takes_images: Annotated[bool, all] = False
     """Whether requests may contain images."""
 

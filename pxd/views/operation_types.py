@@ -5,6 +5,7 @@ from typing import Annotated, Any
 import msgspec
 
 from pxd.cluster.model_settings import ModelSettings
+from pxd.views.layout import LayoutView
 from pxd.wire import Identifier, ModelOptions
 
 
@@ -154,6 +155,8 @@ class SettingsView(msgspec.Struct, frozen=True):
     """The syntax of the model's tool calls, or why it has none; empty if not yet tested."""
     split_note: str = ""
     """Sentences on why it cannot be split, and on the memory that one machine needs for it."""
+    layouts: list[LayoutView] = []
+    """What each of its pipelines has allocated; empty unless it is loaded."""
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

@@ -21,9 +21,11 @@ from pxd.views.formats import (
     sanitize,
 )
 from pxd.views.groups import explain_no_group, format_group, format_no_group_note
+from pxd.views.layout import format_layout
 from pxd.views.one_more_machine import WhatIfCandidate, adds_context
 from pxd.views.plan_report import (
     PlanReport,
+    describe_layout,
     exceeds_native_context,
     find_group,
     max_layers_on_device,
@@ -182,6 +184,9 @@ class PlanView:
         yield Text()
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(heading)
         yield from (Padding.indent(Text(line), _INDENT) for line in lines)
+        if layout := describe_layout(self._report, pipeline):
+            style = AMBER if layout.gave_up else ""
+            yield Padding.indent(Text(f"layout: {format_layout(layout)}", style), _INDENT)
         yield Padding.indent(self._stage_table(pipeline, estimate, width), _INDENT)
         yield from self._render_stage_notes(pipeline)
 

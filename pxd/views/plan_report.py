@@ -12,16 +12,26 @@ import msgspec
 from pxd.planning.capacity import compute_budget, layer_capacity
 from pxd.planning.forecast import forecast
 from pxd.planning.machines import MachineSpec
-from pxd.planning.model import Allocation, DeviceOffer, ModelCost, Placement, parse_device_id
+from pxd.planning.model import (
+    Allocation,
+    DeviceOffer,
+    ModelCost,
+    Placement,
+    StageAllocation,
+    parse_device_id,
+)
 from pxd.planning.planner import plan_cluster, plan_in_given_order
 from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, Strategy
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import GroupingChoice
 from pxd.planning.tensor_parallel.groups import Group, parse_group_id
 from pxd.scheduler.blocks import blocks_for
+from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.capabilities import lowest_limit
 from pxd.views.causes import NO_ENCODER
 from pxd.views.formats import GIB
 from pxd.views.groups import explain_no_group
+from pxd.views.layout import LayoutView, make_layout_view
 from pxd.views.one_more_machine import (
     WhatIfResult,
     evaluate_extra_machines,
@@ -139,6 +149,26 @@ def report_context_length(report: PlanReport) -> int:
     return min(planned, limit or planned)
 
 
+def describe_layout(report: PlanReport, pipeline: Allocation) -> LayoutView | None:
+    """Return a pipeline's layout; None for an encoder, and in a plan by ratios."""
+    inputs = report.query.inputs
+    if inputs.settings.has_ratios or inputs.model.encoder:
+        return None
+    context = report_context_length(report)
+    stages = pipeline.stages
+    requests = lowest_limit(_count_requests(inputs.model, stage, context) for stage in stages)
+    layouts = [stage.layout for stage in stages]
+    return make_layout_view(inputs, pipeline.placement, layouts, context, requests)
+
+
+def _count_requests(model: ModelCost, stage: StageAllocation, context: int) -> int:
+    """Return how many requests a stage runs at once; 0 if only its KV limits them."""
+    layers = slice(stage.start, stage.end)
+    token_bytes = sum(model.kv_bytes_per_token[layers])
+    sizes = CacheSizes(token_bytes, sum(model.state_bytes[layers]), model.hidden_size)
+    return stage.layout.requests or sizes.max_requests(sizes.bytes_for(context))
+
+
 def exceeds_native_context(inputs: PlanInputs) -> bool:
     """Whether more than the model's own context is asked for."""
     native_context = inputs.model.context
@@ -161,6 +191,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         "settings": _settings_json(report),
         "context": None if query.inputs.settings.has_ratios else report_context_length(report),
         "pipelines": [_stages_json(report, pipeline) for pipeline in plan.pipelines],
+        "layouts": [describe_layout(report, pipeline) for pipeline in plan.pipelines],
         "leftovers": [_spare_json(query, spare) for spare in plan.spares],
         "measured": [measured.get(pipeline.placement) for pipeline in plan.pipelines],
         "note": f"About `predicted` and `one_more`: {ESTIMATE_DISCLAIMER}",

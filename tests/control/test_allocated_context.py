@@ -6,6 +6,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.records import LLAMA_CPP, Device, ModelDemand
 from pxd.executors.protocol import ModelDescription
+from pxd.planning.model import Layout
 from tests.control.leader import Leader, Models, description
 
 CONTEXT = 262_144
@@ -102,3 +103,16 @@ async def test_waiting_requests_get_the_same_pipeline_back_when_a_node_returns(
     leader.device("b", replace(device, tflops=10.0, bandwidth=100.0))  # Another split is faster.
     await leader.run_for(10)
     assert [pipeline.placement for pipeline in leader.model().pipelines] == [before.placement]
+
+
+async def test_a_stage_has_its_layout_beside_the_listed_context(clock: MockClock) -> None:
+    hybrid = replace(gguf_model(), state_bytes=(60 << 20,) * 6, can_snapshot=True)
+    leader = Leader(Models(lambda: hybrid), a=13)
+    leader.device("a", Device(kind="cuda", tflops=1.0, executors=(LLAMA_CPP,)))
+    context = await settled_context(leader)
+    assert 65_536 < context == leader.model().full_context < CONTEXT
+    [before] = leader.model().pipelines
+    assert before.stages[0].layout == Layout(batch=2048, requests=4, snapshots=3)
+    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=context),))
+    await settled_context(leader)
+    assert leader.model().pipelines == (before,)

@@ -302,7 +302,7 @@ class ArithmeticExecutor:
             findings=ValidationResults(node.baseline, {"trial": b""}),
         )
 
-    async def resize(self, kv_bytes: int) -> CacheSize:
+    async def resize(self, kv_bytes: int, attention_bytes: int = 0) -> CacheSize:
         return CacheSize(self.node.kv_tokens)
 
     async def wait_died(self) -> str:

@@ -64,8 +64,8 @@ class RealExecutor(ArithmeticExecutor):
         path = self._models.directory / Path(spec.path).name
         return self._engine.load(msgspec.structs.replace(spec, path=str(path)), lambda _: None)
 
-    async def resize(self, kv_bytes: int) -> CacheSize:
-        return self._engine.resize(kv_bytes)
+    async def resize(self, kv_bytes: int, attention_bytes: int = 0) -> CacheSize:
+        return self._engine.resize(kv_bytes, attention_bytes)
 
     def skip_to(self, layer: int) -> None:
         self._engine.skip_to(layer)

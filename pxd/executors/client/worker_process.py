@@ -244,8 +244,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     async def free_gpu_memory(self) -> int:
         return (await self._request(ReadGpuMemory(), GpuMemory)).free
 
-    async def resize(self, kv_bytes: int) -> CacheSize:
-        return (await self._request(Resize(kv_bytes), Resized)).cache
+    async def resize(self, kv_bytes: int, attention_bytes: int = 0) -> CacheSize:
+        return (await self._request(Resize(kv_bytes, attention_bytes), Resized)).cache
 
     async def rebuild(self, target: CacheTarget) -> StageInfo:
         return (await self._request(Rebuild(target), Loaded)).info

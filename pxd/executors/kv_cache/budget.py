@@ -12,7 +12,7 @@ A capacity is a `CacheLimits`: so many blocks and running requests. A change pas
     actual       what the cache holds; *shrinking* while more than is advertised
 """
 
-from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
+from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES, fit_attention_bytes
 from pxd.executors.protocol import CacheSize, ExecutorError
 from pxd.executors.runner import KVCache
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -38,6 +38,7 @@ class CacheBudget:
         self._loaded_bytes = kv_bytes
         # The bytes that must stay free when the cache grows.
         self._reserve_bytes = working_bytes + MEMORY_RESERVE_BYTES
+        self._attention_bytes = 0
         self.advertised = self._actual_limits()
 
     def is_clipped(self, kv_bytes: int) -> bool:
@@ -69,6 +70,21 @@ class CacheBudget:
             shrinking=new_actual != advertised,
         )
 
+    def reserve_for_attention(self, kv_bytes: int, planned_bytes: int) -> int:
+        """Keep the cache from growing into a layout's working memory. Return how much of that is
+        free."""
+        sizes = self._cache.spec.sizes
+        self._attention_bytes = 0
+        if sizes is not None and planned_bytes:
+            available = self._available_bytes(sizes)
+            self._attention_bytes = fit_attention_bytes(sizes, kv_bytes, planned_bytes, available)
+        return self._attention_bytes
+
+    def _available_bytes(self, sizes: CacheSizes) -> int:
+        # Blocks with KV, of open or ended requests, have their memory already.
+        allocated_bytes = sum(self._cache.usage()) * sizes.block_bytes
+        return allocated_bytes + self._cache.free_memory() - self._reserve_bytes
+
     def _limits_to_advertise(self, kv_bytes: int) -> CacheLimits:
         """Raises `ExecutorError` if the cache cannot be as small as `kv_bytes`."""
         sizes = self._cache.spec.sizes
@@ -88,12 +104,7 @@ class CacheBudget:
         advertised_bytes += self.advertised.max_running * sizes.state_bytes
         if kv_bytes <= advertised_bytes:
             return _limits_for(sizes, kv_bytes)
-        # Blocks with KV, of open or ended requests, have their memory already.
-        active_blocks, cached_blocks = self._cache.usage()
-        allocated_bytes = (active_blocks + cached_blocks) * sizes.block_bytes
-        possible_bytes = min(
-            kv_bytes, allocated_bytes + self._cache.free_memory() - self._reserve_bytes
-        )
+        possible_bytes = min(kv_bytes, self._available_bytes(sizes) - self._attention_bytes)
         is_worth_growing = possible_bytes >= min(kv_bytes, MIN_GROWTH * advertised_bytes)
         return _limits_for(sizes, possible_bytes) if is_worth_growing else self.advertised
 

@@ -44,6 +44,7 @@ class LlamaModel:
             simulate: Read and allocate no weights.
             mtp: Load the MTP head, too.
         """
+        self.host_layers = host_layers
         params = llama.llama_model_default_params()
         params.no_alloc = simulate
         params.load_mtp = mtp

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from pxd.executors.llama_cpp.context import LlamaContext
+from pxd.planning.layout import MAX_REQUESTS
 from pxd.scheduler.blocks import BLOCK_TOKENS
 
-MAX_REQUESTS = 64
 HOLDERS = range(MAX_REQUESTS + 1, 256)
 """A unified KV cache has 256 sequence ids, however few of them may run."""
 MAX_BRANCHES = len(HOLDERS) - MAX_REQUESTS

@@ -21,10 +21,9 @@ from pxd.executors.llama_cpp.tensor_names import is_cache_name, parse_layer_inde
 from pxd.executors.loading.model_files import kv_bits_error
 from pxd.executors.protocol import ModelRefused
 from pxd.planning.cost.llama_cpp_cache import CELL_PADDING, CPU_BATCH, LayerSizes
+from pxd.planning.layout import FULL_BATCH
 from pxd.units import cdiv
 
-# The tokens of one call. Experts on a GPU gain from more than llama.cpp's default.
-GPU_BATCH = 2048
 MIN_BATCH = 32
 MAX_ROUNDING_ERROR = 4
 """In bytes per token. llama.cpp reports the sizes of its buffers to 0.01 MiB."""
@@ -129,7 +128,7 @@ def _list_cache_tensors(context: LlamaContext) -> list[_CacheTensor]:
 
 def max_batch() -> int:
     """Return the most tokens that one call of llama.cpp should take on this device."""
-    return GPU_BATCH if find_gpus() else CPU_BATCH
+    return FULL_BATCH if find_gpus() else CPU_BATCH
 
 
 def pad_cells(cells: int) -> int:

@@ -8,6 +8,7 @@ import logging
 from pxd import hardware
 from pxd.executors.protocol import NoMemory
 from pxd.models.describe import ModelFiles
+from pxd.planning.model import AGENT_CONTEXT
 from pxd.scheduler.cache_sizes import CacheSizes
 
 log = logging.getLogger("pxd.executors")
@@ -63,6 +64,12 @@ def check_weights_fit(needed: int, free: int, advice: str) -> None:
         )
 
 
+def fit_attention_bytes(sizes: CacheSizes, kv_bytes: int, planned: int, free: int) -> int:
+    """Return how much of the `planned` `Layout.attention_bytes` fits into what is `free` for both
+    them and the cache. The first 64k tokens of the cache's `kv_bytes` come first."""
+    return max(0, min(planned, free - min(kv_bytes, sizes.bytes_for(AGENT_CONTEXT))))
+
+
 def cache_capacity(
     sizes: CacheSizes, planned: int, free: int, context: int | None, advice: str = LOW_MEMORY_ADVICE
 ) -> tuple[int, int]:
@@ -79,7 +86,7 @@ def cache_capacity(
     if sizes.state_bytes and not sizes.num_blocks(budget):
         raise NoMemory(
             f"the state of one request takes {sizes.state_bytes / 2**20:.1f} MiB in these layers, "
-            f"but only {budget / 2**20:.1f} MiB are left for it and its KV; {advice}"
+            f"but only {budget / 2**20:.1f} MiB are left for two of them and their KV; {advice}"
         )
     return sizes.num_blocks(budget), sizes.max_requests(budget)
 

@@ -32,6 +32,7 @@ from pxd.executors.loading.stage_memory import (
     LOW_MEMORY_ADVICE,
     cache_capacity,
     check_weights_fit,
+    fit_attention_bytes,
     stage_weight_bytes,
 )
 from pxd.executors.mlx.cache.kv_cache import MlxKVCache
@@ -183,6 +184,7 @@ def _make_cache_spec(
     token_bytes, state_bytes = measure_cache_bytes(caches)
     sizes = CacheSizes(token_bytes, state_bytes, stage.hidden_size)
     free = free_memory() - spec.min_working_bytes
+    free -= fit_attention_bytes(sizes, spec.kv_bytes, spec.layout.attention_bytes, free)
     num_blocks, max_requests = cache_capacity(
         sizes, spec.kv_bytes, free, context, _get_out_of_memory_advice()
     )

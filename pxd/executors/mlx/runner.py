@@ -40,8 +40,6 @@ from pxd.wire import DType
 
 CLEAR_CACHE_STEPS = BLOCK_TOKENS
 """How often MLX's freed buffers are released. KV caches outgrow their arrays at this rate."""
-MAX_BORROWED_BYTES = 2 << 30
-"""The max bytes that attention may borrow from the unused KV budget."""
 
 
 class _PassGraph(NamedTuple):
@@ -101,11 +99,13 @@ class MlxRunner:
             takes_images=images is not None,
             encode_image=encoder.encode if encoder is not None else None,
             mtp_head=mtp_head,
+            set_attention_bytes=self._set_attention_bytes,
         )
         self.batch_decodes = batch_decodes
         self._weight_bytes = _count_loaded_bytes(stage)
         self._num_steps = 0
         self._scratch_bytes = scratch_bytes
+        self._attention_bytes = 0
         # The query-key pairs that fit into `scratch_bytes`. Only `_calibrate_qk_pairs` changes it.
         self._max_qk_pairs = _estimate_max_qk_pairs(scratch_bytes, stage.hidden_size)
 
@@ -301,17 +301,13 @@ class MlxRunner:
             fitting_pairs = chunk.num_qk_pairs * self._scratch_bytes // peak_bytes
             self._max_qk_pairs = max(self._max_qk_pairs, fitting_pairs)
 
+    def _set_attention_bytes(self, nbytes: int) -> None:
+        self._attention_bytes = nbytes
+
     def _compute_qk_pair_limit(self) -> int:
-        """Return `_max_qk_pairs`, plus the pairs that fit into half of the unused KV budget."""
-        spec = self.kv_cache.spec
-        unused_blocks = max(spec.num_blocks - sum(self.kv_cache.usage()), 0)
-        borrowed_bytes = (
-            min(unused_blocks * spec.sizes.block_bytes // 2, MAX_BORROWED_BYTES)
-            if spec.sizes
-            else 0
-        )
-        borrowed_pairs = self._max_qk_pairs * borrowed_bytes // max(self._scratch_bytes, 1)
-        return self._max_qk_pairs + borrowed_pairs
+        """Return the query-key pairs that fit into scratch and the layout's working memory."""
+        total_bytes = self._scratch_bytes + self._attention_bytes
+        return self._max_qk_pairs * total_bytes // max(self._scratch_bytes, 1)
 
     def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
         passes = split_batch(batch, self._compute_qk_pair_limit(), batch_decodes=self.batch_decodes)

@@ -304,9 +304,9 @@ class Worker:
             case Load(spec):
                 self._enter_sandbox(spec.path, spec.offload_directory if spec.offload_bytes else "")
                 return Loaded(self._load(spec))
-            case Resize(kv_bytes):
+            case Resize(kv_bytes, attention_bytes):
                 memory.trim()  # Memory that steps have freed is budgeted as working memory.
-                return Resized(self._get_or_create_engine().resize(kv_bytes))
+                return Resized(self._get_or_create_engine().resize(kv_bytes, attention_bytes))
             case Rebuild(target):
                 engine = self._get_or_create_engine()
                 if isinstance(engine, EncoderEngine):
@@ -370,7 +370,12 @@ class Worker:
             if encode := runner.config.encode_image:
                 self._image_thread = ImageThread(encode, engine.encoded_images, self._frames.send)
         if spec.working_bytes:
-            tokens, samples = engine.measure_steps(spec.working_bytes - spec.scratch_bytes)
+            # A layout's working memory also allows longer steps. At most twice as long, as the
+            # plan may take it back.
+            extra_bytes = min(spec.layout.attention_bytes, spec.scratch_bytes)
+            tokens, samples = engine.measure_steps(
+                spec.working_bytes - spec.scratch_bytes + extra_bytes
+            )
             capabilities = msgspec.structs.replace(
                 info.capabilities, step_tokens=tokens, step_samples=samples
             )

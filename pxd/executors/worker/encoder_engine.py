@@ -202,7 +202,7 @@ class EncoderEngine:
             raise StepRejected("not-finite", "the results are not finite")
         return Tensor("f32", vectors.shape), vectors.tobytes()
 
-    def resize(self, _kv_bytes: int) -> CacheSize:
+    def resize(self, _kv_bytes: int, _attention_bytes: int = 0) -> CacheSize:
         return CacheSize(self.info.capabilities.kv_tokens)
 
     def memory(self) -> MemoryReport:

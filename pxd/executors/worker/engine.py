@@ -144,6 +144,10 @@ class Engine:
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
             )
         self._budget = CacheBudget(runner.kv_cache, spec.kv_bytes, spec.min_working_bytes)
+        attention_bytes = self._budget.reserve_for_attention(
+            spec.kv_bytes, spec.layout.attention_bytes
+        )
+        runner.config.set_attention_bytes(attention_bytes)
         return self._build_stage_info(runner, spec.kv_bytes)
 
     def _create_checkpoint_store(self, runner: ModelRunner) -> StateCheckpoints:
@@ -232,7 +236,7 @@ class Engine:
             self._cancel_async()
             self.runner.kv_cache.free(requests)
 
-    def resize(self, kv_bytes: int) -> CacheSize:
+    def resize(self, kv_bytes: int, attention_bytes: int = 0) -> CacheSize:
         """Fit the KV cache to a budget, as far as free memory and the head's steps allow by now.
         Call it again while the result is `clipped` or `shrinking`.
 
@@ -244,6 +248,8 @@ class Engine:
         self._draft_rollback.flush_backend_states(self.runner.kv_cache)
         cache = self.runner.kv_cache
         old_num_blocks = cache.spec.num_blocks
+        attention_bytes = self._budget.reserve_for_attention(kv_bytes, attention_bytes)
+        self.runner.config.set_attention_bytes(attention_bytes)
         size = self._budget.resize(kv_bytes, self._cache_limits)
         limit = cache.spec.num_blocks
         if limit < old_num_blocks:

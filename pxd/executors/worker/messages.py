@@ -63,6 +63,7 @@ class Resize(msgspec.Struct, frozen=True, tag="resize"):
     """Fit the KV cache to a new budget; see `Engine.resize`."""
 
     kv_bytes: Count
+    attention_bytes: Count = 0
 
 
 class ReadMemory(msgspec.Struct, frozen=True, tag="read-memory"):

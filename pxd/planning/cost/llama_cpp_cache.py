@@ -52,20 +52,26 @@ class LayerSizes(NamedTuple):
         return tuple(overheads)
 
 
+def bare_state_bytes(cost: ModelCost) -> tuple[int, ...]:
+    """Return each layer's state for one request, without the checkpoint that a GGUF's cost has."""
+    copies = 2 if cost.gguf else 1
+    return tuple(size // copies for size in cost.state_bytes or (0,) * cost.layers)
+
+
+def window_bytes_per_token(cost: ModelCost) -> tuple[int, ...]:
+    """Return what a token takes in each layer's sliding window; 0 for other layers."""
+    layers = zip(bare_state_bytes(cost), cost.windows or (0,) * cost.layers, strict=True)
+    return tuple(state // window if window else 0 for state, window in layers)
+
+
 def add_cache_reserves(cost: ModelCost, *, is_paged: bool) -> ModelCost:
     """Turn a cost with the bare sizes of one request's cache into the cost that plans use."""
-    zeros = (0,) * cost.layers
-    state_bytes = cost.state_bytes or zeros
-    window_bytes_per_token = tuple(
-        state // window if window else 0
-        for state, window in zip(state_bytes, cost.windows or zeros, strict=True)
-    )
     sizes = LayerSizes(
         kv_bytes_per_token=cost.kv_bytes_per_token,
-        state_bytes=state_bytes,
-        window_bytes_per_token=window_bytes_per_token,
+        state_bytes=bare_state_bytes(cost),
+        window_bytes_per_token=window_bytes_per_token(cost),
         is_paged=is_paged,
-        can_snapshot=False,
+        can_snapshot=any(cost.state_bytes) and not any(cost.windows),
     )
     return replace(
         cost,
@@ -73,4 +79,6 @@ def add_cache_reserves(cost: ModelCost, *, is_paged: bool) -> ModelCost:
         state_bytes=sizes.planned_state_bytes,
         layer_bytes=tuple(map(operator.add, cost.layer_bytes, sizes.planned_overhead_bytes)),
         reserve_bytes=sum(sizes.planned_overhead_bytes),
+        is_paged=is_paged,
+        can_snapshot=sizes.can_snapshot,
     )

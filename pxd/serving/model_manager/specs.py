@@ -180,6 +180,8 @@ def combine_costs(description: ModelDescription, file_cost: ModelCost | None) ->
         "embedding_bytes": description.embedding_bytes,
         "lm_head_bytes": description.lm_head_bytes,
         "mtp_bytes": description.mtp_bytes,
+        "is_paged": description.is_paged,
+        "can_snapshot": description.can_snapshot,
         "tied": description.tied,
         "kv_bytes_per_token": description.kv_bytes_per_token,
         "state_bytes": description.state_bytes,

@@ -22,6 +22,7 @@ from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.name_resolution import active_aliases, known_sources, resolve_alias
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.access_control import AccessControl
+from pxd.serving.status.layouts import describe_loaded_layouts
 from pxd.views.operation_types import Confirmations, SettingsChange, SettingsView
 
 FILES_TIMEOUT_S = 10.0
@@ -66,6 +67,7 @@ class SettingsManager:
             except (ModelError, OSError) as error:
                 problem = str(error)
         tools = self._model_manager.specs.tool_support(name)
+        model = self._cluster.get_model_plan(name)
         return SettingsView(
             name,
             self.table.for_model(name),
@@ -73,6 +75,7 @@ class SettingsManager:
             file_settings,
             problem,
             tools.summary,
+            layouts=describe_loaded_layouts(model, self._cluster.members) if model else [],
         )
 
     async def show_with_split_note(self, requested_name: str) -> SettingsView:

@@ -90,11 +90,12 @@ class KvCacheResizer:
         A resize is repeated while the cache is `clipped` (below its budget, for lack of free
         memory) or `shrinking` (above its budget, as the head may still use the blocks).
         """
-        kv_bytes = self._reporter.report.kv_bytes
         shrinking = False
         while True:
-            # `kv_bytes` is the budget that the executor was last given. If it is current, wait.
-            if kv_bytes == self._assignment.stage.kv_bytes:
+            # The report has the budget that the executor was last given. If it is current, wait.
+            report = self._reporter.report
+            stage = self._assignment.stage
+            if (report.kv_bytes, report.layout) == (stage.kv_bytes, stage.layout):
                 if shrinking:
                     pause = SHRINK_POLL_S
                 else:
@@ -111,9 +112,9 @@ class KvCacheResizer:
             ):
                 # The session is over, so no step will say that the memory is no longer used.
                 self._owner.end_session()
-            kv_bytes = self._assignment.stage.kv_bytes
+            stage = self._assignment.stage
             try:
-                size = await executor.resize(kv_bytes)
+                size = await executor.resize(stage.cache_bytes, stage.layout.attention_bytes)
             except ExecutorDied:
                 return  # The supervisor notices it too.
             except ExecutorError as error:
@@ -130,7 +131,12 @@ class KvCacheResizer:
                 max_requests=size.max_requests,
             )
             context = self._assignment.stage.context
-            self._reporter.update(capabilities=capabilities, kv_bytes=kv_bytes, context=context)
+            self._reporter.update(
+                capabilities=capabilities,
+                kv_bytes=stage.kv_bytes,
+                context=context,
+                layout=stage.layout,
+            )
 
     async def _rebuild_as_needed(self, executor: WorkerExecutor, info: StageInfo) -> None:
         """Keep a KV cache that cannot be resized in step with the plan."""
@@ -155,7 +161,10 @@ class KvCacheResizer:
                     step_samples=before.step_samples,
                 )
                 self._reporter.update(
-                    capabilities=capabilities, kv_bytes=target.kv_bytes, context=target.context
+                    capabilities=capabilities,
+                    kv_bytes=target.kv_bytes,
+                    context=target.context,
+                    layout=target.layout,
                 )
         except ExecutorDied:
             return  # The supervisor notices it too.

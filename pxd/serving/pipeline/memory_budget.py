@@ -48,6 +48,7 @@ def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) 
         # With `--context`, an allocation must fail rather than settle for less.
         min_context=stage.context if model.options.context else 0,
         host_bytes=_get_unreserved_ram_bytes(host) // num_stages,
+        layout=stage.layout,
     )
 
 

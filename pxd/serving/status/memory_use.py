@@ -2,7 +2,12 @@
 
 from collections import Counter
 
-from pxd.cluster.plan_memory import bytes_reserved_by_models, get_stage_sizes, reserved_kv_bytes
+from pxd.cluster.plan_memory import (
+    bytes_reserved_by_models,
+    get_stage_sizes,
+    reserved_kv_bytes,
+    split_into_ranks,
+)
 from pxd.cluster.plans import Plan
 
 
@@ -16,15 +21,13 @@ def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
         return Counter()
     used_bytes = bytes_reserved_by_models(plan.models)
     for model in plan.models:
-        sizes = get_stage_sizes(model)
-        if sizes is None:
-            continue
+        model_sizes = get_stage_sizes(model)
         for pipeline in model.all_pipelines:
             for stage in pipeline.stages:
                 # llama.cpp allocates its whole `context` at load, which may exceed the reservation.
                 is_llama_cpp = stage.context > 0
-                has_valid_layers = stage.start < stage.end <= sizes.model.layers
-                if is_llama_cpp and has_valid_layers:
+                _, sizes = split_into_ranks(model, model_sizes, stage)[0]
+                if is_llama_cpp and sizes and stage.start < stage.end <= sizes.model.layers:
                     allocated = min(
                         stage.kv_bytes, sizes.kv_bytes(stage.start, stage.end, stage.context)
                     )

@@ -102,7 +102,7 @@ class ScriptedEngine:
         said = len(request.tokens) - request.prompt
         return [*request.completion, self._vocabulary.eos[0]][min(said, len(request.completion))]
 
-    def resize(self, _kv_bytes: int) -> CacheSize:
+    def resize(self, _kv_bytes: int, _attention_bytes: int) -> CacheSize:
         return CacheSize(KV_TOKENS)
 
     def measure_steps(self, _budget: int) -> tuple[int, int]:

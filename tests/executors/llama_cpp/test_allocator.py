@@ -5,12 +5,15 @@ from pathlib import Path
 
 import pytest
 
+from pxd.planning.layout import FULL_BATCH, SMALLEST_BATCH
+from pxd.planning.model import Layout
+
 pytest.importorskip("llama_cpp")
 
 from pxd.executors.llama_cpp import allocator
 from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.model import LlamaModel, simulate
-from pxd.executors.llama_cpp.sizes import GPU_BATCH, simulate_context_bytes
+from pxd.executors.llama_cpp.sizes import simulate_context_bytes
 from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import NoMemory
 from pxd.weights.gguf import read_header
@@ -35,16 +38,19 @@ def card(tmp_path: Path) -> Iterator[SimulatedCard]:
         yield simulated
 
 
-def load(card: SimulatedCard, free_mib: int, min_context: int = 0) -> ScheduledPipeline:
+def load(
+    card: SimulatedCard, free_mib: int, min_context: int = 0, context: int = CONTEXT
+) -> ScheduledPipeline:
     """Load a model whose plan has the whole card, while `free_mib` are free beside the reserve."""
     card.take(CARD_MIB - (MEMORY_RESERVE_BYTES >> 20) - free_mib)
     root = card.directory.parent
-    file = tiny_gguf("gemma4", LAYERS, root / "model", {"context_length": CONTEXT})
+    file = tiny_gguf("gemma4", LAYERS, root / "model", {"context_length": context})
     return ScheduledPipeline.load(
         directory_of(file, root),
         (0, LAYERS),
         ["llama.cpp"],
-        context=CONTEXT,
+        context=context,
+        layout=Layout(FULL_BATCH, requests=4),
         min_context=min_context,
         kv_bytes=CARD_MIB << 20,
         working_bytes=16 << 20,
@@ -55,8 +61,8 @@ def largest_batch(card: SimulatedCard, pipeline: ScheduledPipeline) -> int:
     """Run a long prompt on a card that is now full. Return the most tokens of one graph."""
     card.take(CARD_MIB)
     card.new_events()
-    pipeline.start(prefill_chunk=GPU_BATCH, step_tokens=GPU_BATCH)
-    pipeline.run([[5] * (GPU_BATCH + 200)], 2)
+    pipeline.start(prefill_chunk=FULL_BATCH, step_tokens=FULL_BATCH)
+    pipeline.run([[5] * (FULL_BATCH + 200)], 2)
     return max(event.size for event in card.new_events() if event.name == "graph")
 
 
@@ -78,19 +84,25 @@ def test_a_simulation_needs_no_memory_and_says_what_a_context_takes(
 def test_free_memory_gives_two_contexts_and_the_largest_batch(card: SimulatedCard) -> None:
     pipeline = load(card, free_mib=6000)
     assert pipeline.infos[0].capabilities.kv_tokens == 2 * CONTEXT
-    assert largest_batch(card, pipeline) == GPU_BATCH
+    assert largest_batch(card, pipeline) == FULL_BATCH
+
+
+def test_context_beyond_64k_shrinks_before_the_layout(card: SimulatedCard) -> None:
+    allocated = load(card, free_mib=500, context=4 * CONTEXT).infos[0].capabilities
+    assert CONTEXT <= allocated.kv_tokens < 2 * CONTEXT
+    assert (allocated.batch, allocated.max_requests) == (FULL_BATCH, 4)
 
 
 def test_the_batch_shrinks_before_the_context(card: SimulatedCard) -> None:
     pipeline = load(card, free_mib=84)
-    assert pipeline.infos[0].capabilities.kv_tokens == CONTEXT
+    assert pipeline.infos[0].capabilities.kv_tokens >= CONTEXT
     assert largest_batch(card, pipeline) == 256
 
 
 def test_the_context_shrinks_once_the_batch_is_the_smallest(card: SimulatedCard) -> None:
     pipeline = load(card, free_mib=40)
     assert CONTEXT // 3 < pipeline.infos[0].capabilities.kv_tokens < CONTEXT
-    assert largest_batch(card, pipeline) == allocator.MIN_GPU_BATCH
+    assert largest_batch(card, pipeline) == SMALLEST_BATCH
 
 
 def test_an_explicit_context_that_does_not_fit_is_refused(card: SimulatedCard) -> None:
@@ -107,7 +119,7 @@ def test_a_refused_allocation_is_followed_by_a_smaller_one(
     refused = [event for event in card.new_events() if event.name == "refused"]
     assert 0 < len(refused) == len(set(refused))
     assert pipeline.infos[0].capabilities.kv_tokens >= CONTEXT
-    assert largest_batch(card, pipeline) == GPU_BATCH
+    assert largest_batch(card, pipeline) == FULL_BATCH
 
 
 def test_unified_memory_also_holds_the_compute_buffer_of_the_host(tmp_path: Path) -> None:

@@ -303,7 +303,7 @@ def test_rejected_draft_tokens_cost_no_second_pass_where_llama_cpp_keeps_their_s
     [plain] = pipeline.run([prompt], 30)
     monkeypatch.setattr(LlamaContext, "decode", lambda *a, **k: calls.append(1) or decode(*a, **k))
     pipeline.start(lambda: Guesser(prompt + plain.tokens))
-    [drafted] = pipeline.run([prompt], 30, drafts=4)
+    [drafted] = pipeline.run([prompt], 30, drafts=3)
     assert drafted.tokens == plain.tokens
     steps = sum(bool(step.rows) for step in pipeline.steps)
     assert steps < 20

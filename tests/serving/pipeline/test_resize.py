@@ -52,7 +52,7 @@ class Budgeted(ArithmeticExecutor):
             clipped=clipped,
         )
 
-    async def resize(self, kv_bytes: int) -> CacheSize:
+    async def resize(self, kv_bytes: int, attention_bytes: int = 0) -> CacheSize:
         return self.budget.resize(kv_bytes, self.limits)
 
     async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:

@@ -31,6 +31,7 @@ from pxd.cli.options import (
 from pxd.cli.output import screen_width, show
 from pxd.cluster.model_settings import FIELDS, validate_settings
 from pxd.views.formats import sanitize, sanitize_multiline
+from pxd.views.layout import format_layout
 from pxd.views.model_settings import (
     PRECEDENCE_NOTE,
     build_setting_rows,
@@ -218,6 +219,8 @@ def _print_overview(client: Client, view: SettingsView) -> None:
             if "completion" in model.capabilities:
                 tool_calls = sanitize(view.tool_calls) or "tested when the model loads"
                 print_wrapped(f"Tool calls: {tool_calls}")
+    for layout in view.layouts:
+        print_wrapped(f"Layout: {sanitize(format_layout(layout))}")
     show("", build_table(*columns, width=screen_width()), "")
     print_wrapped(" ".join(filter(None, (PRECEDENCE_NOTE, explain_unreadable_defaults(view)))))
 

@@ -86,7 +86,7 @@ class MlxShardedRunner(MlxRunner):
         # Short chunks are never split, so a batch of only those needs no agreed limit.
         max_qk_pairs = 0
         if any(row.count > MIN_CHUNK_TOKENS for row in batch.rows):
-            max_qk_pairs = int(self._all_gather([self._max_qk_pairs]).min())
+            max_qk_pairs = int(self._all_gather([self._compute_qk_pair_limit()]).min())
         # Not `self.batch_decodes`: a rank that cannot batch must still join the exchange below.
         # Only the last pass can have several chunks, which are the decodes.
         passes = split_batch(batch, max_qk_pairs, batch_decodes=True)

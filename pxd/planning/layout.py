@@ -1,0 +1,102 @@
+"""Which `Layout` a model should have, and in what order its parts get memory.
+
+The planner and llama.cpp's executor share this order, so a device that refuses memory gives up the
+same things as a plan for a smaller device.
+"""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes
+from pxd.planning.model import AGENT_CONTEXT, NO_LAYOUT, Layout, MemoryKind, ModelCost
+from pxd.wire import MAX_MTP_TOKENS
+
+SMALLEST_BATCH = 128
+"""A smaller batch would cost most of the prefill speed, for a few tokens of context."""
+FULL_BATCH = 2048
+"""Each pass has a fixed price, so the largest chunk of the scheduler gives the shortest session."""
+HOUSEHOLD_REQUESTS = 4
+MAX_REQUESTS = 64
+MAX_STATE_BYTES = 512 << 20
+"""More than `HOUSEHOLD_REQUESTS` run at once only if their states fit into this."""
+SCORE_BYTES = 32
+"""What attention takes on MLX for a query-key pair, if it keeps the scores of 16 heads."""
+
+# Fields of a layout with ever larger values; see `fit_layout`.
+_FIRST_STEPS = (("requests", 2), ("batch", 256), ("batch", 512))
+_SNAPSHOTS = (("snapshots", MAX_MTP_TOKENS),)
+_LARGE_BATCHES = (("batch", 1024), ("batch", FULL_BATCH))
+_LAST_STEPS = (
+    *(("requests", count) for count in (3, HOUSEHOLD_REQUESTS, 8, 16, 31, MAX_REQUESTS)),
+    *(("attention_bytes", mib << 20) for mib in (256, 512, 1024, 1536, 2048, 3072, 4096)),
+)
+
+
+def full_layout(model: ModelCost, context: int) -> Layout:
+    """Return the layout that a model gets for `context` tokens if memory allows."""
+    if model.encoder:
+        return NO_LAYOUT
+    if not model.gguf:
+        return Layout(attention_bytes=SCORE_BYTES * FULL_BATCH * min(context, AGENT_CONTEXT))
+    return full_gguf_layout(
+        context,
+        state_bytes=sum(bare_state_bytes(model)),
+        window=max(model.windows, default=0),
+        is_paged=model.is_paged,
+        can_snapshot=model.can_snapshot,
+    )
+
+
+def full_gguf_layout(
+    context: int, *, state_bytes: int, window: int, is_paged: bool, can_snapshot: bool
+) -> Layout:
+    """Like `full_layout`, from the bytes of one request's state and the tokens of its window."""
+    batch = min(FULL_BATCH, max(SMALLEST_BATCH, context))
+    if not is_paged:
+        return Layout(batch, requests=1)
+    snapshots = MAX_MTP_TOKENS if can_snapshot else 0
+    num_states = MAX_STATE_BYTES // max(1, state_bytes * (snapshots + 1))
+    # All windows together get no more cells than the context has.
+    num_windows = context // max(1, window)
+    requests = max(HOUSEHOLD_REQUESTS, min(num_states, num_windows, MAX_REQUESTS))
+    return Layout(batch, requests, snapshots)
+
+
+def smallest_layout(layout: Layout) -> Layout:
+    """Return the part of `layout` that every stage has room for."""
+    return Layout(min(layout.batch, SMALLEST_BATCH), min(layout.requests, 1))
+
+
+def fit_layout(
+    wanted: Layout, fits: Callable[[Layout], bool], *, uploads_experts: bool = False
+) -> Layout:
+    """Return as much of `wanted` as `fits`, but at least its `smallest_layout`.
+
+    Args:
+        uploads_experts: Whether each pass copies experts from RAM. Twice the batch then reads
+            almost twice as fast, which is worth more than snapshots.
+    """
+    if fits(wanted):
+        return wanted
+    layout = smallest_layout(wanted)
+    exhausted = set()
+    middle_steps = _LARGE_BATCHES + _SNAPSHOTS if uploads_experts else _SNAPSHOTS + _LARGE_BATCHES
+    for field, value in (*_FIRST_STEPS, *middle_steps, *_LAST_STEPS):
+        larger = replace(layout, **{field: min(value, getattr(wanted, field))})
+        if field in exhausted or larger == layout:
+            continue
+        if fits(larger):
+            layout = larger
+        else:
+            exhausted.add(field)
+    return layout
+
+
+def layout_on(layout: Layout, kind: MemoryKind) -> Layout:
+    """Return the part of a pipeline's layout that a kind of device gains from."""
+    return replace(
+        layout,
+        batch=min(layout.batch, CPU_BATCH) if kind == "cpu" else layout.batch,
+        attention_bytes=layout.attention_bytes if kind == "metal" else 0,
+    )

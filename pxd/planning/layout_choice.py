@@ -1,0 +1,79 @@
+"""Chooses the `Layout` of a pipeline, once its context and its devices are known.
+
+Memory goes to the context up to 64k, then to the layout, and then to more context. A layout may
+move experts to RAM and layers to other stages, but it never takes another device.
+"""
+
+from functools import cache
+
+from msgspec.structs import replace
+
+from pxd.planning.context import max_context_within
+from pxd.planning.fastest import SessionSearch
+from pxd.planning.layout import fit_layout, full_layout
+from pxd.planning.model import NO_LAYOUT, Layout, Placement
+from pxd.planning.problem import Problem
+from pxd.planning.session import SessionTimer, TimedPipeline, as_placement
+
+MAX_SHIFT_COST = 1.15
+"""How many times longer a session may get because layers move to make room for a layout."""
+
+
+def choose_layout(problem: Problem, placement: Placement) -> Layout:
+    """Return the layout of a pipeline, or of a single spare stage."""
+    return fit_layout(
+        _wanted_layout(problem),
+        lambda tried: _holds(problem, placement, tried),
+        uploads_experts=any(_host_layers(problem, placement, NO_LAYOUT)),
+    )
+
+
+def make_room_for_layout(problem: Problem, pipeline: TimedPipeline) -> TimedPipeline:
+    """Move the boundaries of a new pipeline's stages, so that its fastest device is not too full
+    for the layout."""
+    if len(pipeline.order) == 1:
+        return pipeline
+
+    @cache
+    def cut_for(layout: Layout) -> TimedPipeline | None:
+        if _holds(problem, as_placement(problem, pipeline), layout):
+            return pipeline
+        search = SessionSearch(problem.with_layout(layout))
+        return search.find_in_order(pipeline.order, pipeline.seconds * MAX_SHIFT_COST)
+
+    layout = fit_layout(_wanted_layout(problem), lambda tried: cut_for(tried) is not None)
+    shifted = cut_for(layout) or pipeline
+    return SessionTimer(problem).time_pipeline(shifted.order, shifted.ends)
+
+
+def max_context_beside_layout(problem: Problem, placement: Placement, high: int) -> int:
+    """Return the longest context up to `high` tokens that a pipeline holds beside its layout,
+    without moving any more experts to RAM."""
+    layout = choose_layout(problem, placement)
+    host_layers = _host_layers(problem, placement, layout)
+    budgets = {}
+    for (node_id, start, _), count in zip(placement, host_layers, strict=True):
+        offloaded = problem.sizes.expert_bytes(start, count)
+        budgets[node_id] = replace(problem.budgets[node_id], host_expert_bytes=offloaded)
+    return max_context_within(budgets, problem.inputs, placement, high, layout)
+
+
+def _wanted_layout(problem: Problem) -> Layout:
+    if problem.inputs.settings.has_ratios:
+        return NO_LAYOUT
+    return full_layout(problem.model, problem.sizes.min_kv_tokens)
+
+
+def _holds(problem: Problem, placement: Placement, layout: Layout) -> bool:
+    sizes = problem.sizes.with_layout(layout)
+    return all(
+        sizes.fits(problem.budgets[node_id], start, end) for node_id, start, end in placement
+    )
+
+
+def _host_layers(problem: Problem, placement: Placement, layout: Layout) -> list[int]:
+    sizes = problem.sizes.with_layout(layout)
+    return [
+        sizes.min_host_layers(problem.budgets[node_id], start, end)
+        for node_id, start, end in placement
+    ]

@@ -1,0 +1,31 @@
+"""Reports the layouts that stages have allocated, which may be less than the plan gave them."""
+
+from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
+from pxd.cluster.plans import ModelPlan, StagePlan
+from pxd.planning.model import Layout
+from pxd.serving.context import context_limits
+from pxd.views.layout import LayoutView, make_layout_view
+
+
+def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutView]:
+    """Return the layout of each of a model's pipelines that is ready."""
+    if model.basis is None or model.encoder:
+        return []
+    inputs = model.basis.inputs
+    context = context_limits(model, members).advertised
+    views = []
+    for pipeline in model.pipelines:
+        status = pipeline_status(pipeline, members)
+        if status.is_ready:
+            stages = [_allocated_layout(pipeline.id, stage, members) for stage in pipeline.stages]
+            requests = status.capabilities.max_requests
+            views.append(make_layout_view(inputs, pipeline.placement, stages, context, requests))
+    return views
+
+
+def _allocated_layout(pipeline_id: str, stage: StagePlan, members: Members) -> Layout:
+    report = stage_report(members[stage.node].record, pipeline_id, stage.device)
+    if report is None or not report.capabilities.batch:
+        return stage.layout
+    allocated = report.capabilities
+    return Layout(allocated.batch, allocated.max_requests, allocated.snapshots)

@@ -1,0 +1,68 @@
+"""Words a pipeline's layout, for `pxd plan` and `pxd show`."""
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from pxd.planning.layout import HOUSEHOLD_REQUESTS, full_layout, layout_on
+from pxd.planning.model import Layout, Placement
+from pxd.planning.result import PlanInputs
+from pxd.planning.tensor_parallel.groups import parse_group_id
+from pxd.views.formats import format_size, pluralize
+
+
+class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
+    """A pipeline's `Layout` and context. `batch` and `requests` are 0 if they are not fixed."""
+
+    context: int
+    batch: int
+    requests: int
+    snapshots: int
+    attention_bytes: int
+    gave_up: list[str]
+    """What more memory would add."""
+
+
+def make_layout_view(
+    inputs: PlanInputs, placement: Placement, stages: Sequence[Layout], context: int, requests: int
+) -> LayoutView:
+    """Combine the layouts of a pipeline's `stages`, of which `requests` run at once."""
+    full = full_layout(inputs.model, context)
+    kinds = {offer.id: offer.memory_kind for offer in inputs.offers}
+    gave_up: list[str] = []
+    for (node_id, _, _), layout in zip(placement, stages, strict=True):
+        first_rank, _ = parse_group_id(node_id)[0]
+        gave_up += _list_missing(layout, layout_on(full, kinds.get(first_rank, "cpu")))
+    return LayoutView(
+        context=context,
+        batch=min(layout.batch for layout in stages),
+        requests=requests,
+        snapshots=min(layout.snapshots for layout in stages),
+        attention_bytes=max(layout.attention_bytes for layout in stages),
+        gave_up=list(dict.fromkeys(gave_up)),
+    )
+
+
+def _list_missing(layout: Layout, wanted: Layout) -> Iterator[str]:
+    if layout.batch < wanted.batch:
+        yield f"a batch of {wanted.batch:,}"
+    if layout.requests < min(wanted.requests, HOUSEHOLD_REQUESTS):
+        yield f"{HOUSEHOLD_REQUESTS} requests at once"
+    if layout.snapshots < wanted.snapshots:
+        yield "snapshots for drafts"
+    if layout.attention_bytes < wanted.attention_bytes:
+        yield "whole passes at the end of a long prompt"
+
+
+def format_layout(view: LayoutView) -> str:
+    parts = [f"context of {view.context:,} tokens"]
+    if view.batch:
+        parts.append(f"batch of {view.batch:,}")
+    if view.requests:
+        parts.append(f"{pluralize(view.requests, 'request')} at once")
+    if view.snapshots:
+        parts.append(f"{pluralize(view.snapshots, 'snapshot')} for drafts")
+    if view.attention_bytes:
+        parts.append(f"{format_size(view.attention_bytes)} for reading long prompts")
+    text = ", ".join(parts)
+    return f"{text}; gave up: {', '.join(view.gave_up)}" if view.gave_up else text

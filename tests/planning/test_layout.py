@@ -1,0 +1,61 @@
+"""Memory goes to an agent's context, then to the layout, and then to more context."""
+
+import pytest
+
+from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.models.catalog import find_catalog_entry
+from pxd.models.file_choice import choose_files
+from pxd.planning.machines import find_machine
+from pxd.planning.model import AGENT_CONTEXT
+from pxd.views.layout import LayoutView
+from pxd.views.one_more_machine import WhatIfResult
+from pxd.views.plan_report import PlanQuery, PlanReport, describe_layout
+
+
+def plan_layout(model: str, *machines: str) -> LayoutView:
+    entry = find_catalog_entry(model)
+    assert entry is not None
+    nodes = [
+        make_hypothetical_node(str(index), find_machine(machine), ram_gib=64)
+        for index, machine in enumerate(machines)
+    ]
+    choice = choose_files(entry, nodes)
+    report = PlanReport(PlanQuery(model, choice.inputs), choice.plan, WhatIfResult([], ""), "auto")
+    layout = describe_layout(report, choice.plan.pipelines[0])
+    assert layout is not None
+    assert layout.context >= AGENT_CONTEXT
+    return layout
+
+
+@pytest.mark.parametrize(
+    ("model", "machines"),
+    [
+        pytest.param("qwen3.6:35b", ["rtx-5070-ti"], id="more-experts-in-ram"),
+        pytest.param("qwen3.8:27b", ["rtx-5090"], id="less-context"),
+        pytest.param("qwen3.8:27b", ["rtx-5080", "rtx-5070-ti"], id="layers-move"),
+    ],
+)
+def test_room_is_made_for_the_full_layout(model: str, machines: list[str]) -> None:
+    layout = plan_layout(model, *machines)
+    assert (layout.batch, layout.gave_up) == (2048, [])
+    assert layout.requests >= 4
+
+
+def test_a_tight_card_keeps_two_requests_and_snapshots_and_takes_no_other_machine() -> None:
+    layout = plan_layout("qwen3.8:27b", "rtx-4090", "m4-pro-24")
+    assert (layout.requests, layout.snapshots) == (2, 3)
+    assert "4 requests at once" in layout.gave_up
+
+
+def test_the_batch_comes_before_snapshots_if_experts_are_in_ram() -> None:
+    layout = plan_layout("qwen3.6:35b", "rtx-4060")
+    assert layout.batch == 2048
+    assert layout.requests >= 2
+    assert "snapshots for drafts" in layout.gave_up
+
+
+def test_mlx_gets_two_states_and_working_memory_before_more_context() -> None:
+    tight = plan_layout("gemma4:26b", "m4-pro-24")
+    assert tight.requests == 2
+    assert tight.attention_bytes > 0
+    assert plan_layout("gemma4:26b", "m4-pro-48").attention_bytes == 4 << 30
