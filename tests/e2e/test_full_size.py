@@ -92,7 +92,7 @@ def test_a_conversation_grows_to_the_listed_context_and_is_computed_once(
 ) -> None:
     skip_without_card()
     monkeypatch.setattr(Daemon, "_hardware", b"")
-    card = SimulatedCard(tmp_path / "card", card_mib, computes=False, ms_per_graph=6)
+    card = SimulatedCard(tmp_path / "card", card_mib, computes=False)
     card.take(300)
     with serving(tmp_path, card, write_shape(shape, tmp_path)) as daemon:
         context = listed_context(daemon, shape)
@@ -120,7 +120,7 @@ def test_wide_hidden_states_cross_between_two_cards(
     with ExitStack() as stack:
         ticket = None
         for name in ("anna", "ben"):
-            card = SimulatedCard(tmp_path / f"{name}-card", 4000, computes=False, ms_per_graph=6)
+            card = SimulatedCard(tmp_path / f"{name}-card", 4000, computes=False)
             daemon = Daemon(tmp_path, name, *options, join=ticket, environment=card.environment())
             stack.callback(daemon.end)
             ticket = daemon.ticket()

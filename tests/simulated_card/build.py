@@ -14,6 +14,7 @@ from scripts.packaging.install_llama_cpp import Unavailable, cache_of
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 
 SOURCE = Path(__file__).with_name("card.cpp")
+NO_WEIGHTS = SOURCE.with_name("no_weights.c")
 CACHE = cache_of("simulated-card", portable=False)
 
 
@@ -46,6 +47,7 @@ def build_card() -> Path:
     """Return the card's library.
 
     It is called libllama.so and depends on the real one, so llama-cpp-python can load it instead.
+    Beside it is no_weights.so.
 
     Raises:
         Unavailable: This machine cannot build the card.
@@ -57,10 +59,13 @@ def build_card() -> Path:
         raise Unavailable("llama.cpp is built for a real GPU")
     if not shutil.which("c++"):
         raise Unavailable("building it needs the compiler c++")
-    inputs = SOURCE.read_bytes() + Path(__file__).read_bytes() + bytes(libraries)
+    sources = (SOURCE, SOURCE.with_name("prices.h"), NO_WEIGHTS, Path(__file__))
+    inputs = b"".join(map(Path.read_bytes, sources)) + bytes(libraries)
     library = CACHE / hashlib.sha256(inputs).hexdigest()[:16] / "libllama.so"
     library.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(library.with_suffix(".lock")):
         if not library.exists():
+            preload = library.with_name("no_weights.so")
+            subprocess.run(["cc", "-shared", "-fPIC", "-o", preload, NO_WEIGHTS], check=True)
             compile_backend(library, "-std=c++20", "-O1", SOURCE, "-Wl,--no-as-needed", "-lllama")
     return library

@@ -4,13 +4,19 @@
 // It wraps the device of an engine, and is configured by environment variables:
 //
 // CARD_DIR     The card's state. The file `taken` has the MiB that another program holds. While
-//              the file `lost` exists, the card is unplugged.
+//              the file `lost` exists, the card is unplugged. While `hurry` exists, passes take
+//              no time. `fail` has the number of passes until one fails late, as on Metal.
 // CARD_MIB     The machine's cards, as in "8192,4096". "8192i" is integrated. A process sees one.
-// CARD_NAME    Vulkan0 (default), CUDA0, ROCm0 or MTL0.
+// CARD_NAME    Vulkan0 (default), CUDA0, ROCm0 or MTL0. Like Metal, MTL0 aborts at exit unless all
+//              buffers have been freed.
 // CARD_ENGINE  "cpu" (default) computes with ggml's CPU kernels. "none" computes nothing and invents
 //              logits. The path of libggml-vulkan.so computes with that backend.
-// CARD_MS      The milliseconds that "none" takes for a pass and for each token, as in "6,0.2".
+// CARD_SPEED   TFLOP/s, GB/s, and GB/s of the host's RAM, as in "88,896,55". With "none", a pass
+//              takes as long as prices.h says.
+// CARD_MS      Further milliseconds for a pass and for each of its tokens, as in "6,0.2". They let
+//              a small model stand in for a large one.
 //
+// A line of CARD_DIR/passes has a priced pass's start on the monotonic clock, seconds and tokens.
 // A line of CARD_DIR/trace has a process id, its CPU time, an event, and four numbers:
 //
 // alloc, refused          bytes, bytes that the process holds afterwards
@@ -36,6 +42,7 @@
 #include "ggml-backend-impl.h"
 #include "ggml-cpu.h"
 #include "ggml-impl.h"
+#include "prices.h"
 
 namespace {
 
@@ -59,6 +66,11 @@ struct Card {
     bool computes = true;
     float ms_per_graph = 0;
     float ms_per_token = 0;
+    Prices prices;
+    double pass_seconds = 0;  // of the current pass so far
+    size_t pass_tokens = 0;
+    std::set<ggml_backend_t> failing;  // Their last graph has failed, which nobody knows yet.
+    std::set<ggml_backend_t> failed;
     FILE *trace_file = nullptr;
     int last_position = 0;
     bool last_graph_was_mtp = false;
@@ -73,6 +85,7 @@ struct {
     ggml_backend_buffer_i buffer;
     Buffer (*alloc_buffer)(BufferType, size_t);
     ggml_status (*graph_compute)(ggml_backend_t, ggml_cgraph *);
+    void (*synchronize)(ggml_backend_t);
 } engine;
 
 std::string getenv_or(const char *name, const char *fallback) {
@@ -236,9 +249,47 @@ const ggml_tensor *find_node(const ggml_cgraph *graph, std::string_view name_pre
     return nullptr;
 }
 
+// With experts on the host, a pass consists of many graphs. The wait comes with the last one.
+void charge(const ggml_cgraph *graph, bool on_host) {
+    for (int i = 0; i < graph->n_nodes; i++) {
+        card.pass_seconds += card.prices.of(graph->nodes[i], on_host);
+    }
+    bool is_speed_test = !on_host && graph->n_nodes == 1 && find_node(graph, GGML_OP_MUL_MAT);
+    if (!is_speed_test && !find_node(graph, "result_output")) return;
+    double seconds = std::exchange(card.pass_seconds, 0);
+    std::ofstream(card.directory / "passes", std::ios::app)
+        << std::fixed << ggml_time_us() / 1e6 << ' ' << seconds << ' '
+        << std::exchange(card.pass_tokens, 0) << '\n';
+    if (!fs::exists(card.directory / "hurry")) usleep(1e6 * seconds);
+}
+
+// Counts down the file `fail`. Returns whether this is the pass that fails.
+bool is_failure_due() {
+    size_t passes_left = read_number(card.directory / "fail");
+    if (passes_left > 0) std::ofstream(card.directory / "fail") << passes_left - 1;
+    return passes_left == 1;
+}
+
+// Metal learns of a failure only while it waits, and merely logs it.
+void synchronize(ggml_backend_t backend) {
+    if (engine.synchronize) engine.synchronize(backend);
+    if (card.failing.erase(backend) == 0) return;
+    GGML_LOG_ERROR("synchronize: error: command buffer 0 failed with status 5\n");
+    GGML_LOG_ERROR("error: Insufficient Memory\n");
+    card.failed.insert(backend);
+}
+
+struct ExitCheck {
+    ~ExitCheck() { GGML_ASSERT(card.name != "MTL0" || card.buffers.empty()); }
+} exit_check;
+
 ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     // The Vulkan backend throws this, too.
     if (is_lost()) throw std::runtime_error("vk::Queue::submit: ErrorDeviceLost");
+    if (card.failed.contains(backend)) {
+        GGML_LOG_ERROR("graph_compute: an earlier command buffer has failed\n");
+        return GGML_STATUS_FAILED;
+    }
 
     const ggml_tensor *rope = find_node(graph, GGML_OP_ROPE);
     const ggml_tensor *attention = find_node(graph, GGML_OP_FLASH_ATTN_EXT);
@@ -247,6 +298,8 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     trace("graph", num_tokens, graph->n_nodes, graph->uid, mask ? mask->ne[0] : 0);
     const ggml_tensor *first_norm = find_node(graph, "attn_norm-0");
     if (first_norm) trace("pass", ggml_nrows(first_norm));
+    if (first_norm && is_failure_due()) card.failing.insert(backend);
+    if (card.failing.contains(backend)) return GGML_STATUS_SUCCESS;
     if (card.computes) return engine.graph_compute(backend, graph);
 
     if (num_tokens > 0) {
@@ -254,12 +307,11 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
         card.last_position = positions[num_tokens - 1];
     }
     card.last_graph_was_mtp = !first_norm && find_node(graph, "mtp_");
-    bool is_speed_test = graph->n_nodes == 1;
     if (first_norm) {
-        usleep(1000 * (card.ms_per_graph + card.ms_per_token * ggml_nrows(first_norm)));
-    } else if (card.last_graph_was_mtp || is_speed_test) {
-        usleep(100 * (card.ms_per_graph + card.ms_per_token * num_tokens));
+        card.pass_tokens = ggml_nrows(first_norm);
+        card.pass_seconds += (card.ms_per_graph + card.ms_per_token * card.pass_tokens) / 1000;
     }
+    charge(graph, false);
     return GGML_STATUS_SUCCESS;
 }
 
@@ -355,6 +407,8 @@ BufferType get_buffer_type(Device device) {
 ggml_backend_t init_backend(Device device, const char *options) {
     ggml_backend_t backend = engine.device.init_backend(device, options);
     engine.graph_compute = std::exchange(backend->iface.graph_compute, graph_compute);
+    engine.synchronize = std::exchange(backend->iface.synchronize, synchronize);
+    card.failed.erase(backend);  // An earlier one may have had this address.
     trace("context");
     return backend;
 }
@@ -387,6 +441,7 @@ void skip_experts_on_host() {
         ggml_backend_t backend = init_cpu(device, options);
         static auto compute = backend->iface.graph_compute;
         backend->iface.graph_compute = [](ggml_backend_t backend, ggml_cgraph *graph) {
+            if (!card.computes) charge(graph, true);
             bool skips = !card.computes && find_node(graph, GGML_OP_MUL_MAT_ID);
             return skips ? GGML_STATUS_SUCCESS : compute(backend, graph);
         };
@@ -411,7 +466,11 @@ bool configure() {
     card.name = getenv_or("CARD_NAME", "Vulkan0");
     card.pci_id = "0000:0" + std::to_string(index + 1) + ":00.0";
     card.computes = getenv_or("CARD_ENGINE", "cpu") != "none";
-    sscanf(getenv_or("CARD_MS", "6,0.2").c_str(), "%f,%f", &card.ms_per_graph, &card.ms_per_token);
+    sscanf(getenv_or("CARD_MS", "0,0").c_str(), "%f,%f", &card.ms_per_graph, &card.ms_per_token);
+    double tflops, bandwidth, host_bandwidth;
+    std::string speed = getenv_or("CARD_SPEED", "88,896,55");
+    GGML_ASSERT(sscanf(speed.c_str(), "%lf,%lf,%lf", &tflops, &bandwidth, &host_bandwidth) == 3);
+    card.prices = {tflops * 1e12, bandwidth * 1e9, host_bandwidth * 1e9};
 
     // What an earlier test has left on its card does not count against this one.
     card.buffers.clear();

@@ -39,6 +39,23 @@ class Event(NamedTuple):
         return self.name == "pass" and self.size > MAX_DRAFT_TOKENS + 1
 
 
+class Pass(NamedTuple):
+    """A forward pass of a card that computes nothing."""
+
+    seconds: float  # its price
+    tokens: int  # 0 for an MTP head's
+
+
+class CardSpeed(NamedTuple):
+    tflops: float
+    bandwidth: float  # GB/s
+    host_bandwidth: float
+
+
+FAST = CardSpeed(tflops=2000, bandwidth=2000, host_bandwidth=200)
+"""Tests hardly wait for this card."""
+
+
 class SimulatedCard:
     """A card whose memory is shared by all processes that use it."""
 
@@ -49,26 +66,39 @@ class SimulatedCard:
         *,
         computes: bool = True,
         integrated: bool = False,
+        speed: CardSpeed = FAST,
         ms_per_graph: float = 0,
         ms_per_token: float = 0,
+        is_metal: bool = False,
+        reads_weights: bool = True,
     ) -> None:
         """Build the card, if necessary. Raises `Unavailable` if this machine cannot.
 
         Args:
             directory: Gets the card's state and trace.
-            computes: If false, the card invents logits, in the given time, and takes no RAM.
+            computes: If false, the card invents logits, at its `speed`, and takes no RAM.
+            is_metal: Whether it has Metal's name, and its check at exit.
+            reads_weights: If false, new processes neither read nor hash weights, so that a sparse
+                file of real size loads at once.
         """
         self._library = build_card()
         self.directory = directory.resolve()
         self.directory.mkdir(parents=True, exist_ok=True)
         self._trace_offset = 0
         (self.directory / "trace").touch()
+        (self.directory / "passes").touch()
         self._settings = {
             "CARD_DIR": str(self.directory),
             "CARD_MIB": f"{mib}i" if integrated else str(mib),
             "CARD_ENGINE": COMPUTING_ENGINE if computes else "none",
             "CARD_MS": f"{ms_per_graph},{ms_per_token}",
+            "CARD_SPEED": ",".join(map(str, speed)),
         }
+        if is_metal:
+            self._settings["CARD_NAME"] = "MTL0"
+        if not reads_weights:
+            self._settings["LD_PRELOAD"] = str(self._library.with_name("no_weights.so"))
+            self._settings["PYTHONPATH"] = str(Path(__file__).with_name("sparse_site"))
 
     def environment(self) -> dict[str, str]:
         """Return the variables that give this card to a daemon, or another Python process."""
@@ -82,7 +112,8 @@ class SimulatedCard:
 
     def llama_server_environment(self) -> dict[str, str]:
         """Return the variables that give this card to a dynamically linked `llama-server`."""
-        return self._settings | {"LD_PRELOAD": str(self._library)}
+        preloaded = self._settings.get("LD_PRELOAD", "")
+        return self._settings | {"LD_PRELOAD": f"{preloaded} {self._library}"}
 
     @contextmanager
     def plugged_in(self) -> Iterator[None]:
@@ -106,6 +137,29 @@ class SimulatedCard:
     def lose(self) -> None:
         """Make each further graph fail, and hide the card from new processes."""
         (self.directory / "lost").touch()
+
+    def fail_late(self, nth_pass: int) -> None:
+        """Let a pass fail as on Metal, counted from 1 for the next. Its context stays broken."""
+        (self.directory / "fail").write_text(str(nth_pass))
+
+    @contextmanager
+    def hurried(self) -> Iterator[None]:
+        """Let passes take no time. They keep their prices."""
+        flag = self.directory / "hurry"
+        flag.touch()
+        try:
+            yield
+        finally:
+            flag.unlink()
+
+    def passes(self, start: float, end: float) -> list[Pass]:
+        """Return the passes that began between two values of `time.monotonic()`."""
+        *lines, _unfinished = (self.directory / "passes").read_text().split("\n")
+        return [
+            Pass(float(seconds), int(tokens))
+            for began, seconds, tokens in map(str.split, lines)
+            if start <= float(began) <= end
+        ]
 
     def new_events(self) -> list[Event]:
         """Return what the card has done since the last call."""

@@ -1,18 +1,21 @@
 """Writes sparse GGUF files with the shapes of real models, for a card that computes nothing.
 
 Depth, widths, KV cache, recurrent state and vocabulary size are real. A daemon reads every byte of
-a model, so the weights are kept small: few bits, few experts, and few MLPs of full width.
+a model, so the weights are kept small: few bits, few experts, and few MLPs of full width. Only
+`write_real_size` has them all, for a card that reads no weights.
 """
 
 import itertools
 import random
 import re
 import string
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from pxd.models.catalog import catalog
 from pxd.weights.gguf import GgufHeader, GgufTensor, encode_header, encode_metadata
+from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.tiny import BYTES, DEEPSEEK4, SPECIAL, TEMPLATE, Shapes
 
 Config = dict[str, Any]
@@ -22,6 +25,7 @@ MAX_DENSE_MLP = 8192
 """All MLPs of a dense Qwen have one width. The 27B's own would make a file of 4 GB."""
 I32 = 26
 F32, Q4_0, Q1_0 = 0, 2, 41  # of `ggml_type`
+Q8_0, Q4_K, Q5_K, Q6_K = 8, 12, 13, 14
 WORDS = [
     "".join(letters)
     for length in (1, 2, 3)
@@ -105,15 +109,15 @@ def _gemma4(config: Config) -> ModelShape:
     return ModelShape("gemma4", width, vocab_size, settings, layers, {"rope_freqs": (256,)})
 
 
-def _expert_settings(inner: int, num_active: int) -> dict[str, int]:
+def _expert_settings(inner: int, num_active: int, count: int = NUM_EXPERTS) -> dict[str, int]:
     return {
-        "expert_count": NUM_EXPERTS,
+        "expert_count": count,
         "expert_used_count": num_active,
         "expert_feed_forward_length": inner,
     }
 
 
-def _qwen35(config: Config, *, mtp: bool = True) -> ModelShape:
+def _qwen35(config: Config, *, mtp: bool = True, real_size: bool = False) -> ModelShape:
     """Qwen3.5 and its successors, dense or with experts."""
     width = config["hidden_size"]
     vocab_size = config["vocab_size"]
@@ -121,7 +125,9 @@ def _qwen35(config: Config, *, mtp: bool = True) -> ModelShape:
     linear_heads = config["linear_num_value_heads"]
     linear_values = 128 * linear_heads
     linear_qkv = linear_values + 2 * 128 * config["linear_num_key_heads"]
-    inner = config.get("moe_intermediate_size") or min(config["intermediate_size"], MAX_DENSE_MLP)
+    inner = config.get("moe_intermediate_size") or config["intermediate_size"]
+    if not real_size:
+        inner = min(inner, MAX_DENSE_MLP)
     settings = {
         "context_length": config["max_position_embeddings"],
         "feed_forward_length": inner,
@@ -140,9 +146,10 @@ def _qwen35(config: Config, *, mtp: bool = True) -> ModelShape:
     common = _vectors("attn_norm post_attention_norm", width)
     if "num_experts" in config:
         architecture = "qwen35moe"
-        common |= _experts(width, inner, NUM_EXPERTS) | _mlp(width, inner, "_shexp")
+        num_experts = config["num_experts"] if real_size else NUM_EXPERTS
+        common |= _experts(width, inner, num_experts) | _mlp(width, inner, "_shexp")
         common |= _vectors("ffn_gate_inp_shexp", width)
-        settings |= _expert_settings(inner, config["num_experts_per_tok"])
+        settings |= _expert_settings(inner, config["num_experts_per_tok"], num_experts)
     else:
         architecture = "qwen35"
         common |= _mlp(width, inner)
@@ -342,7 +349,31 @@ def write_shape(name: str, directory: Path) -> Path:
     return write_sparse_gguf(SHAPES[name], directory / f"{name}.gguf")
 
 
-def write_sparse_gguf(model: ModelShape, path: Path, template: str = TEMPLATE) -> Path:
+def write_real_size(name: str, path: Path) -> Path:
+    """Write the Q4 file of a Qwen of the catalog, within 2 % of its size. Raises `ValueError`."""
+    config = _text_config(name)
+    if not config["model_type"].startswith("qwen3_5"):
+        raise ValueError("only Qwen3.5 and its successors can be written in their real size")
+
+    def choose_type(tensor: str, shape: tuple[int, ...]) -> int:
+        if len(shape) == 1 or tensor.endswith(("bias", "conv1d", "gate_inp")):
+            return F32
+        if "num_experts" in config and "_exps" not in tensor:
+            return Q8_0
+        if re.search("ffn_gate|ffn_up|token_embd", tensor):
+            return Q4_K
+        return Q6_K if tensor == "output" else Q5_K
+
+    template = (llama_cpp_source() / "models/templates/Qwen3.5-4B.jinja").read_text()
+    return write_sparse_gguf(_qwen35(config, real_size=True), path, template, choose_type)
+
+
+def write_sparse_gguf(
+    model: ModelShape,
+    path: Path,
+    template: str = TEMPLATE,
+    choose_type: Callable[[str, tuple[int, ...]], int] = _smallest_type,
+) -> Path:
     """Write a GGUF file of which only the header takes disk space. Returns `path`."""
     settings = model.settings | {
         "block_count": len(model.layers),
@@ -360,7 +391,7 @@ def write_sparse_gguf(model: ModelShape, path: Path, template: str = TEMPLATE) -
     tensors = {}
     for tensor, shape in shapes.items():
         suffix = "" if tensor.endswith(("bias", "ssm_a", ".scale")) else ".weight"
-        tensors[tensor + suffix] = GgufTensor(shape, _smallest_type(tensor, shape))
+        tensors[tensor + suffix] = GgufTensor(shape, choose_type(tensor, shape))
 
     header, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
     path.parent.mkdir(parents=True, exist_ok=True)

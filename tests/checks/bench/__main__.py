@@ -60,7 +60,7 @@ Examples
 
   scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
 
-  scripts/bench card               the same on a simulated card: what the host adds to a token
+  scripts/bench card               agents and a guest on a priced card, beside llama-server
 
   scripts/bench load FILE          how long a request waits for its model, beside llama.cpp
 """

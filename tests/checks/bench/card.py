@@ -1,106 +1,119 @@
-"""What the host adds to each token, on a simulated card that only waits for a fixed time."""
+"""Compares pxd with llama-server on simulated cards that charge each operation its price."""
 
-import os
+import shlex
 import sys
-import tempfile
-from collections.abc import Sequence
-from contextlib import ExitStack
-from functools import partial
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated
-from unittest.mock import patch
 
+import httpx
 import typer
+from rich.console import Console
+from rich.table import Table
 
-from pxd.weights.gguf import read_header
 from scripts.packaging.install_llama_cpp import Unavailable
-from tests.checks.bench import report
-from tests.checks.bench.baselines import is_healthy
-from tests.checks.bench.bench import alternate, say
-from tests.checks.bench.client import Client
+from tests.checks import netns
+from tests.checks.bench.bench import say
+from tests.checks.bench.card_scenarios import Rows, agents, guest, prompt
+from tests.checks.bench.card_servers import (
+    MODEL,
+    Home,
+    Server,
+    serve_with_llama_server,
+    serve_with_pxd,
+)
 from tests.checks.bench.errors import BenchError
 from tests.checks.bench.llama import find_program
-from tests.checks.bench.nodes import Cluster, cluster
-from tests.checks.bench.processes import Program, free_port
-from tests.simulated_card.card import SimulatedCard
-from tests.simulated_card.shapes import random_text, write_shape
+from tests.checks.households.__main__ import parse_household
+from tests.checks.households.computer import Failure
+from tests.simulated_card.shapes import write_real_size
 
-SHAPE = "qwen3.6-35b"
-TOKEN_MS = 10
-CARD_MIB = 24 << 10
-PROMPT_TOKENS = 64
-SAMPLING = {"temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": 0}
-"""What Qwen recommends."""
+SCENARIOS: dict[str, Callable[..., Rows]] = {"prompt": prompt, "guest": guest, "agents": agents}
+LLAMA_OPTIONS = {"untuned": "-c 75840", "tuned": "-c 147456 -ub 2048 -np 4 -kvu"}
+HOST_LAYERS_AT_16_GIB = {"untuned": 24, "tuned": 30}
+"""How many layers of Qwen3.6-35B keep their experts in RAM with those options."""
 
 
 def card(
+    scenarios: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="prompt[:TOKENS], guest[:TOKENS], agents[:COUNT[:TOKENS[:KEYS]]], or none."
+        ),
+    ] = None,
+    machines: Annotated[str, typer.Option(help="As for scripts/households.")] = "rtx-5070-ti:64",
+    model: Annotated[str, typer.Option(help="A Qwen3.5 to 3.8 of the catalog.")] = "qwen3.6:35b",
+    kv_bits: Annotated[int, typer.Option(help="16 or 8.")] = 16,
+    servers: Annotated[str, typer.Option(help="The columns.")] = "pxd,untuned,tuned",
+    llama: Annotated[str, typer.Option(help="Further options of llama-server.")] = "",
     programs: Annotated[
         Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
     ] = None,
-    rounds: Annotated[int, typer.Option(min=1, help="How often the servers take turns.")] = 7,
-    tokens: Annotated[int, typer.Option(min=2, help="The length of each answer.")] = 200,
 ) -> None:
-    """pxd on one simulated card and on two, beside llama-server on one, without speculation.
+    """Agents and a guest on a priced card, beside llama-server, untuned and tuned. Needs root.
 
     llama-server must be linked dynamically, and be built from the source of pxd's llama.cpp.
     """
-    server = find_program(programs, ["llama-server"])
-    with ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-bench-")))
-        file = write_shape(SHAPE, root)
+    scenarios = [text for text in scenarios or SCENARIOS if text != "none"]
+    names = servers.split(",")
+    unknown = {text.partition(":")[0] for text in scenarios} - SCENARIOS.keys()
+    unknown |= set(names) - {"pxd", *LLAMA_OPTIONS}
+    if unknown:
+        raise typer.BadParameter(f"unknown scenario or server: {', '.join(sorted(unknown))}")
+    if "," in machines and names != ["pxd"]:
+        raise typer.BadParameter("several machines need --servers pxd")
+    program = "" if names == ["pxd"] else find_program(programs, ["llama-server"])
+    if reason := netns.why_not():
+        sys.exit(reason)
+    columns = {}
+    # /tmp may be in RAM, and pxd offloads gigabytes of KV.
+    with TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root:
         try:
-            say("starting the servers")
-            whole = _start_pxd(stack, root / "one", file, num_nodes=1)
-            split = _start_pxd(stack, root / "two", file, num_nodes=2)
-            baseline = _start_llama_server(stack, root, file, server, whole.nodes[0].kv_tokens())
-            one, two, theirs = _decode_rates([whole.url(), split.url(), baseline], rounds, tokens)
-        except Unavailable as error:
-            sys.exit(f"the simulated card is unavailable: {error}")
-        except BenchError as error:
+            file = write_real_size(model, Path(root, "model", f"{MODEL}.gguf"))
+            home = Home(parse_household(machines), model, file, kv_bits)
+            for name in names:
+                with _serve(name, home, program, llama) as server:
+                    columns[name] = _run_scenarios(server, scenarios)
+        except (Unavailable, ValueError, Failure, BenchError) as error:
             sys.exit(str(error))
-    rows = [
-        report.compare("card", what, what, "tokens/s", ours, theirs, more_is_better=True)
-        for what, ours in (("one node", one), (f"two nodes, {TOKEN_MS / 2:g} ms each", two))
-    ]
-    print(f"a simulated card, not a GPU: {TOKEN_MS} ms for a token of {SHAPE}; {report.machine()}")
-    print("medians; ratios are pxd's speed as a multiple of llama-server's, with their extremes")
-    print("\n".join(report.lines(rows)))
+    print(f"{model} on a simulated {machines}, not a GPU; in seconds that the card has charged")
+    _print_table(columns)
 
 
-def _start_pxd(stack: ExitStack, root: Path, file: Path, *, num_nodes: int) -> Cluster:
-    # The nodes share the simulated memory, which is ample, but each waits by itself.
-    device = SimulatedCard(
-        root / "card", CARD_MIB, computes=False, ms_per_graph=TOKEN_MS / num_nodes
-    )
-    layers = read_header(file).setting("block_count")
-    options = ["--executor", "llama.cpp", "--devices", "cuda:0", "--speculate", "off"]
-    options += ["--max-layers", str(layers // num_nodes)]
-    with patch.dict(os.environ, device.environment()):
-        return stack.enter_context(cluster(root, file, layers, num_nodes, options=options))
+def _serve(name: str, home: Home, program: str, options: str) -> AbstractContextManager[Server]:
+    if name == "pxd":
+        say("==> pxd")
+        return serve_with_pxd(home)
+    options = f"{LLAMA_OPTIONS[name]} {options}"
+    expert_bytes = max(home.cost.expert_bytes)
+    if expert_bytes and "--n-cpu-moe" not in options:
+        missing_bytes = (16 - home.machines[0].spec.memory_gib) * 2**30
+        host_layers = HOST_LAYERS_AT_16_GIB[name] + round(missing_bytes / expert_bytes)
+        options += f" --n-cpu-moe {max(0, host_layers)}"
+    say(f"==> {name}: llama-server {options}")
+    return serve_with_llama_server(home, [program, *shlex.split(options)])
 
 
-def _start_llama_server(
-    stack: ExitStack, root: Path, file: Path, server: str, kv_tokens: int
-) -> str:
-    """Return the server's URL once it is ready."""
-    device = SimulatedCard(root / "card", CARD_MIB, computes=False, ms_per_graph=TOKEN_MS)
-    port = free_port()
-    command = [server, "--model", str(file), "--port", str(port), "--ctx-size", str(kv_tokens)]
-    command += ["--gpu-layers", "99", "--fit", "off", "--threads", "1", "--cache-ram", "0"]
-    environment = device.llama_server_environment()
-    program = Program("llama-server", command, root / "llama-server.log", environment=environment)
-    stack.callback(program.stop)
-    url = f"http://127.0.0.1:{port}"
-    program.wait_for(partial(is_healthy, url), "starting")
-    return url
+def _run_scenarios(server: Server, scenarios: list[str]) -> dict[tuple[str, str], str]:
+    """Return the values by scenario and row. Rows after a server's error are missing."""
+    values = {}
+    for text in scenarios:
+        name, *numbers = text.split(":")
+        try:
+            for title, value in SCENARIOS[name](server, *map(int, numbers)):
+                say(f"  {title}: {value}")
+                values[text, title] = value
+        except (BenchError, httpx.HTTPError) as error:
+            say(f"  {text} fails: {error}")
+    return values
 
 
-def _decode_rates(urls: Sequence[str], rounds: int, tokens: int) -> list[list[float]]:
-    """Return each server's tokens per second in each round. Answers are streamed."""
-
-    def measure(url: str, seed: int) -> float:
-        client = Client(url, cached=False, sampling=SAMPLING)
-        return 1 / client.generate([random_text(PROMPT_TOKENS, seed)], tokens).token_s
-
-    say(f"measuring {rounds} answers of {tokens} tokens")
-    return alternate(rounds, *(partial(measure, url) for url in urls))
+def _print_table(columns: dict[str, dict[tuple[str, str], str]]) -> None:
+    table = Table("", *columns, box=None, pad_edge=False)
+    for scenario, title in dict.fromkeys(row for column in columns.values() for row in column):
+        table.add_row(
+            title, *(column.get((scenario, title), "fails") for column in columns.values())
+        )
+    Console(width=100).print(table)

@@ -30,10 +30,11 @@ from pxd.views.status_types import ClusterStatus
 from tests.checks import netns
 from tests.checks.bench.processes import wait_ended
 from tests.checks.fault_injection.testbed import HTTP_PORT
-from tests.simulated_card.card import Event, SimulatedCard
+from tests.simulated_card.card import CardSpeed, Event, SimulatedCard
 
 DEADLINE_S = 900.0
 DEFAULT_RAM_GIB = 32
+RAM_GB_PER_S = 55
 DESKTOP_BYTES = CARD_MARGIN - GPU_MARGIN
 """What the driver and the desktop hold of a graphics card."""
 
@@ -62,12 +63,13 @@ def parse_hardware(text: str) -> Hardware:
 
 
 class GpuSetup(NamedTuple):
-    """The bytes that a GPU offers, the layers that it may take, and the time of its steps."""
+    """The bytes that a GPU offers, and the layers that it may take."""
 
     offer: int
     max_layers: int | None = None
-    ms_per_pass: float = 5.0
-    ms_per_token: float = 0.1
+    speedup: float = 10
+    """How many times faster it is than its data sheet says."""
+    reads_weights: bool = True
 
 
 class Computer:
@@ -105,13 +107,14 @@ class Computer:
         else:
             card_bytes = setup.offer
             gpu = replace(self.gpu, memory_limit=card_bytes)
+        rates = (gpu.tflops, gpu.bandwidth, RAM_GB_PER_S)
         self.card = SimulatedCard(
             self._card_directory,
             card_bytes >> 20,
             computes=False,
             integrated=not gpu.has_own_memory,
-            ms_per_graph=setup.ms_per_pass,
-            ms_per_token=setup.ms_per_token,
+            speed=CardSpeed(*(rate * setup.speedup for rate in rates)),
+            reads_weights=setup.reads_weights,
         )
         self._environment |= self.card.environment()
         if setup.max_layers is not None:

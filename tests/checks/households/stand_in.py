@@ -10,8 +10,7 @@ from typing import Any, NamedTuple
 
 from pxd.control.inputs import inputs_from_records
 from pxd.planning.capacity import StageSizes, overhead_bytes
-from pxd.planning.model import AGENT_CONTEXT, ModelCost
-from pxd.planning.session import PROMPT_TOKENS
+from pxd.planning.model import AGENT_CONTEXT, Layout, ModelCost
 from pxd.views.status_types import Recommendation
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.checks.households.computer import Computer, Failure, GpuSetup
@@ -21,8 +20,6 @@ from tests.simulated_card.shapes import ModelShape, write_sparse_gguf
 
 MAX_PART_BYTES = 50 * 10**9
 """The hub's limit for one file."""
-SPEEDUP = 10
-"""How much faster than the estimate a simulated GPU is."""
 TEMPLATES = {
     "qwen35": "Qwen3.5-4B",
     "qwen35moe": "Qwen3.5-4B",
@@ -56,7 +53,8 @@ class Forecast:
         self.context: int = report["context"]
         self.has_vision = report["model"]["vision"] is not None
         self.stages: list[Stage] = []
-        self.timings: dict[Stage, dict[str, float]] = {}
+        layout = report["layouts"][0]
+        self.layout = Layout(layout["batch"], layout["requests"], layout["snapshots"])
         estimates = report["predicted"]["pipelines"][0]["stages"]
         for placed, estimate in zip(report["pipelines"][0], estimates, strict=True):
             stage = Stage(
@@ -67,7 +65,6 @@ class Forecast:
                 host_layers=estimate["host_layers"],
             )
             self.stages.append(stage)
-            self.timings[stage] = estimate
 
 
 def write_repository(model: Recommendation, shape: ModelShape, directory: Path) -> Path:
@@ -91,8 +88,10 @@ def shrink_gpu(
     computer: Computer, forecast: Forecast, real: ModelCost, stand_in: ModelCost
 ) -> GpuSetup:
     """Return the GPU on which the stand-in gets the stage that `forecast` gives the real model."""
-    real_sizes = StageSizes(real, AGENT_CONTEXT)
-    small_sizes = StageSizes(stand_in, min(AGENT_CONTEXT, forecast.context))
+    kind = computer.gpu.memory_kind
+    context = min(AGENT_CONTEXT, forecast.context)
+    real_sizes = StageSizes(real, context).with_layout(forecast.layout, kind)
+    small_sizes = StageSizes(stand_in, context).with_layout(forecast.layout, kind)
     stages = [stage for stage in forecast.stages if stage.computer == computer.name]
     if not stages:
         # It stays free to take as many layers as it could hold of the real model.
@@ -105,23 +104,18 @@ def shrink_gpu(
         )
     [stage] = stages
     small_bytes = small_sizes.resident_bytes(stage.start, stage.end, 1.0, stage.host_layers)
+    small_bytes += small_sizes.min_kv_bytes(stage.start, stage.end)
     if stage.host_layers:
         # Any spare memory would hold many layers of such small experts. Leave half of one.
         inputs = inputs_from_records("", stand_in, [computer.record])
         offer = overhead_bytes(inputs.offers[0], inputs.settings) + small_bytes
-        offer += small_sizes.min_kv_bytes(stage.start, stage.end)
         offer += small_sizes.expert_bytes(stage.start, 1) // 2
     else:
         offer = (
             computer.gpu.offer
             - real_sizes.resident_bytes(stage.start, stage.end, 1.0)
+            - real_sizes.min_kv_bytes(stage.start, stage.end)
             + small_bytes
         )
-    timing = forecast.timings[stage]
-    return GpuSetup(
-        offer,
-        # Likewise, spare memory would hold the other stages' layers.
-        max_layers=stage.num_layers,
-        ms_per_pass=timing["decode_ms"] / SPEEDUP,
-        ms_per_token=timing["prefill_ms"] / PROMPT_TOKENS / SPEEDUP,
-    )
+    # Likewise, spare memory would hold the other stages' layers.
+    return GpuSetup(offer, max_layers=stage.num_layers)

@@ -1,0 +1,60 @@
+// What the operations of a graph would take on a real card.
+//
+// The prices are those of pxd/planning/speed.py, applied to each node. Two changes favor small
+// batches: they touch only a part of the experts, and read dense weights once.
+
+#include <algorithm>
+
+#include "ggml-backend-impl.h"
+
+struct Prices {
+    double flops = 0;
+    double bandwidth = 0;       // bytes per second
+    double host_bandwidth = 0;  // of the RAM
+
+    // Returns the seconds of a node that the card computes or, with `on_host`, the CPU.
+    double of(const ggml_tensor *node, bool on_host) const {
+        if (ggml_is_empty(node)) return 0;
+        if (node->op == GGML_OP_MUL_MAT_ID) return of_experts(node, on_host);
+        if (node->op == GGML_OP_FLASH_ATTN_EXT) return of_attention(node);
+        if (node->op != GGML_OP_MUL_MAT) return 0;
+        const ggml_tensor *weights = node->src[0];
+        double seconds = of_reading(ggml_nbytes(weights), on_host);
+        return on_host ? seconds : seconds + 2.0 * weights->ne[0] * ggml_nelements(node) / flops;
+    }
+
+  private:
+    static constexpr double BANDWIDTH_EFFICIENCY = 0.75;
+    static constexpr double PCIE_BYTES_PER_S = 28e9;
+    static constexpr double EXPERT_LAUNCH_S = 40e-6 / 3;  // A layer has three products.
+    static constexpr int MIN_PREFILL_TOKENS = 32;
+
+    double of_reading(double bytes, bool on_host) const {
+        return bytes / (on_host ? host_bandwidth : bandwidth) / BANDWIDTH_EFFICIENCY;
+    }
+
+    double of_experts(const ggml_tensor *node, bool on_host) const {
+        const ggml_tensor *weights = node->src[0];
+        double picks = double(node->ne[1]) * node->ne[2];
+        // Some experts are more popular than others: 64 tokens touch two thirds of Qwen's 256.
+        double bytes = ggml_nbytes(weights) * picks / (picks + weights->ne[2]);
+        if (on_host || node->ne[2] < MIN_PREFILL_TOKENS) {
+            return EXPERT_LAUNCH_S + of_reading(bytes, on_host);
+        }
+        // 2.5 on the experts alone is the planner's 1.6 on their whole layer.
+        double operations = 2.5 * 2 * weights->ne[0] * weights->ne[1] * picks;
+        double seconds = 3 * bytes / bandwidth + operations / flops;
+        bool was_uploaded = weights->buffer->usage != GGML_BACKEND_BUFFER_USAGE_WEIGHTS;
+        return was_uploaded ? seconds + bytes / PCIE_BYTES_PER_S : seconds;
+    }
+
+    double of_attention(const ggml_tensor *node) const {
+        const ggml_tensor *queries = node->src[0];
+        const ggml_tensor *keys = node->src[1];
+        double cells = keys->ne[1];
+        double cell_bytes = 2 * ggml_row_size(keys->type, keys->ne[0]) * keys->ne[2];
+        double attended = cells - queries->ne[1] / 2;
+        double operations = 4 * 4 * ggml_nelements(queries) * attended;
+        return std::max(of_reading(cells * cell_bytes * queries->ne[3], false), operations / flops);
+    }
+};
