@@ -92,6 +92,21 @@ def device_name() -> str:
     return name or platform.processor() or platform.machine() or "unknown processor"
 
 
+def count_fast_cores(system: Path = Path("/")) -> int:
+    """Count the physical cores without efficiency cores, for which other threads would wait."""
+    cores = set()
+    # Only Intel's hybrid processors have this list, such as "0-11,16".
+    for first, last in re.findall(
+        r"(\d+)-?(\d*)", _read_text(system / "sys/devices/cpu_core/cpus")
+    ):
+        for cpu in range(int(first), int(last or first) + 1):
+            cores.add(
+                _read_text(system / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings")
+            )
+    apple_cores = _sysctl_number("hw.perflevel0.physicalcpu")
+    return len(cores - {""}) or apple_cores or psutil.cpu_count(logical=False) or 1
+
+
 def gpu_maker(system: Path = Path("/")) -> str:
     """Return "NVIDIA" or "AMD" if this machine has such a GPU and its driver; else ""."""
     maker, _ = find_gpus(system)

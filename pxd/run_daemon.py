@@ -17,7 +17,7 @@ from pxd import identity
 from pxd.cluster.records import Device
 from pxd.executors.client.devices import load_cached_devices, measure_devices, query_free_memory
 from pxd.executors.client.executor_choice import add_preferred_executor
-from pxd.executors.client.gpu_visibility import environment_for_device
+from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import UNUSED_GPU
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
@@ -166,10 +166,10 @@ def _prepare_executors(
     )
     environments = [environment_for_device(device) for device in devices]
 
-    def open_new(kind: str, device: int) -> WorkerExecutor:
-        if device >= len(devices):
+    def open_new(kind: str, device: int | None) -> WorkerExecutor:
+        if device is not None and device >= len(devices):
             raise ExecutorError("the plan counts on a device that this node no longer has")
-        environment = environments[device]
+        environment = device_environment(None) if device is None else environments[device]
         suggested_kind = "mlx" if suggests_mlx and kind == "torch" else None
         return open_executor(
             kind, other=suggested_kind, scratch_root=files.scratch, environment=environment

@@ -166,3 +166,14 @@ def test_a_card_without_a_driver(tmp_path: Path) -> None:
         (card / "vendor").write_text(f"{vendor}\n")
         (card / "class").write_text(f"{kind}\n")
     assert hardware.has_nvidia_card(tmp_path)
+
+
+def test_efficiency_cores_and_second_threads_are_not_counted(tmp_path: Path) -> None:
+    devices = tmp_path / "sys/devices"
+    for cpu, siblings in enumerate(("03", "03", "0c", "0c", "10", "20", "40")):
+        topology = devices / f"system/cpu/cpu{cpu}/topology"
+        topology.mkdir(parents=True)
+        (topology / "thread_siblings").write_text(siblings)
+    (devices / "cpu_core").mkdir()
+    (devices / "cpu_core/cpus").write_text("0-3,6\n")
+    assert hardware.count_fast_cores(tmp_path) == 3

@@ -167,6 +167,7 @@ def bytes_reserved_by_pipelines(
         if stage.host_layers and (host := offers.get(offer.host or "")):
             experts = sizes.expert_bytes(stage.start, stage.host_layers)
             reservations[host.id] += math.ceil(experts * host.expansion) + host.overhead
+            reservations[host.id] += sizes.model.embedding_bytes
     return reservations
 
 

@@ -138,8 +138,8 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     for host in inputs.offers:
         if host.id not in gpus_by_host or host.id not in budgets:
             continue
-        # The host also holds the GPU's checkpoints of recurrent state.
-        overhead = host.overhead + sum(model.state_bytes)
+        # The host also holds the GPU's checkpoints of recurrent state, and the embedding table.
+        overhead = host.overhead + sum(model.state_bytes) + model.embedding_bytes
         free_ram = host.memory - host.taken - host.reserved
         ram_per_gpu = free_ram // len(gpus_by_host[host.id]) - overhead
         taken = host.taken

@@ -173,8 +173,15 @@ def install(wheel: Path, *, needs_gpu: bool) -> None:
     """Install a wheel, and let it multiply matrices. Raises `Unavailable` if that fails."""
     _uv_pip("install", "--constraint", str(PINS), "diskcache")
     _uv_pip("install", "--reinstall", "--no-deps", "--compile-bytecode", str(wheel))
+    # A GPU's wheel runs experts on the CPU, perhaps with instructions that this one lacks.
+    _probe(gpu=None)
+    if needs_gpu:
+        _probe(gpu=0)
+
+
+def _probe(gpu: int | None) -> None:
     python, variables = resolve_worker_python(LLAMA_CPP)
-    variables |= device_environment(0 if needs_gpu else None)
+    variables |= device_environment(gpu)
     try:
         command = [python, "-P", "-c", _PROBE]
         done = subprocess.run(command, env=variables, capture_output=True, timeout=PROBE_S)

@@ -101,3 +101,11 @@ def test_a_source_with_another_hash_is_not_built(
     (machine.directory / f"pypi/llama-cpp-python/{START}.tar.gz").write_text("changed")
     assert (script.main([]), machine.builds) == (1, [])
     assert "`scripts/install llama.cpp`" in capsys.readouterr().out
+
+
+def test_a_gpu_wheel_that_crashes_on_the_cpu_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    crash = "import os; assert os.environ['CUDA_VISIBLE_DEVICES'] != '-1', 'illegal instruction'"
+    monkeypatch.setattr(script, "_uv_pip", lambda *_: None)
+    monkeypatch.setattr(script, "_PROBE", crash)
+    with pytest.raises(script.Unavailable, match="illegal instruction"):
+        script.install(Path(WHEEL), needs_gpu=True)

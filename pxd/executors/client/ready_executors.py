@@ -64,7 +64,7 @@ class ReadyExecutors:
     def __init__(
         self,
         devices: Sequence[Device],
-        open_new: Callable[[str, int], WorkerExecutor],
+        open_new: Callable[[str, int | None], WorkerExecutor],
         descriptions_directory: Path,
         nursery: trio.Nursery,
         offload_directory: str = "",
@@ -75,7 +75,7 @@ class ReadyExecutors:
 
         Args:
             devices: The first one that runs a model's format describes it. May be empty.
-            open_new: Makes an executor from a kind and the index of a device.
+            open_new: Makes an executor from a kind and the index of a device; None hides all GPUs.
             descriptions_directory: Where descriptions are cached.
             offload_directory: Where stages offload their KV cache, if anywhere.
             limited: Whether memory is limited, so that no spare process fits beside a stage.
@@ -241,7 +241,8 @@ class ReadyExecutors:
         proofs = self._split_proofs.get(files_digest, {}) if kind == LLAMA_CPP else None
         memory_guard = self.borrow_memory() if self._lacks_memory_for_spare else nullcontext()
         async with memory_guard:
-            executor = await self._take_spare_or_start(kind, device)
+            # A process takes hundreds of MB of each GPU that it starts, which may be full.
+            executor = await self._take_spare_or_start(kind, None if kind == LLAMA_CPP else device)
             try:
                 with trio.move_on_after(DESCRIBE_TIMEOUT_S):
                     description = await executor.describe(
@@ -266,7 +267,7 @@ class ReadyExecutors:
         return description
 
     async def _take_spare_or_start(
-        self, kind: str, device: int, files: Inodes | None = None
+        self, kind: str, device: int | None, files: Inodes | None = None
     ) -> WorkerExecutor:
         """Take the spare process if it suits, or else start a new one.
 
@@ -307,7 +308,7 @@ class ReadyExecutors:
             await executor.aclose()
 
     async def _run_process(
-        self, kind: str, device: int, *, task_status: "trio.TaskStatus[WorkerExecutor]"
+        self, kind: str, device: int | None, *, task_status: "trio.TaskStatus[WorkerExecutor]"
     ) -> None:
         """Own one process for all its life."""
         async with self._open_new(kind, device) as executor:

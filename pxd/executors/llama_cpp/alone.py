@@ -4,6 +4,7 @@ The whole file is loaded with llama.cpp's defaults, without pxd's stages or KV c
 the reference for pxd's own.
 """
 
+import atexit
 import ctypes
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -21,6 +22,8 @@ def load(path: Path) -> Callable[[Sequence[int], Sequence[int]], Iterator[np.nda
         model = llama.llama_model_load_from_file(bytes(path), llama.llama_model_default_params())
     if not model:
         raise RuntimeError(messages.reason)
+    # Metal aborts at exit unless all buffers have been freed.
+    atexit.register(llama.llama_model_free, model)
     return partial(_score, model)
 
 
@@ -36,11 +39,15 @@ def _score(model: int, prompt: Sequence[int], tokens: Sequence[int]) -> Iterator
     vocab_size = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(model))
     # One prefill, then one decode per token. The last token is only predicted, and never fed.
     steps = [prompt] + [[token] for token in tokens[:-1]]
-    for step_tokens in steps:
-        for start in range(0, len(step_tokens), params.n_batch):
-            chunk = step_tokens[start : start + params.n_batch]
-            ids = (ctypes.c_int32 * len(chunk))(*chunk)
-            if status := llama.llama_decode(context, llama.llama_batch_get_one(ids, len(ids))):
-                raise RuntimeError(f"llama_decode returned {status}")
-        yield np.ctypeslib.as_array(llama.llama_get_logits_ith(context, -1), (vocab_size,)).copy()
-    llama.llama_free(context)
+    try:
+        for step_tokens in steps:
+            for start in range(0, len(step_tokens), params.n_batch):
+                chunk = step_tokens[start : start + params.n_batch]
+                ids = (ctypes.c_int32 * len(chunk))(*chunk)
+                if status := llama.llama_decode(context, llama.llama_batch_get_one(ids, len(ids))):
+                    raise RuntimeError(f"llama_decode returned {status}")
+            yield np.ctypeslib.as_array(
+                llama.llama_get_logits_ith(context, -1), (vocab_size,)
+            ).copy()
+    finally:
+        llama.llama_free(context)

@@ -19,10 +19,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.llama_cpp.graph import Graph, GraphHook
-from pxd.executors.llama_cpp.library import capture_log, find_gpus, has_dedicated_vram, llama
+from pxd.executors.llama_cpp.library import (
+    attach_thread_pool,
+    capture_log,
+    find_gpus,
+    has_dedicated_vram,
+    llama,
+)
 from pxd.executors.llama_cpp.memory import NULL_MEMORY, find_paged_kv
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.stage_ports import HiddenStateIO, StagePorts
+from pxd.executors.protocol import ExecutorError
 from pxd.models.rope_scaling import Yarn
 from pxd.wire import Buffer
 
@@ -109,7 +116,7 @@ class LlamaContext:
             params.samplers = self._hook.samplers
             params.n_samplers = 1
             params.n_outputs_max_per_seq = 1
-        with capture_log() as messages:
+        with capture_log(quiet=model.is_simulated) as messages:
             self.pointer = llama.llama_init_from_model(model.pointer, params)
         if not self.pointer:
             raise ContextCreationFailed(messages.reason)
@@ -160,6 +167,8 @@ class LlamaContext:
     def set_threads(self, count: int) -> None:
         if count != self._threads:  # llama.cpp's setters log, which calls back into Python.
             llama.llama_set_n_threads(self.pointer, count, count)
+            pool = self.model.thread_pool(count)
+            attach_thread_pool(self.pointer, pool, pool)
             self._threads = count
 
     def decode(self, batch: Batch, *, copy: bool = True) -> Floats:
@@ -174,7 +183,6 @@ class LlamaContext:
             # whole vocabulary, so it marks none, and relies on `keep_all_rows`.
             outputs = np.full_like(batch.outputs, not self.ports.reads_tokens)
             self._run_with_input(batch._replace(outputs=outputs))
-            llama.llama_synchronize(self.pointer)
             return self._hidden_io.read(len(batch.inputs))
         self._run_with_input(batch)
         num_outputs = batch.outputs.tolist().count(True)
@@ -211,9 +219,8 @@ class LlamaContext:
         return pooled
 
     def _read_output(self, get: "ctypes._NamedFuncPointer", rows: int, width: int) -> Floats:
-        """Wait for the batch, and return a view of one of llama.cpp's output buffers."""
+        """Return a view of one of llama.cpp's output buffers."""
         if not rows:
-            llama.llama_synchronize(self.pointer)  # so that a step's time is its own
             return np.empty((0, width), np.float32)
         source = get(self.pointer)
         if not source:
@@ -222,7 +229,7 @@ class LlamaContext:
         return np.frombuffer(memoryview(values), np.float32).reshape(rows, width)
 
     def _run_with_input(self, batch: Batch) -> None:
-        """Start a batch, whose inputs go to the input port if there is one."""
+        """Run a batch, whose inputs go to the input port if there is one."""
         if self.ports.input is None or batch.is_image:
             self._run(batch)
             return
@@ -232,7 +239,7 @@ class LlamaContext:
         self._hidden_io.check_input(batch.inputs)
 
     def _run(self, batch: Batch) -> None:
-        """Start a batch with `llama_decode`."""
+        """Run a batch with `llama_decode`."""
         inputs = batch.inputs
         positions = batch.positions
         is_embedded = inputs.ndim == 2
@@ -251,11 +258,23 @@ class LlamaContext:
             self._is_causal = batch.causal
         inputs = np.ascontiguousarray(inputs)
         c_batch = self._buffers.fill(inputs, positions, batch.sequences, batch.outputs)
+        self._compute(lambda: llama.llama_decode(self.pointer, c_batch))
+
+    def _compute(self, start: Callable[[], int]) -> None:
+        """Start a pass, and wait for it. `start` returns a status of `llama_decode`."""
+        if self.model.device_failure:
+            # This fails the health check, which has the stage loaded again.
+            raise ExecutorError(self.model.device_failure)
         with capture_log() as messages:
-            status = llama.llama_decode(self.pointer, c_batch)
+            status = start()
+            llama.llama_synchronize(self.pointer)
         if status:
             error = MemoryError if status == _ALLOCATION_FAILED else RuntimeError
             raise error(f"llama_decode returned {status}: {messages.reason}")
+        # Metal learns of a failure while it waits, and only logs it. The outputs are then stale.
+        if messages.errors:
+            self.model.device_failure = f"the GPU has failed: {messages.errors[-1]}"
+            raise RuntimeError(self.model.device_failure)
 
     def remove(self, sequence: int, start: int = _UNBOUNDED) -> None:
         """Remove a sequence's positions from `start` on, or all of it."""

@@ -6,13 +6,14 @@
 import ctypes
 import logging
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 
-import psutil
 from llama_cpp import llama_cpp
 
 from pxd import hardware
@@ -28,7 +29,9 @@ _POINTER = ctypes.c_void_p
 _SIZE = ctypes.c_size_t
 _DISCRETE_GPU = 1  # GGML_BACKEND_DEVICE_TYPE_GPU
 _INTEGRATED_GPU = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
+_LOG_LEVEL_WARN = 3  # GGML_LOG_LEVEL_WARN
 _LOG_LEVEL_ERROR = 4  # GGML_LOG_LEVEL_ERROR
+_MAX_WARNINGS = 200
 
 
 class TypeTraits(ctypes.Structure):
@@ -63,6 +66,12 @@ class GgmlTensor(ctypes.Structure):
     )
 
 
+class ThreadPoolParams(ctypes.Structure):
+    """Room for `ggml_threadpool_params`, which only ggml reads and writes."""
+
+    _fields_ = (("opaque", ctypes.c_uint64 * 128),)
+
+
 def declare(name: str, result: Any, *arguments: Any) -> Any:
     """Add a function with these C types to `ggml`, and return it."""
     # ggml's symbols resolve through libllama.
@@ -87,6 +96,10 @@ declare("ggml_backend_dev_count", _SIZE)
 declare("ggml_backend_dev_get", _POINTER, _SIZE)
 declare("ggml_backend_dev_type", ctypes.c_int, _POINTER)
 declare("ggml_backend_dev_memory", None, _POINTER, ctypes.POINTER(_SIZE), ctypes.POINTER(_SIZE))
+declare("ggml_threadpool_params_init", None, ctypes.POINTER(ThreadPoolParams), ctypes.c_int)
+declare("ggml_threadpool_new", _POINTER, ctypes.POINTER(ThreadPoolParams))
+declare("ggml_threadpool_free", None, _POINTER)
+attach_thread_pool = declare("llama_attach_threadpool", None, _POINTER, _POINTER, _POINTER)
 declare("ggml_set_output", None, _POINTER)
 declare("ggml_set_input", None, _POINTER)
 declare("ggml_op_name", ctypes.c_char_p, ctypes.c_int)
@@ -150,15 +163,16 @@ def free_memory() -> int:
 
 
 def count_cores() -> int:
-    """Count the physical cores, as llama.cpp's programs do, within the process's affinity."""
-    cores = psutil.cpu_count(logical=False) or 1
+    """Count the fast cores, as llama.cpp's programs do, within the process's affinity."""
+    cores = hardware.count_fast_cores()
     return min(cores, len(os.sched_getaffinity(0))) if hasattr(os, "sched_getaffinity") else cores
 
 
 class CapturedLog:
     """What llama.cpp has logged. Its functions return only that they failed, and not why."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_quiet: bool) -> None:
+        self.is_quiet = is_quiet
         self.lines: list[str] = []
         self.errors: list[str] = []
 
@@ -171,31 +185,43 @@ class CapturedLog:
         return text or name
 
 
-# One for each open `capture_log` block. The innermost gets the messages.
-_capture_stack: list[CapturedLog] = []
+_warned: set[str] = set()
+# The innermost `capture_log` block of each thread. Images are encoded beside the steps.
+_captured: ContextVar[CapturedLog | None] = ContextVar("captured", default=None)
 
 
 @contextmanager
-def capture_log() -> Iterator[CapturedLog]:
-    """Collect llama.cpp's messages within the block. Outside of it, only errors are logged."""
-    _capture_stack.append(CapturedLog())
+def capture_log(*, quiet: bool = False) -> Iterator[CapturedLog]:
+    """Collect llama.cpp's messages within the block. Warnings are also logged, unless `quiet`."""
+    messages = CapturedLog(is_quiet=quiet)
+    token = _captured.set(messages)
     try:
-        yield _capture_stack[-1]
+        yield messages
     finally:
-        _capture_stack.pop()
+        _captured.reset(token)
 
 
 @llama.llama_log_callback  # type: ignore[untyped-decorator]
 def on_log(level: int, data: bytes, _: object) -> None:
     text = data.decode(errors="replace").strip()
-    if _capture_stack:
-        messages = _capture_stack[-1]
+    messages = _captured.get()
+    if level == _LOG_LEVEL_WARN and not (messages and messages.is_quiet):
+        _warn_once(text[:500])
+    if messages is None:
         if level == _LOG_LEVEL_ERROR:
-            messages.errors.append(text)
-        else:
-            messages.lines.append(text)
+            log.error("llama.cpp: %s", text)
     elif level == _LOG_LEVEL_ERROR:
-        log.error("llama.cpp: %s", text)
+        messages.errors.append(text)
+    else:
+        messages.lines.append(text)
+
+
+def _warn_once(text: str) -> None:
+    """Log a warning, unless it differs only in its numbers from an earlier one."""
+    pattern = re.sub(r"\d+", "0", text)
+    if text and pattern not in _warned and len(_warned) < _MAX_WARNINGS:
+        _warned.add(pattern)
+        log.warning("llama.cpp: %s", text)
 
 
 AbortCallback = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
@@ -209,9 +235,10 @@ def format_abort_message(message: bytes) -> str:
 @AbortCallback  # type: ignore[untyped-decorator]
 def _on_abort(message: bytes) -> None:
     """Log why llama.cpp is about to end the process. ggml's own handler would start a debugger."""
-    if _capture_stack and _capture_stack[-1].errors:
+    messages = _captured.get()
+    if messages and messages.errors:
         # CUDA logs the cause, and then aborts with a mere "CUDA error".
-        log.error("llama.cpp: %s", _capture_stack[-1].errors[0])
+        log.error("llama.cpp: %s", messages.errors[0])
     log.error("%s", format_abort_message(message))
 
 

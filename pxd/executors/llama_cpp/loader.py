@@ -50,7 +50,11 @@ from pxd.executors.loading.model_files import (
     open_stage_files,
     wrap_library_errors,
 )
-from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE, check_weights_fit
+from pxd.executors.loading.stage_memory import (
+    LOW_MEMORY_ADVICE,
+    available_host_memory,
+    check_weights_fit,
+)
 from pxd.executors.protocol import (
     DEFAULT_SCRATCH_BYTES,
     ExecutorError,
@@ -104,6 +108,11 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     layer_sizes = measure_layers(simulated, options)
     device_bytes = estimate_weight_bytes(stage, spec.host_layers, on_gpu=has_dedicated_vram())
     check_weights_fit(device_bytes, free_memory(), LOW_MEMORY_ADVICE)
+    if spec.host_layers:
+        # Pinned memory cannot be swapped out.
+        pinned_bytes = estimate_weight_bytes(stage, 0, on_gpu=True) - device_bytes
+        advice = f"their experts need that much RAM, so {LOW_MEMORY_ADVICE}"
+        check_weights_fit(pinned_bytes, available_host_memory(), advice)
     has_mtp = False
     mtp_head_bytes = mtp_bytes(header, layer_sizes) if is_last else 0
     if mtp_head_bytes:

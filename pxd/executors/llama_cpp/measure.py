@@ -12,7 +12,7 @@ import psutil
 from pxd import hardware
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.unusable_gpu import fail_if_gpu_required
-from pxd.executors.llama_cpp.library import declare, find_gpus, ggml
+from pxd.executors.llama_cpp.library import count_cores, declare, find_gpus, ggml
 from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
 from pxd.executors.protocol import ExecutorError
 
@@ -97,7 +97,7 @@ def measure() -> Device:
     if not backend:
         raise ExecutorError(f"it cannot start {initial.name.decode()}")
     if not gpus:
-        ggml.ggml_backend_cpu_set_n_threads(backend, psutil.cpu_count(logical=False) or 1)
+        ggml.ggml_backend_cpu_set_n_threads(backend, count_cores())
     with ExitStack() as buffers:
 
         def make_matmul(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:

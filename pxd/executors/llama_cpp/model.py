@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.llama_cpp.library import capture_log, find_gpus, ggml, llama
+from pxd.executors.llama_cpp.library import ThreadPoolParams, capture_log, find_gpus, ggml, llama
 from pxd.executors.llama_cpp.stage_file import open_stream
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, Progress
@@ -45,11 +45,16 @@ class LlamaModel:
             mtp: Load the MTP head, too.
         """
         self.host_layers = host_layers
+        self.is_simulated = simulate
+        self.device_failure = ""
+        """Why its device computes nothing more until the model is loaded again."""
+        self._thread_pools: dict[int, int] = {}
         params = llama.llama_model_default_params()
         params.no_alloc = simulate
         params.load_mtp = mtp
-        # A CPU repacks weights, which a mapped file would then hold a second time.
-        if isinstance(source, GgufHeader) or not find_gpus():
+        # A CPU repacks weights, which a mapped file would then hold a second time. And mapped
+        # experts are not pinned, which halves the speed of their uploads.
+        if isinstance(source, GgufHeader) or not find_gpus() or host_layers:
             params.load_mode = llama.LLAMA_LOAD_MODE_NONE
         if isinstance(source, GgufHeader):
             params.lazy_mode = llama.LLAMA_LAZY_MODE_OFF  # A stream cannot be mapped.
@@ -65,7 +70,7 @@ class LlamaModel:
         self._overrides = (ctypes.c_void_p * 4)(*override)
         if host_layers:
             params.tensor_buft_overrides = ctypes.addressof(self._overrides)
-        with capture_log() as messages:
+        with capture_log(quiet=simulate) as messages:
             self.pointer = _load(source, params)
         if not self.pointer:
             error = ModelRefused if simulate else ExecutorError
@@ -83,7 +88,19 @@ class LlamaModel:
         self.is_recurrent: bool = llama.llama_model_is_recurrent(self.pointer) or is_hybrid
         self.has_mrope = llama.llama_model_rope_type(self.pointer) in _MROPE
 
+    def thread_pool(self, num_threads: int) -> int:
+        """Return a pool for this model's contexts. Without one, and without OpenMP, each layer on
+        the host would start and join its threads for every token."""
+        # Surplus threads of a larger pool would spin. ggml pauses a pool that is replaced.
+        if num_threads not in self._thread_pools:
+            params = ThreadPoolParams()
+            ggml.ggml_threadpool_params_init(params, num_threads)
+            self._thread_pools[num_threads] = ggml.ggml_threadpool_new(params)
+        return self._thread_pools[num_threads]
+
     def __del__(self) -> None:
+        for pool in self._thread_pools.values():
+            ggml.ggml_threadpool_free(pool)
         if getattr(self, "pointer", None):
             llama.llama_model_free(self.pointer)
 

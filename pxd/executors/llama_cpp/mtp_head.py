@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, Floats, LlamaContext
-from pxd.executors.llama_cpp.library import capture_log, llama
+from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.stage_ports import StagePorts
@@ -93,12 +93,11 @@ class LlamaMtpHead(LlamaContext):
                 llama.llama_batch_ext_set_pos(batch, index, axes)
                 llama.llama_batch_ext_set_embd_state(batch, index, _c_row(hidden[index]))
             llama.llama_batch_ext_set_output_logits(batch, len(tokens) - 1, True)
-            with capture_log() as messages:
-                status = llama.llama_process(self.pointer, llama.LLAMA_PROCESS_TYPE_DECODE, batch)
+            self._compute(
+                lambda: llama.llama_process(self.pointer, llama.LLAMA_PROCESS_TYPE_DECODE, batch)
+            )
         finally:
             llama.llama_batch_ext_free(batch)
-        if status:
-            raise RuntimeError(f"llama_process returned {status}: {messages.reason}")
         logits = self._read_output(llama.llama_get_logits, 1, self.model.vocab_size).copy()
         return logits, self.mtp_hidden(1 if self._is_masked else len(tokens))[-1:]
 

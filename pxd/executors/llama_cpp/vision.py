@@ -46,7 +46,7 @@ def find_vision_problem(directory: Path) -> str:
     # This C++ function loads the file without its weights. Only the errors that it logs matter.
     prototype = ctypes.CFUNCTYPE(_Usage, ctypes.c_char_p, mtmd.mtmd_context_params)
     simulate = prototype(("_Z21mtmd_get_memory_usagePKc19mtmd_context_params", mtmd._libmtmd))
-    with capture_log() as messages:
+    with capture_log(quiet=True) as messages:
         simulate(bytes(directory / MMPROJ), _build_mtmd_params(directory))
     return _CANNOT_LOAD + messages.reason if messages.errors else ""
 
@@ -89,17 +89,24 @@ class VisionEncoder:
         self._embedding = Embedding(header)
         self._patch_size = Projector(directory).token_size_px  # pixels per token, along one side
         self._row_break = _read_row_break(directory)
+        self._directory = directory
+        self._open()
+
+    def _open(self) -> None:
         with capture_log() as messages:
-            path = bytes(directory / MMPROJ)
+            path = bytes(self._directory / MMPROJ)
             self._pointer = mtmd.mtmd_init_from_file(
-                path, self._text_model.pointer, _build_mtmd_params(directory)
+                path, self._text_model.pointer, _build_mtmd_params(self._directory)
             )
         if not self._pointer:
             raise ModelRefused(_CANNOT_LOAD + messages.reason)
 
-    def __del__(self) -> None:
+    def _close(self) -> None:
         if getattr(self, "_pointer", None):
             mtmd.mtmd_free(self._pointer)
+        self._pointer = None
+
+    __del__ = _close
 
     def __call__(self, inputs: ImageInputs) -> ImageEmbeddings:
         """Return float32 ``(1 + DeepStack layers, tokens, hidden)``. Raises `ExecutorError`."""
@@ -126,6 +133,8 @@ class VisionEncoder:
 
     def _encode(self, pixels: np.ndarray) -> np.ndarray:
         """Encode all tiles of uint8 ``(height, width, 3)`` to float32 ``(tokens, input_size)``."""
+        if not self._pointer:
+            self._open()
         height, width, _ = pixels.shape
         data = pixels.ctypes.data_as(ctypes.POINTER(ctypes.c_uint8))
         bitmap = mtmd.mtmd_bitmap_init(width, height, data)
@@ -141,8 +150,13 @@ class VisionEncoder:
                 chunk = mtmd.mtmd_input_chunks_get(chunks, index)
                 if mtmd.mtmd_input_chunk_get_type(chunk) != mtmd.MTMD_INPUT_CHUNK_TYPE_IMAGE:
                     continue
-                if mtmd.mtmd_encode_chunk(self._pointer, chunk):
-                    raise ExecutorError("the vision encoder failed; send a smaller image")
+                with capture_log() as messages:
+                    status = mtmd.mtmd_encode_chunk(self._pointer, chunk)
+                if status or messages.errors:
+                    self._close()  # Metal only logs a failure, and stays in its error state.
+                    raise ExecutorError(
+                        f"the vision encoder failed ({messages.reason}); send a smaller image"
+                    )
                 shape = mtmd.mtmd_input_chunk_get_n_tokens(chunk), self._text_model.input_size
                 output = mtmd.mtmd_get_output_embd(self._pointer)
                 parts.append(np.ctypeslib.as_array(output, shape).copy())

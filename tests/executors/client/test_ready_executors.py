@@ -92,7 +92,7 @@ async def test_only_llama_cpp_gets_gguf_and_no_other_process_is_kept_then(
             await executors.describe(gguf)
         assert not (await both.describe(model)).gguf
         assert (await both.describe(gguf)).gguf
-        assert list(opened) == [("torch", 0), ("llama.cpp", 1)]
+        assert list(opened) == [("torch", 0), ("llama.cpp", None)]
         assert await opened["torch", 0].wait_died() == "it was stopped"
 
 

@@ -1,0 +1,75 @@
+"""What real GPUs demand of a program, tried on the simulated card."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("llama_cpp")
+
+from pxd.executors.checks.health_check import HealthCheck
+from pxd.executors.llama_cpp import library
+from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
+from pxd.executors.llama_cpp.model import LlamaModel, simulate
+from pxd.executors.protocol import StepRejected
+from pxd.weights.gguf import read_header
+from tests.executors.llama_cpp.plain import load_stages
+from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.simulated_card.card import SimulatedCard, skip_without_card
+
+
+@pytest.fixture(autouse=True)
+def needs_card() -> None:
+    skip_without_card()
+
+
+@pytest.mark.parametrize("cuts", [(), (2,)], ids=["logits", "hidden-states"])
+def test_a_late_failure_fails_its_own_step_and_the_health_check(
+    tmp_path: Path, cuts: tuple[int, ...]
+) -> None:
+    card = SimulatedCard(tmp_path / "card")
+    with card.plugged_in():
+        pipeline, _ = load_stages(tiny_gguf("llama", 4, tmp_path), 4, cuts)
+        health_check = HealthCheck(pipeline.engines[0], 0)
+        pipeline.step([(1, 0, [10], 1)])
+        card.fail_late(1)
+        with pytest.raises(StepRejected) as rejected:
+            pipeline.step([(1, 1, [11], 1)])
+        assert rejected.value.code == "out-of-memory"
+        assert "Insufficient Memory" in health_check.run().fault
+
+
+def test_the_engine_alone_frees_its_buffers_before_metal_checks_them(tmp_path: Path) -> None:
+    card = SimulatedCard(tmp_path / "card", is_metal=True)
+    program = """
+import pathlib, sys
+from pxd.executors.llama_cpp.alone import load
+list(load(pathlib.Path(sys.argv[1]))([5, 6], [7]))
+"""
+    command = [sys.executable, "-c", program, str(tiny_gguf("llama", 2, tmp_path))]
+    subprocess.run(command, env=os.environ | card.environment(), check=True, timeout=120)
+    assert any(event.name == "pass" for event in card.new_events())
+
+
+def test_experts_in_ram_are_pinned(tmp_path: Path) -> None:
+    file = tiny_gguf("qwen35moe", 4, tmp_path)
+    tensors = read_header(file).tensors
+    expert_bytes = sum(tensor.nbytes for name, tensor in tensors.items() if "_exps" in name)
+    card = SimulatedCard(tmp_path / "card")
+    with card.plugged_in():
+        LlamaModel([file], host_layers=4)
+    assert sum(event.size for event in card.new_events() if event.name == "pinned") >= expert_bytes
+
+
+def test_warnings_are_logged_once_and_not_for_simulations(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(library, "_warned", set())
+    file = tiny_gguf("llama", 2, tmp_path, {"context_length": 256})
+    LlamaContext(simulate(read_header(file)), ContextSize(512, 1), ContextOptions())
+    assert not caplog.text
+    for cells in (512, 1024):
+        LlamaContext(LlamaModel([file]), ContextSize(cells, 1), ContextOptions())
+    assert caplog.text.count("n_ctx_train") == 1
