@@ -17,6 +17,8 @@ from pxd.wire import MAX_COUNT, Count, Identifier
 
 MAX_API_KEYS = 512
 MAX_KEY_MODELS = 8
+LAUNCH_PREFIX = "launch@"
+"""Begins the name of the key that a machine keeps for `pxd launch`."""
 
 KeyName = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 KeyModels = Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=MAX_KEY_MODELS)]
@@ -96,6 +98,14 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
     def merge(self, others: Iterable[ApiKey], max_stamp: int = MAX_COUNT) -> "ApiKeyTable":
         """Return a new table that also has `others`, except keys created after `max_stamp`."""
         return ApiKeyTable(replicated.merge(self.entries, others, MAX_API_KEYS, max_stamp))
+
+    def revoke_launch_keys(self, nodes: frozenset[str]) -> "ApiKeyTable":
+        """Return a new table in which the launch keys of these peer ids are revoked."""
+        return self.merge(
+            msgspec.structs.replace(key, revoked=True)
+            for key in self.entries
+            if key.by in nodes and key.name.startswith(LAUNCH_PREFIX)
+        )
 
 
 def _is_valid(key: ApiKey, now: float) -> bool:

@@ -304,6 +304,8 @@ class Libp2pNetwork:
 
     def set_keys(self, ring: Keyring) -> None:
         """Accept exactly these keys from now on. Existing connections stay as they are."""
+        if self._host.invitation and ring.key != self._admission.ring.key:
+            self._host.invitation.expire()  # It would hand out the new key.
         self._admission.ring = ring
 
     async def set_banned(self, banned: frozenset[str]) -> None:

@@ -57,6 +57,8 @@ class KickResult(msgspec.Struct, frozen=True, kw_only=True):
     banned: bool
     confirmations: Confirmations
     rotation: KeyRotation | None = None
+    remaining_keys: tuple[str, ...] = ()
+    """The names of the API keys that were made on the banned node, and still work."""
 
 
 class NewApiKey(msgspec.Struct, frozen=True, kw_only=True):

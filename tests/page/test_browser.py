@@ -7,6 +7,7 @@ import io
 import json
 import re
 import shutil
+import webbrowser
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -24,7 +25,9 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.views.status_types import Event, LocalModelView
+from tests.api.access.key_requests import make
 from tests.api.fakes import TOKEN, FakeDaemon, live_server
+from tests.cli.tools import pxd, write_daemon_file
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
 from tests.page.chromium import CHROMIUM, QUIET
 
@@ -55,8 +58,8 @@ def page() -> Iterator[Page]:
         yield page
         browser.close()
     # The browser also notes what the node refused.
-    assert [fault for fault in faults if not re.search("status of 40[01]", fault)] == []
-    assert hosts <= {"127.0.0.1"}
+    assert [fault for fault in faults if not re.search("status of 40[013]", fault)] == []
+    assert hosts <= {"127.0.0.1", ""}  # The file of `pxd open` has no host.
 
 
 def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_path: Path) -> None:
@@ -88,7 +91,7 @@ def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
         expect(page.locator("#events")).to_contain_text(f"{lost.name} went offline")
         expect(page.locator("#events")).to_contain_text("was interrupted and resumed")
         token = json.loads((anna.data_dir / "daemon.json").read_text())["token"]
-        page.goto(sign_in_link(anna.url, token))
+        sign_in(page, anna.url, token)
         # It loads while the other things are done.
         page.get_by_role("link", name="Models", exact=True).press("Enter")
         page.get_by_label("Search Hugging Face").fill(
@@ -147,7 +150,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         ]
         page.goto(f"{server.url}#keys")
         expect(page.get_by_role("button", name="Create a key")).to_be_hidden()
-        page.goto(sign_in_link(server.url, TOKEN))
+        sign_in(page, server.url, TOKEN)
         assert "signed-in" not in page.url
         page.get_by_role("button", name="Run diagnostics").press("Enter")
         expect(page.locator("#findings")).to_contain_text("a cable helps most")
@@ -202,10 +205,11 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.close()
 
 
-def sign_in_link(url: str, token: str) -> str:
+def sign_in(page: Page, url: str, token: str) -> None:
     headers = {"X-Pxd-Control": token}
     path = httpx.post(f"{url}/cluster/sign-in", json={}, headers=headers).json()["path"]
-    return f"{url}{path}"
+    page.goto(f"{url}{path}")
+    expect(page.locator("body")).to_have_class(re.compile("signed"))
 
 
 def check_for_all(page: Page) -> None:
@@ -257,6 +261,43 @@ def test_keyboard_versions_and_memory(page: Page) -> None:
         expect(page.locator("#hello")).to_be_visible()
         page.get_by_role("button", name="Undo").press("Enter")
         expect(page.locator(".user")).to_have_count(1)
+        page.close()
+
+
+def key_in_use(page: Page, link: str) -> str | None:
+    """Follow a link from another site, chat, and return the API key that the page sent."""
+    page.goto("about:blank")
+    page.goto(link)
+    expect(page.locator("body")).to_have_class(re.compile("signed|with-key"))
+    page.get_by_role("link", name="Chat", exact=True).click()
+    page.locator("#prompt").fill("a secret")
+    with page.expect_request("**/v1/chat/completions") as sent:
+        page.keyboard.press("Enter")
+    expect(page.locator("#send")).to_have_text("Send")
+    return sent.value.headers.get("x-api-key")
+
+
+def test_link_replaces_neither_sign_in_nor_working_key(
+    page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
+        laura = make(server, "laura")
+        eve = make(server, "eve")
+        hostile_links = [f"{server.url}/#signed-in=guessed", f"{server.url}/#key={eve}"]
+        assert key_in_use(page, f"{server.url}/#key={laura}") == laura
+        assert [key_in_use(page, link) for link in hostile_links] == [laura, laura]
+
+        revoke = f"{server.url}/cluster/api-keys/revoke"
+        httpx.post(revoke, json={"name": "laura"}, headers={"X-Pxd-Control": TOKEN})
+        renewed = make(server, "laura")
+        assert key_in_use(page, f"{server.url}/#key={renewed}") == renewed
+
+        write_daemon_file(tmp_path, server.url)
+        opened: list[str] = []
+        monkeypatch.setenv("DISPLAY", ":0")
+        monkeypatch.setattr(webbrowser, "open", opened.append)
+        pxd("open", "--data-dir", str(tmp_path))
+        assert [key_in_use(page, link) for link in opened + hostile_links] == [None] * 3
         page.close()
 
 

@@ -13,18 +13,22 @@ from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pxd.api.errors import forbidden
-from pxd.settings import DEFAULT_HTTP, Settings, parse_endpoint
+from pxd.settings import DEFAULT_HTTP, Settings, is_loopback, parse_endpoint
 
 PRIVATE_DOMAINS = (".internal", ".localhost", ".home.arpa")
 """Public DNS has no names below these. Containers call their host `host.docker.internal`."""
 
 
 def collect_known_host_names(settings: Settings) -> frozenset[str]:
-    """Return the names of this machine and node, and those given with `--known-hosts`."""
-    machine = socket.gethostname()
+    """Return the names that lead to this node, and those given with `--known-hosts`."""
     listening, _ = parse_endpoint(settings.http or DEFAULT_HTTP)
-    node_names = {machine, machine.partition(".")[0], settings.name}
-    names = {"localhost", listening, *node_names, *(f"{name}.local" for name in node_names)}
+    names = {"localhost", listening}
+    # Anybody on the LAN can answer for a machine's name, by mDNS or LLMNR, and so rebind it. That
+    # gains nothing only where the LAN reaches the node anyway.
+    if not is_loopback(listening):
+        machine = socket.gethostname()
+        node_names = {machine, machine.partition(".")[0], settings.name}
+        names |= node_names | {f"{name}.local" for name in node_names}
     return _normalize_names(names) | configured_host_names(settings)
 
 

@@ -88,8 +88,7 @@ class SignIn:
         now = self._clock()
         for session in self._sessions:
             if session.link_hash == _hash(code) and now < session.created_at + LINK_S:
-                # The link is used a second time. Other local users can read it in the browser's
-                # command line, so the first use may have been a thief's. End that session.
+                # The link is used a second time. The first use may have been a thief's.
                 self._sessions.remove(session)
                 await self._save_sessions()
                 raise forbidden(
@@ -120,6 +119,10 @@ class SignIn:
             return False
         return True
 
+    def require_token(self, request: Request) -> None:
+        """Raise `ApiError` (403) unless the request has the control token."""
+        require_control_token(request, self._token)
+
     def require_owner(self, request: Request) -> None:
         """Raise `ApiError` (403) unless the request may control the daemon.
 
@@ -127,7 +130,7 @@ class SignIn:
         """
         is_from_page = CONTROL_HEADER not in request.headers and PAGE_HEADER in request.headers
         if not is_from_page:
-            require_control_token(request, self._token)
+            self.require_token(request)
             return
         _require_private(request)
         session = self._find_session(request)

@@ -1,6 +1,7 @@
 """Serves the /cluster/ routes that the CLI and the web page use to change the cluster.
 
-All of them need the control token, or a browser that is signed in.
+All of them need the control token, or a browser that is signed in. A browser can neither make
+another sign-in nor allow a model's code: either would outlast the end of a stolen sign-in.
 """
 
 from collections.abc import Awaitable, Callable
@@ -139,7 +140,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post("invite", EmptyBody, handlers.invite),
         _post("join", JoinBody, handlers.join),
         _get("bans", handlers.list_bans),
-        _post("sign-in", EmptyBody, handlers.create_sign_in_link),
+        _post("sign-in", EmptyBody, handlers.create_sign_in_link, needs_token=lambda _: True),
         _post("stop", StopBody, handlers.stop_node, status=202),
         _post("restart", RestartBody, handlers.restart_node, status=202),
         _post("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
@@ -158,7 +159,12 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post(
             "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
         ),
-        _post("models/use", UseBody, handlers.pin_model),
+        _post(
+            "models/use",
+            UseBody,
+            handlers.pin_model,
+            needs_token=lambda body: bool(body.trust_remote_code),
+        ),
         _post("models/unpin", ModelBody, handlers.unpin_model),
         _post("models/stop", ModelBody, handlers.stop_model),
         _post(
@@ -299,11 +305,17 @@ def _post(
     handler: Callable[[BodyT], Awaitable[object]],
     status: int = 200,
     rule: Rule = CONTROL,
+    needs_token: Callable[[BodyT], bool] = lambda _: False,
 ) -> RuledRoute:
-    """Make a POST route that decodes its body as `kind` and passes it to the handler."""
+    """Make a POST route that decodes its body as `kind` and passes it to the handler.
+
+    `needs_token` says for which bodies a browser's sign-in is not enough.
+    """
 
     async def respond(request: Request) -> Response:
         body = parse_body(await read_json_body(request) or b"{}", kind)
+        if needs_token(body):
+            request.app.state.sign_in.require_token(request)
         return json_response(await handler(body), status, NO_STORE_HEADERS)
 
     return RuledRoute(f"/cluster/{path}", respond, rule, "POST")

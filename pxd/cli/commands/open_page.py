@@ -1,15 +1,18 @@
 """`pxd open`: open the node's page in a browser, signed in, so that it may change things."""
 
+import html
 import os
 import sys
 import webbrowser
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from pxd.cli.autostart import start_if_needed
-from pxd.cli.find_daemon import find_daemon_with_token, normalize_node_url
+from pxd.cli.find_daemon import find_daemon_with_token, local_data_dir, normalize_node_url
 from pxd.cli.options import DataDir, Node, build_help
+from pxd.identity import write_private
 
 HELP = build_help(
     "Open the web page in your browser, signed in as the owner, so that you can manage models, "
@@ -38,7 +41,21 @@ def open_page(
     path = client.control("sign-in", dict[str, str], {})["path"]
     # Where there is no desktop, Python may start a browser that takes the terminal.
     desktop = sys.platform == "darwin" or os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY"}
-    if desktop and not url and webbrowser.open(base + path):
-        print("Opened the web page in your browser.")
-    else:
-        print(f"Open this link within 5 minutes. It works once:\n\n  {base}{path}")
+    if desktop and not url and _open_privately(base + path, local_data_dir(data_dir)):
+        # A browser in a sandbox, such as a snap, may not read the file.
+        print("Opened your browser. Only if it does not show the web page:")
+    print(f"Open this link within 5 minutes. It works once:\n\n  {base}{path}")
+
+
+def _open_privately(link: str, data_dir: Path) -> bool:
+    """Open `link` through a private file that redirects. Return whether a browser was started.
+
+    All users of the machine can read a browser's arguments, so the link must not be among them.
+    """
+    file = data_dir.absolute() / "sign-in.html"
+    content = f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(link)}">'
+    try:
+        write_private(file, content.encode())
+    except OSError:
+        return False  # With a full disk, the printed link still works.
+    return webbrowser.open(file.as_uri())

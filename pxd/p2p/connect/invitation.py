@@ -12,6 +12,7 @@ another member does not count as a wrong guess. The other digits are the secret.
 
 import hmac
 import logging
+import math
 import secrets
 from collections.abc import Callable
 from typing import Any, Literal
@@ -90,6 +91,10 @@ class Invitation:
         if len(self._wrong_callers) >= MAX_WRONG_GUESSES:
             return "void"
         return "open" if trio.current_time() < self._expires_at else "expired"
+
+    def expire(self) -> None:
+        """End the code now, also for a machine that has begun to show it."""
+        self._expires_at = -math.inf
 
     def status(self) -> InvitationStatus:
         remaining_s = max(0.0, self._expires_at - trio.current_time())

@@ -15,17 +15,31 @@ function keepOnly(name, secret) {
   localStorage.setItem(name, secret)
 }
 
-// Take the secret of a link out of the address bar. Returns whether there was one.
-function takeLink() {
+const statusWith = async (headers, url) => (await fetch(BASE + url, { headers })).status
+
+// Any site can link here, and whoever knows the key of a chat can test guesses at it. So a link's key replaces only
+// a key that no longer works, and a link's sign-in counts only if the node confirms it.
+async function mayKeep(name, secret) {
+  if (!/^[\w-]{1,256}$/.test(secret)) return false
+  if (name === OWNER) return await statusWith({ 'X-Pxd-Page': secret }, '/cluster/sharing') === 200
+  if (isSignedIn()) return false
+  return apiKey() === null || await statusWith({ 'X-Api-Key': apiKey() }, '/v1/models') === 401
+}
+
+// Take the secret of a link out of the address bar. Returns whether it was kept.
+async function takeLink() {
   const [prefix, name, view] = LINKS.find(([prefix]) => location.hash.startsWith(prefix)) ?? []
   if (!prefix) return false
-  keepOnly(name, location.hash.slice(prefix.length))
+  const secret = location.hash.slice(prefix.length)
   history.replaceState(null, '', view)
+  if (!await mayKeep(name, secret)) return false
+  keepOnly(name, secret)
   return true
 }
 
-takeLink()
-addEventListener('hashchange', () => takeLink() && location.reload())
+// Wait for this before the first request.
+export const linkTaken = takeLink()
+addEventListener('hashchange', async () => await takeLink() && location.reload())
 
 export function showRole() {
   document.body.classList.toggle('signed', isSignedIn())

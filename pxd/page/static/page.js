@@ -5,7 +5,7 @@ import { showAgents } from './agents.js'
 import { openChats } from './chat.js'
 import { watchCluster } from './cluster.js'
 import { openMenu } from './frame.js'
-import { isSignedIn, request, showRole } from './node.js'
+import { isSignedIn, linkTaken, request, showRole } from './node.js'
 import { watchModelSettings } from './model_settings.js'
 import { showModels } from './models.js'
 
@@ -21,6 +21,7 @@ function showView() {
   if (view === 'agents') showAgents()
 }
 
+await linkTaken
 addEventListener('hashchange', showView)
 showRole()
 showView()

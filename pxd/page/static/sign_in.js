@@ -1,7 +1,8 @@
 // Fetches the page with this browser's API key, which a browser does not send by itself.
 
-import { apiKey, askForKey, isSignedIn, request } from './node.js'
+import { apiKey, askForKey, isSignedIn, linkTaken, request } from './node.js'
 
+await linkTaken
 // The owner gets here by a link on another site, with which a browser sends no cookie.
 if (apiKey() || isSignedIn()) {
   try {

@@ -176,7 +176,7 @@ class AccessControl:
                 await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
 
     async def kick(self, name_or_id: str, *, rotate: bool = False) -> KickResult:
-        """Ban a node. Raises `AccessError`."""
+        """Ban a node, which revokes its launch key. Raises `AccessError`."""
         async with self._command_lock:
             node = self._resolve(name_or_id, self._known_names())
             if node.id == self._network.peer_id:
@@ -189,7 +189,14 @@ class AccessControl:
             key_note = ", and the key was not replaced" if rotate else ""
             self._raise_if_not_stored(f"{node.name or node.id} is banned{key_note}")
             rotation = await self._rotate_after_ban(node) if rotate else None
-        return KickResult(node=node, banned=True, confirmations=confirmations, rotation=rotation)
+        valid_keys = self.api_keys.valid_keys(self._cluster.now())
+        return KickResult(
+            node=node,
+            banned=True,
+            confirmations=confirmations,
+            rotation=rotation,
+            remaining_keys=tuple(key.name for key in valid_keys if key.by == node.id),
+        )
 
     def banned(self) -> list[Ban]:
         """Return the bans in force, the latest first."""
@@ -457,6 +464,8 @@ class AccessControl:
     ) -> None:
         merged_bans = self.bans.merge(bans, max_stamp)
         merged_keys = self.api_keys.merge(api_keys, max_stamp)
+        # Not in `kick`: the member that kicks may not have heard of the key yet.
+        merged_keys = merged_keys.revoke_launch_keys(merged_bans.banned - {self._network.peer_id})
         if merged_bans != self.bans or merged_keys != self.api_keys:
             # The digest that this node shows must match what is in force.
             with trio.CancelScope(shield=True):

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 import trio
 
-from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, hash_secret
+from pxd.cluster.api_keys import LAUNCH_PREFIX, MAX_API_KEYS, ApiKey, hash_secret
 from pxd.cluster.replicated import next_stamp
 from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
@@ -138,7 +138,7 @@ class ApiKeys:
                     secret = path.read_text(errors="replace")
                     if self.find(secret):
                         return secret
-                name = f"launch@{self._cluster.record.name[:48]}"
+                name = f"{LAUNCH_PREFIX}{self._cluster.record.name[:48]}"
                 valid = self._access.api_keys.valid_keys(self._cluster.now())
                 if any(key.name == name for key in valid):
                     name += f"-{secrets.token_hex(2)}"

@@ -11,7 +11,7 @@ from tests.api.fakes import FakeDaemon, live_server
     ("host", "status"),
     [
         *(("127.0.0.1:8470", 200), ("[::1]:8470", 200), ("192.168.1.5", 200)),
-        *(("localhost:8470", 200), ("Anna.local.:8470", 200), ("chat.example", 200)),
+        *(("localhost:8470", 200), ("chat.example", 200)),
         *(("rebound.example:8470", 403), ("anna.evil.example", 403), ("127.0.0.1.evil", 403)),
         *(("[::1", 200), ("", 200), ("localhost.evil:8470", 403)),
         *(("host.docker.internal:8470", 200), ("internal.evil", 403), ("evilinternal", 403)),
@@ -58,3 +58,14 @@ def test_a_foreign_page_cannot_make_the_node_work() -> None:
             assert status(path, "cors", origin="app://editor") == 200
         assert status("/", "navigate", "document") == 200
         assert status("/", "navigate", "iframe") == 403
+
+
+@pytest.mark.parametrize(("http", "status"), [("127.0.0.1:0", 403), ("0.0.0.0:0", 200)])
+def test_lan_names_count_only_on_a_node_that_listens_there(
+    http: str, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "mac.local")
+    with live_server(FakeDaemon(http=http, open=True)) as server:
+        for host in ("Anna.local.:8470", "anna", "mac.local", "mac"):
+            answer = httpx.get(f"{server.url}/v1/models", headers={"host": host})
+            assert answer.status_code == status, host

@@ -159,3 +159,14 @@ async def test_from_other_machines_only_with_tls(tmp_path: Path) -> None:
     with pytest.raises(ApiError, match="--tls-cert"):
         await sign_in.redeem_link_code(asks("192.0.2.9", "http"), code)
     assert (await sign_in.redeem_link_code(asks("192.0.2.9", "https"), code)).key
+
+
+def test_browser_cannot_make_links_or_allow_code(server: LiveServer) -> None:
+    browser, _ = enter(link(server))
+    pin = f"{server.url}/cluster/models/use"
+    with_code = {"model": "demo", "trust_remote_code": True}
+    with closing(browser):
+        assert browser.post(f"{server.url}/cluster/sign-in", json={}).status_code == 403
+        assert browser.post(pin, json=with_code).status_code == 403
+        assert browser.post(pin, json={"model": "demo"}).status_code == 200
+    assert httpx.post(pin, json=with_code, headers={"X-Pxd-Control": TOKEN}).status_code == 200

@@ -28,5 +28,10 @@ def test_the_link_signs_in(
     monkeypatch.setattr(webbrowser, "open", open_link)
     result = pxd("open")
     assert result.exit_code == 0, result.stderr
-    assert (opened[0] in result.stdout) == (not has_browser)
-    assert "set-cookie" in httpx.get(opened[0]).headers
+    link = result.stdout.split()[-1]
+    file = default_instance / "sign-in.html"
+    assert opened == [file.as_uri()], "other users can read the browser's arguments"
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert f'url={link}"' in file.read_text()
+    assert ("Opened your browser" in result.stdout) == has_browser
+    assert "set-cookie" in httpx.get(link).headers

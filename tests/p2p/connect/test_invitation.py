@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 import trio
 
+from pxd.identity import Keyring
 from pxd.p2p.connect import invitation
 from pxd.p2p.connect.invitation import MAX_WRONG_GUESSES, CodeAttempts, InvitationRefused, redeem
 from pxd.p2p.libp2p_network import Libp2pNetwork
@@ -74,6 +75,18 @@ async def test_a_code_expires(
     a = await nodes.start()
     assert await show(a.invite(lambda: TICKET).code, port_of(a)) == "expired"
     assert "came for a code that is expired" in caplog.text
+
+
+async def test_key_rotation_ends_an_open_invitation(nodes: Nodes) -> None:
+    a = await nodes.start()
+    ring = Keyring.first(b"1" * 32)
+    a.set_keys(ring)
+    code = a.invite(lambda: TICKET).code
+    a.set_keys(ring)  # as at any change of a ban or an API key
+    assert a.invited().state == "open"
+    a.set_keys(ring.rotated(b"2" * 32, 0.0))
+    assert await show(code, port_of(a)) == "expired"
+    assert await show(a.invite(lambda: TICKET).code, port_of(a)) == TICKET
 
 
 async def test_of_several_at_once_one_gets_in(nodes: Nodes) -> None:

@@ -599,3 +599,24 @@ async def test_revoking_a_key_ends_its_running_requests(house: House) -> None:
 
     with pytest.raises(KeyRevoked):
         await request()
+
+
+@pytest.mark.parametrize("has_heard", [True, False], ids=["known-key", "key-only-on-a-third-node"])
+async def test_kick_revokes_launch_key_and_lists_other_keys(
+    house: House, clock: MockClock, has_heard: bool
+) -> None:
+    own_key = await house.api_keys["a"].launch_key(house.files("a").launch_key)
+    guest = await house.api_keys["c"].create("laura", None, (), 0)
+    if not has_heard:
+        house.hub.cut("a")
+    launch_key = await house.api_keys["c"].launch_key(house.files("c").launch_key)
+    assert bool(house.api_keys["a"].find(launch_key)) == has_heard
+    assert (await house.controls["a"].kick("carl")).remaining_keys == ("laura",)
+    house.hub.heal("a")
+    await trio.sleep(30)
+    await house.controls["a"].unban("carl")
+    for node in "ab":
+        stored = read_api_keys(house.files(node).api_keys)
+        assert stored.find(launch_key, house.now) is None
+        assert stored.find(own_key, house.now)
+        assert stored.find(guest.key, house.now)

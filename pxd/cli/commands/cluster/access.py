@@ -33,9 +33,9 @@ ROTATE_HELP = build_help(
     ("pxd ticket", "print a ticket with the new key"),
 )
 KICK_HELP = build_help(
-    "Ban a node: all other nodes disconnect it and reject it from then on. It still has the "
-    "cluster key, so its owner could rejoin under a new identity. Add --rotate unless you trust "
-    "them.",
+    "Ban a node: all other nodes disconnect it, reject it from then on, and revoke its API key for "
+    "`pxd launch`. It still has the cluster key, so its owner could rejoin under a new identity. "
+    "Add --rotate unless you trust them.",
     ("pxd kick ben", "by name, peer id or id prefix"),
     ("pxd kick --rotate ben", "also replace the cluster key"),
     ("pxd kick --list", "list the banned nodes"),
@@ -155,5 +155,11 @@ def _format_kick(result: KickResult) -> str:
     elif result.banned:
         lines.append(
             "It still has the cluster key. To replace it, run `pxd cluster-key rotate --grace 0`."
+        )
+    if result.remaining_keys:
+        names = ", ".join(map(sanitize, result.remaining_keys))
+        lines.append(
+            f"API keys that were made on it still work: {names}. "
+            "To end one, run `pxd key revoke NAME`."
         )
     return "\n".join(filter(None, lines))

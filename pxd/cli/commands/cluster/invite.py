@@ -69,7 +69,10 @@ def _wait_until_used(client: Client, code: str) -> str:
                     "was you, run `pxd invite` again"
                 )
             if invitation.state == "expired":
-                fail("the code expired before anyone joined; run `pxd invite` again")
+                fail(
+                    "the code expired before anyone joined, or the cluster key was replaced; "
+                    "run `pxd invite` again"
+                )
             attempts = (
                 f"; {pluralize(len(invitation.wrong), 'wrong attempt')} from {sources}"
                 if sources

@@ -45,12 +45,31 @@ def _find_install_dir() -> Path:
     return install_dir
 
 
+def _check_source_owner(source: Path) -> None:
+    """Raise `CommandError` if another user could have put something at the path `source`."""
+    remedy = "to update, run scripts/install in a copy of pxd that you trust"
+    if not source.exists():
+        raise CommandError(f"{source}, where pxd was installed from, is gone; {remedy}")
+    trusted = {0, os.geteuid(), int(os.environ.get("SUDO_UID", "0"))}
+    # Whoever owns a directory or a link on the way decides where the path leads.
+    for path in (source.absolute(), source.resolve()):
+        for step in (path, *path.parents):
+            if step.lstat().st_uid not in trusted:
+                raise CommandError(
+                    f"pxd was installed from {source}, but {step} belongs to another user; {remedy}"
+                )
+
+
 def update() -> None:
     if SINGLE_FILE:
         fail(f"replace {SINGLE_FILE} with the new file, then run `pxd restart`")
     install_dir = _find_install_dir()
     source = (install_dir / "source").read_text(encoding="utf-8").strip()
     script = install_dir / "install"
+    path = Path(source.removeprefix("file://"))
+    # As for git, a colon before the first slash makes it an address.
+    if os.path.lexists(path) or ":" not in path.parts[0]:
+        _check_source_owner(path)
     if Path(source, ".git").exists():
         script = Path(source, "scripts/install")
         if subprocess.run(["git", "-C", source, "pull", "--ff-only"]).returncode:

@@ -4,9 +4,12 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from pxd.cli.commands.node.installation import update
+from pxd.cli.options import CommandError
 from tests.cli.tools import write_daemon_file
 
 COMMAND = """
@@ -89,3 +92,29 @@ def test_a_single_file_is_left_to_its_owner(home: Path, monkeypatch: pytest.Monk
     assert result.returncode == 0, result.stderr
     assert "delete /usr/local/bin/pxd" in result.stdout
     assert not home.exists()
+
+
+@pytest.mark.parametrize("foreign", ["shared", "shared/clone"])
+def test_update_refuses_a_source_that_is_gone_or_foreign(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, foreign: str
+) -> None:
+    source = tmp_path / "shared/clone"
+    (home / "source").write_text(f"{source}\n")
+    execve = Mock()
+    monkeypatch.setattr(sys, "prefix", str(home / "env"))
+    monkeypatch.setattr(os, "execve", execve)
+    with pytest.raises(CommandError, match="is gone"):
+        update()
+
+    source.mkdir(parents=True)
+    lstat = Path.lstat
+    # Only root could really give the directory away.
+    owners = {tmp_path / foreign: Mock(st_uid=54321)}
+    monkeypatch.setattr(Path, "lstat", lambda path: owners.get(path) or lstat(path))
+    with pytest.raises(CommandError, match=f"{foreign} belongs to another user"):
+        update()
+    execve.assert_not_called()
+
+    monkeypatch.setenv("SUDO_UID", "54321")
+    update()
+    execve.assert_called_once()
