@@ -1,11 +1,16 @@
 """What is fuzzed, and stand-ins for where the bytes come from."""
 
+import gzip
+import re
 import tempfile
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from pxd.p2p.transport.yamux import StreamClosed
+from pxd.wire import DECODE_ERRORS
 
 PEER = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 KEY = b"k" * 32
@@ -18,6 +23,29 @@ class Target(NamedTuple):
     parse: Callable[[bytes], object]
     refusals: tuple[type[Exception], ...]
     examples: list[bytes]
+    hostile: Mapping[str, bytes] = {}
+    """Inputs that once cost too much, by name."""
+
+    @property
+    def findings_directory(self) -> Path:
+        return Path(__file__).parent / "found" / re.sub(r"\W+", "-", self.name)
+
+    def read_regressions(self) -> dict[str, bytes]:
+        """Return the `hostile` inputs, and those that `scripts/check fuzz` has saved."""
+        paths = sorted(self.findings_directory.glob("*.gz"))
+        return {**self.hostile, **{path.stem: gzip.decompress(path.read_bytes()) for path in paths}}
+
+
+class InvalidCase(Exception):
+    """An input describes nothing that could reach the code under test."""
+
+
+def decode_case(data: bytes, kind: Any) -> Any:
+    """Decode JSON as the type `kind`. Raises `InvalidCase`."""
+    try:
+        return msgspec.json.decode(data, type=kind)
+    except DECODE_ERRORS as error:
+        raise InvalidCase from error
 
 
 def drive(coroutine: Coroutine[Any, Any, object]) -> object:

@@ -4,6 +4,7 @@ import importlib
 import json
 import pkgutil
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,7 @@ from pxd.planning.cost.config import cost_from_config
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.settings import parse_endpoint
 from pxd.weights.safetensors import read_header
-from tests.fuzz import deeper
+from tests.fuzz import deeper, model_files, outputs
 from tests.fuzz.examples import encoded
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file
 
@@ -271,6 +272,7 @@ _ADDRESSES = [
 ]
 
 
+@cache
 def all_targets() -> list[Target]:
     """In a fixed order."""
     ticket = str(Ticket(KEY, (f"/ip4/192.0.2.7/tcp/8471/p2p/{PEER}",)))
@@ -283,6 +285,8 @@ def all_targets() -> list[Target]:
         *_calls(),
         *_headers(),
         *deeper.targets(),
+        *model_files.targets(),
+        *outputs.targets(),
         Target("rpc requests", _rpc(rpc_calls._request_decoder), (StreamClosed,), packed),
         Target("rpc responses", _rpc(rpc_calls._response_decoder), (StreamClosed,), bodies),
         Target(

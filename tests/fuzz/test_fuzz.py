@@ -1,13 +1,18 @@
 """A short run of the fuzzer over every parser; `scripts/check fuzz` makes a long one."""
 
+import itertools
 import logging
+import sys
 
 import pytest
 
+from tests.fuzz.limits import OverLimit, parse_within_limits, warm_up
 from tests.fuzz.mutate import Mutator
 from tests.fuzz.targets import Target, all_targets
 
 INPUTS = 400
+CPU_SLACK = 3.0
+"""The suite must also pass on slow machines."""
 TARGETS = all_targets()
 
 
@@ -22,16 +27,36 @@ def test_examples_are_accepted(target: Target) -> None:
         target.parse(example)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 def test_nothing_but_a_refusal(target: Target) -> None:
     mutator = Mutator(1, target.examples)
-    refused = 0
-    for _ in range(INPUTS):
-        data = mutator.next()
-        try:
-            target.parse(data)
-        except target.refusals:
-            refused += 1
-        except Exception as error:
-            raise AssertionError(f"{target.name} fails for {data!r}") from error
-    assert refused or not target.refusals
+    warm_up(target)
+    accepted = [parse_within_limits(target, mutator.next(), CPU_SLACK) for _ in range(INPUTS)]
+    assert not all(accepted) or not target.refusals
+
+
+@pytest.mark.parametrize(
+    ("target", "data"),
+    [
+        pytest.param(target, data, id=f"{target.name}-{name}")
+        for target in TARGETS
+        for name, data in target.read_regressions().items()
+    ],
+)
+def test_earlier_findings_stay_mended(target: Target, data: bytes) -> None:
+    warm_up(target)
+    parse_within_limits(target, data, CPU_SLACK)
+
+
+def test_a_hang_is_found() -> None:
+    target = Target("hang", lambda _: sum(1 for _ in itertools.count()), (Exception,), [])
+    with pytest.raises(OverLimit, match="processor time"):
+        parse_within_limits(target, b"")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reset the peak")
+def test_memory_is_found_although_it_was_freed() -> None:
+    target = Target("memory", lambda data: len(data * (256 << 20)), (), [])
+    with pytest.raises(OverLimit, match="MiB of memory"):
+        parse_within_limits(target, b"x", cpu_slack=100)
