@@ -13,6 +13,8 @@ class StopMatcher:
     def __init__(self, stops: Sequence[str]) -> None:
         self._stops = tuple(stop for stop in stops if stop)
         self._pending_text = ""
+        self._match: tuple[int, str] | None = None
+        """The earliest (index, stop string) in the pending text, if there is one."""
         self.matched_stop = ""
         """The stop string that ended the text; empty until one does."""
 
@@ -21,14 +23,14 @@ class StopMatcher:
         if self.matched_stop:
             return "", True
         self._pending_text += text
-        matches = self._find_stops(self._pending_text)
+        self._update_match(len(text))
         partial_start = self._find_partial_match()
-        # A match has to wait if a partial match that begins earlier may still complete.
-        if any(start <= partial_start for start, _ in matches):
-            end, self.matched_stop = min(matches)
-            safe_text = self._pending_text[:end]
-            self._pending_text = ""
-            return safe_text, True
+        if self._match:
+            start, stop = self._match
+            if start <= partial_start:
+                return self.finish(), True
+            # It has to wait, because a partial match that begins earlier may still complete.
+            self._match = (start - partial_start, stop)
         safe_text = self._pending_text[:partial_start]
         self._pending_text = self._pending_text[partial_start:]
         return safe_text, False
@@ -37,15 +39,18 @@ class StopMatcher:
         """Return the text that was held back, up to a stop string in it; the text has ended."""
         pending_text = self._pending_text
         self._pending_text = ""
-        matches = self._find_stops(pending_text)
-        if not matches:
+        if not self._match:
             return pending_text
-        end, self.matched_stop = min(matches)
+        end, self.matched_stop = self._match
         return pending_text[:end]
 
-    def _find_stops(self, text: str) -> list[tuple[int, str]]:
-        """Return (first index, stop string) for each stop string in `text`."""
-        return [(text.index(stop), stop) for stop in self._stops if stop in text]
+    def _update_match(self, num_new_chars: int) -> None:
+        """Look for stop strings that end in the new text. Searching all again is quadratic."""
+        num_old_chars = len(self._pending_text) - num_new_chars
+        for stop in self._stops:
+            start = self._pending_text.find(stop, max(0, num_old_chars - len(stop) + 1))
+            if start >= 0 and (self._match is None or (start, stop) < self._match):
+                self._match = (start, stop)
 
     def _find_partial_match(self) -> int:
         """Return where the first partial match in the held text begins, or the text's length."""
