@@ -26,7 +26,7 @@ from pxd.planning.cost.tensors import (
 from pxd.weights.safetensors import TensorInfo, TensorName, read_header
 
 INDEX_NAME = "model.safetensors.index.json"
-MAX_INDEX_BYTES = 64 << 20
+MAX_INDEX_BYTES = 128 << 20
 
 Headers = Mapping[str, Mapping[str, TensorInfo]]
 """The safetensors header of each file, by the file's name."""
