@@ -9,6 +9,8 @@ response that follows it.
 import re
 from typing import Any, NamedTuple
 
+from pxd.chat.tools.tool_formats import Marker
+
 
 class ReasoningMarkers(NamedTuple):
     """The text before and after a model's reasoning.
@@ -17,10 +19,10 @@ class ReasoningMarkers(NamedTuple):
     on whether reasoning came first. For all other models, both headers are empty.
     """
 
-    begin: str
-    end: str
-    content_begin: str = ""
-    content_begin_after_reasoning: str = ""
+    begin: Marker
+    end: Marker
+    content_begin: Marker = ""
+    content_begin_after_reasoning: Marker = ""
 
     @property
     def begin_tag(self) -> str:

@@ -52,7 +52,7 @@ UNNOTICED = {
     # They limit what a node does and remembers after requests have ended.
     *("MAX_ORPHAN_CANCELLATIONS", "MAX_IDLE_DEMANDS"),
     # Another way gives the same result.
-    *("_MAX_ENUMERATED", "_MAX_PATTERN", "_PATTERN_TIMEOUT_S", "MAX_CHARGE_S"),
+    *("_MAX_ENUMERATED", "_MAX_COMPARED_CHARS", "MAX_CHARGE_S"),
     *("MAX_SHORT_JOB_BYTES", "MAX_NOTICE", "_MAX_ERROR", "MAX_REASON", "MAX_RETAINED_BYTES"),
     # Nothing real comes near them.
     *("MAX_EOS_TOKENS", "MAX_MARKER_LENGTH", "MAX_EXPIRES_S", "MAX_DEVICES", "_MAX_CLOCK_SKEW_S"),

@@ -44,6 +44,8 @@ class Case(msgspec.Struct, omit_defaults=True):
 def _stream(data: bytes) -> None:
     case = decode_case(data, Case)
     if isinstance(case.syntax, ToolCallFormat):
+        if case.syntax.notation == "tags" and "{key}" not in case.syntax.tags.begin:
+            raise InvalidCase  # No call in it can be read back, so it is never learned.
         vocabulary = Vocabulary([], markers=case.markers, tool_format=case.syntax)
     elif case.syntax in TEMPLATES:
         vocabulary = chat_tokenizer(TEMPLATES[case.syntax]).vocabulary

@@ -1,5 +1,6 @@
 """Finds stop strings in streamed text."""
 
+from bisect import bisect_right
 from collections.abc import Sequence
 
 
@@ -11,7 +12,8 @@ class StopMatcher:
     """
 
     def __init__(self, stops: Sequence[str]) -> None:
-        self._stops = tuple(stop for stop in stops if stop)
+        self._stops = sorted(stop for stop in stops if stop)
+        self._max_length = max(map(len, self._stops), default=1)
         self._pending_text = ""
         self._match: tuple[int, str] | None = None
         """The earliest (index, stop string) in the pending text, if there is one."""
@@ -54,9 +56,11 @@ class StopMatcher:
 
     def _find_partial_match(self) -> int:
         """Return where the first partial match in the held text begins, or the text's length."""
-        longest = max((len(stop) for stop in self._stops), default=1)
-        for index in range(max(0, len(self._pending_text) - longest + 1), len(self._pending_text)):
+        length = len(self._pending_text)
+        for index in range(max(0, length - self._max_length + 1), length):
             rest = self._pending_text[index:]
-            if any(len(rest) < len(stop) and stop.startswith(rest) for stop in self._stops):
+            # The longer strings that begin with `rest` come right after it in sorted order.
+            following = bisect_right(self._stops, rest)
+            if following < len(self._stops) and self._stops[following].startswith(rest):
                 return index
         return len(self._pending_text)
