@@ -231,6 +231,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0: a step of the pipeline is taking far longer than earlier ones."""
     offloading: bool = False
     """Stage 0: the KV of recent requests has yet to be written to disk."""
+    offload_paused: bool = False
+    """Stage 0: the limit on SSD wear is reached, so evicted KV is not written to disk."""
     kv: KvUsage | None = None
     """Stage 0, while the pipeline takes requests: the pipeline's KV blocks."""
     kv_held: Count = 0

@@ -9,7 +9,6 @@ frame's header, whose size is limited.
 """
 
 from array import array
-from collections.abc import Iterable
 from collections.abc import Sequence as Items
 from dataclasses import dataclass, field
 
@@ -35,19 +34,6 @@ MAX_NEW_REQUEST_BYTES = 1 << 17
 """Once a step's new requests take this many bytes, no more are added. The largest one on top of
 them still fits in the header."""
 
-DOUBLING_CONTEXT = 4096
-"""At this context length, a token takes about twice as long to compute as the first one."""
-
-
-def token_work_at(position: int) -> float:
-    """Return the cost of the token at `position`, relative to a prompt's first token."""
-    return 1 + position / DOUBLING_CONTEXT
-
-
-def total_work(rows: Iterable[Row]) -> float:
-    """Return the cost of computing `rows`, relative to a prompt's first token."""
-    return sum(row.count * token_work_at(row.position) for row in rows)
-
 
 @dataclass(slots=True)
 class PlannedStep:
@@ -68,6 +54,7 @@ class PlannedStep:
     moves: tuple[tuple[int, int], ...] = ()
     mtp_tokens: int | None = None
     max_tokens: int = MAX_CONTEXT  # its budget, which a row that cannot be divided may exceed
+    prompt_work: dict[str, float] = field(default_factory=dict)  # by source
     new_request_bytes: int = 0
     num_scored: int = 0  # samples of `Score` tasks that are still in their prompts
     num_vectors: int = 0  # embeddings that the step's reply will carry

@@ -283,11 +283,11 @@ class BlockPool:
                 self.evict(self._hash_by_block[block])
                 return
 
-    def touch(self, blocks: Sequence[int]) -> None:
-        """Mark cached blocks as just used, so that others are evicted first."""
+    def touch(self, blocks: Sequence[int], *, evict_first: bool = False) -> None:
+        """Move cached blocks to the end of the order of eviction, or else to its front."""
         for block in blocks:
             self.acquire(block)
-        self.release(blocks)
+        self.release(blocks, evict_first=evict_first)
 
     def restore(self, hashes: Mapping[int, BlockHash]) -> None:
         """Fill a new pool's cache with blocks that kept their content, in order of eviction."""

@@ -6,14 +6,22 @@ prefix. A sequence can resume only where an earlier one saved a checkpoint, a co
 Checkpoints are stored in blocks with hashes of their own, so they are evicted and offloaded like
 KV. Positions count blocks: the checkpoint at position 3 is the state after 3 * `BLOCK_TOKENS`
 tokens.
+
+A prompt's chunks are cut so that they end at its *planned* checkpoints (`state_checkpoints.py`).
+A sequence also saves its *progress* when a chunk or its output happens to reach the end of a block,
+each time in place of the last. So little is lost, however the sequence ends.
+
+A conversation *keeps* the few checkpoints of `_choose_kept`, and only those are offloaded. Its
+others are *replaced* (`_choose_replaced`), and are the first blocks to be evicted.
 """
 
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
 
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash, BlockPool, blocks_for
 from pxd.scheduler.capabilities import Capabilities
-from pxd.scheduler.kv_offload import OffloadManager
+from pxd.scheduler.kv_offload import LONG_CONVERSATION_BLOCKS, OffloadManager
 from pxd.scheduler.requests import Sequence
 from pxd.scheduler.state_checkpoints import (
     choose_save_positions,
@@ -21,10 +29,32 @@ from pxd.scheduler.state_checkpoints import (
     hash_checkpoint_block,
     move_out_of_images,
 )
-from pxd.wire import Embed, StateCheckpoint
+from pxd.units import cdiv
+from pxd.wire import Embed, Generate, StateCheckpoint
 
-STORED_CHECKPOINTS = 2
-"""How many of a conversation's last checkpoints are offloaded, besides its system prompt's."""
+PROGRESS_INTERVAL = 2
+"""The min blocks between a progress checkpoint and the checkpoint before it."""
+WHOLE_PROGRESS_RATIO = 64
+"""A sequence that is copied whole must also have grown by one part in this many."""
+MILESTONE_STATES = 8
+MIN_MILESTONE_INTERVAL = 32
+"""While there is room, one progress checkpoint stays for every `MILESTONE_STATES` times its size,
+or this many blocks. They serve prompts that differ in the middle."""
+ROOMY_POOL_STATES = 16
+"""A pool with room for this many checkpoints can afford one that saves few tokens."""
+MAX_BRANCH_POINTS = 1024
+
+BranchKind = Literal["fork", "user-turn"]
+"""Why prompts may branch off at a checkpoint: two have done so before, or it follows a user's
+message. With the next such message, many templates drop all reasoning since that one."""
+
+
+class PlannedSave(NamedTuple):
+    """A checkpoint to save, and where its blocks come from."""
+
+    position: int
+    overwritten: list[int]  # the positions of the conversation's own checkpoints that make room
+    evicted: list[BlockHash]  # the other cached blocks that are lost
 
 
 class ResumePoint(NamedTuple):
@@ -60,6 +90,8 @@ class CheckpointManager:
         self._pool = checkpoint_pool
         self._has_host_pool = checkpoint_pool is not kv_pool
         self._offload = offload
+        # By the hash of the KV block before the checkpoint, the oldest first.
+        self._branch_points: dict[BlockHash, BranchKind] = {}
 
     def num_blocks_at(self, position: int) -> int:
         return count_checkpoint_blocks(self._capabilities, position)
@@ -77,39 +109,194 @@ class CheckpointManager:
             return ResumePoint(position=0, blocks=[])
         last = len(hashes)
         if not self._capabilities.whole_checkpoints:
-            last = num_matched + len(self._offload.find(hashes[num_matched:]))
+            last = num_matched + self._offload.count_loadable(hashes[num_matched:])
         for position in range(last, 0, -1):
             if blocks := self.find_blocks(self._pool, sequence, position):
                 return ResumePoint(position, blocks)
-            if self.find_blocks(self._offload.slots, sequence, position):
+            if self._is_loadable(sequence, position):
                 return ResumePoint(position, blocks=[])
         return ResumePoint(position=0, blocks=[])
 
     def find_blocks(self, pool: BlockPool, sequence: Sequence, position: int) -> list[int]:
         """The blocks or slots of a sequence's checkpoint; empty unless all are there."""
-        # Most positions have no checkpoint, so try the first block before hashing all.
-        prefix_hash = sequence.hashes.hash_block(sequence.tokens, position - 1)
-        size = self.num_blocks_at(position)
-        if pool.block_of(hash_checkpoint_block(prefix_hash, 0, size)) is None:
-            return []
-        blocks = pool.find(self._checkpoint_hashes(sequence, position))
-        return blocks if len(blocks) == size else []
+        blocks = pool.find(self.hashes_at(sequence, position))
+        return blocks if len(blocks) == self.num_blocks_at(position) else []
+
+    def _is_loadable(self, sequence: Sequence, position: int) -> bool:
+        num_loadable = self._offload.count_loadable(self.hashes_at(sequence, position))
+        return num_loadable == self.num_blocks_at(position)
 
     def plan_saves(self, sequence: Sequence, num_prompt_blocks: int) -> None:
         """Choose the positions at which a newly allocated sequence saves its state."""
-        ends = sequence.request.message_ends
+        request = sequence.request
         start = sequence.restore_position
-        if num_prompt_blocks and not isinstance(sequence.request.task, Embed):
-            size = self.num_blocks_at(num_prompt_blocks)
-            positions = choose_save_positions(
-                sequence.tokens, ends, start=start, matched=sequence.num_matched, state_blocks=size
+        sequence.start_position = sequence.latest_position = start
+        prompt = request.tokens[: len(request.tokens) - request.generated]
+        sequence.system_position = find_system_prompt_end(prompt, request.message_ends)
+        # A sequence that was preempted may resume within its output.
+        sequence.progress_position = start if start * BLOCK_TOKENS >= len(prompt) else 0
+        if not num_prompt_blocks or isinstance(request.task, Embed):
+            return
+        positions = choose_save_positions(
+            prompt, request.message_ends, start=start, matched=sequence.num_matched
+        )
+        sequence.save_positions = move_out_of_images(positions, sequence.images, start)
+        if request.is_user_turn and not sequence.progress_position:
+            self._mark_branch_point(sequence, max([start, *sequence.save_positions]), "user-turn")
+        if sequence.num_matched in sequence.save_positions[:-1]:
+            self._mark_branch_point(sequence, sequence.num_matched, "fork")
+
+    def _mark_branch_point(self, sequence: Sequence, position: int, kind: BranchKind) -> None:
+        if position:
+            self._branch_points.setdefault(_hash_prefix(sequence, position), kind)
+        if len(self._branch_points) > MAX_BRANCH_POINTS:
+            del self._branch_points[next(iter(self._branch_points))]
+
+    def _is_progress_due(self, sequence: Sequence, position: int) -> bool:
+        capabilities = self._capabilities
+        if not capabilities.has_state or not capabilities.prefix_cache:
+            return False
+        interval = PROGRESS_INTERVAL
+        if capabilities.whole_checkpoints:
+            interval = max(interval, position // WHOLE_PROGRESS_RATIO)
+        is_generation = isinstance(sequence.request.task, Generate)
+        return is_generation and position >= sequence.latest_position + interval
+
+    def limit_draft_tokens(self, sequence: Sequence, count: int) -> int:
+        """Shorten a draft so that a row without one reaches the next progress checkpoint."""
+        position = blocks_for(len(sequence.tokens))
+        if not self._is_progress_due(sequence, position):
+            return count
+        return max(0, min(count, position * BLOCK_TOKENS - len(sequence.tokens) - 1))
+
+    def plan_save(self, sequence: Sequence, num_tokens: int) -> PlannedSave | None:
+        """Return the save after a row that ends at `num_tokens`, if any. Changes nothing."""
+        position, remainder = divmod(num_tokens, BLOCK_TOKENS)
+        is_planned = position in sequence.save_positions
+        if remainder or not (is_planned or self._is_progress_due(sequence, position)):
+            return None
+        pool = self._pool
+        if self.find_blocks(pool, sequence, position):
+            return None
+        saved = self._find_saved(sequence, position - 1)
+        kept = self._choose_kept(sequence, [*saved, position] if is_planned else saved)
+        overwritten = self._choose_overwritten(sequence, position, saved, kept)
+        reused = {block for at in overwritten for block in self._reusable_blocks(sequence, at)}
+        size = self.num_blocks_at(position)
+        evicted = self._list_evicted(size, reused)
+        if not is_planned and size > pool.num_empty + len(reused):
+            # Unless it has the disk to fall back on, another conversation may lose its last one.
+            is_harmless = self._offload.can_store and not any(
+                map(self._offload.should_store_before_eviction, evicted)
             )
-            sequence.save_positions = move_out_of_images(positions, sequence.images, start)
-        # The next conversation needs the system prompt's checkpoint, so it must outlive the others.
-        system_end = find_system_prompt_end(sequence.tokens, ends)
-        if 0 < system_end < start:
-            blocks = self.find_blocks(self._pool, sequence, system_end)
-            self._pool.touch(blocks)
+            num_needed = size + sum(map(self.num_blocks_at, kept[-1:]))
+            has_room = self._offload.can_store or num_needed <= pool.num_free
+            fits = has_room and num_needed <= pool.capacity // 2
+            if not fits or not (is_harmless or self._is_worth_its_room(position, kept)):
+                return None
+        return PlannedSave(position, overwritten, evicted)
+
+    def _find_saved(self, sequence: Sequence, last: int) -> list[int]:
+        """Return the positions up to `last` with a checkpoint: in flight, in memory or on disk."""
+        return [
+            position
+            for position in range(1, last + 1)
+            if position in sequence.inflight_saves
+            or self.find_blocks(self._pool, sequence, position)
+            or self._is_loadable(sequence, position)
+        ]
+
+    def _choose_kept(self, sequence: Sequence, saved: Iterable[int]) -> list[int]:
+        """Return the ascending positions at which later prompts are likely to resume, progress
+        apart: the last in the system prompt, the last of each `BranchKind`, and the prompt's last.
+        """
+        prompt_tokens = len(sequence.request.tokens) - sequence.request.generated
+        latest: dict[str, int] = {}
+        for position in saved:
+            if position == sequence.progress_position or position * BLOCK_TOKENS >= prompt_tokens:
+                continue
+            latest["prompt"] = position
+            if position <= sequence.system_position:
+                latest["system"] = position
+            if kind := self._branch_points.get(_hash_prefix(sequence, position)):
+                latest[kind] = position
+        return sorted(set(latest.values()))
+
+    def _choose_replaced(self, sequence: Sequence, saved: list[int], kept: list[int]) -> list[int]:
+        """Return the positions that are not `kept`. A roomy pool also spares the latest few, for an
+        edited message, or for the conversation that this one has branched off."""
+        spared = []
+        if saved and (num_spare := self._count_affordable(saved[-1])):
+            spared = [sequence.start_position, *saved[-2 * num_spare :]]
+        return [at for at in saved if at not in kept and at not in spared]
+
+    def _count_affordable(self, position: int) -> int:
+        """Return how many checkpoints take a negligible part of the pool; 0 unless it is roomy."""
+        return self._pool.capacity // (ROOMY_POOL_STATES * self.num_blocks_at(position))
+
+    def _is_worth_its_room(self, position: int, kept: list[int]) -> bool:
+        """Whether a progress checkpoint may displace what other conversations keep."""
+        is_roomy = self._count_affordable(position) > 0
+        return is_roomy or position - max(kept, default=0) >= self._capabilities.state_blocks
+
+    def _choose_overwritten(
+        self, sequence: Sequence, position: int, saved: list[int], kept: list[int]
+    ) -> list[int]:
+        """Return the positions of the conversation's checkpoints that give way to a new one."""
+        size = self.num_blocks_at(position)
+        sizes = {at: len(self._reusable_blocks(sequence, at)) for at in saved}
+        overwritten = []
+        interval = max(MIN_MILESTONE_INTERVAL, MILESTONE_STATES * size)
+        previous = sequence.progress_position
+        if previous in sizes and cdiv(previous, interval) == cdiv(position, interval):
+            overwritten.append(previous)
+        num_missing = size - self._pool.num_empty - sum(sizes.pop(at) for at in overwritten)
+        # Host memory may hold only a few. So for a planned checkpoint, a conversation that would
+        # fill over half of it also gives up those that it keeps, its system prompt's last.
+        may_take_kept = self._has_host_pool and position in kept
+        replaced = self._choose_replaced(sequence, saved, kept)
+        for at in sorted(
+            sizes, key=lambda at: (at not in replaced, at == sequence.system_position)
+        ):
+            is_over_half = size + sum(sizes.values()) > self._pool.capacity // 2
+            may_take = at in replaced or (may_take_kept and is_over_half)
+            if num_missing <= 0 or not may_take:
+                break
+            if sizes[at]:
+                overwritten.append(at)
+                num_missing -= sizes.pop(at)
+        return overwritten
+
+    def _reusable_blocks(self, sequence: Sequence, position: int) -> list[int]:
+        """Return the blocks of a checkpoint if the sequence's next save may overwrite them.
+
+        Stages run steps in order, so that includes the blocks of its saves in flight. In host
+        memory, it also includes those of its restore, which comes first within a step.
+        """
+        if position in sequence.inflight_saves:
+            return sequence.inflight_saves[position]
+        blocks = self.find_blocks(self._pool, sequence, position)
+        num_own_refs = 0
+        is_restored = position in (sequence.restore_position, sequence.inflight_restore_position)
+        if self._has_host_pool and is_restored and sequence.restore_blocks:
+            blocks = sequence.restore_blocks
+            num_own_refs = 1
+        is_shared = any(self._pool.ref_count(block) > num_own_refs for block in blocks)
+        return [] if is_shared else blocks
+
+    def _list_evicted(self, size: int, reused: set[int]) -> list[BlockHash]:
+        """Return the cached blocks that are lost if `size` are allocated once `reused` are free."""
+        num_lost = self.count_lost_blocks(self._pool, size - len(reused))
+        in_line = self._pool.next_evicted(self._pool.num_empty + num_lost + len(reused))
+        return [block_hash for block, block_hash in in_line if block not in reused][:num_lost]
+
+    def count_lost_blocks(self, pool: BlockPool, count: int) -> int:
+        """Return how many cached blocks of a pool may lose their content if `count` are taken."""
+        num_evicted = max(0, count - pool.num_empty)
+        if num_evicted and self._capabilities.whole_checkpoints:
+            # Their sizes differ, and a checkpoint is lost with any of its blocks.
+            return num_evicted + self.num_blocks_at(self._kv_pool.capacity)
+        return num_evicted
 
     def add_to_step(self, sequence: Sequence, step: PlannedStep) -> None:
         """Add the restore and the save that belong to the row just added for `sequence`."""
@@ -120,59 +307,33 @@ class CheckpointManager:
             )
             sequence.inflight_restore_position = sequence.restore_position
             sequence.restore_position = 0
-        if (
-            sequence.save_positions
-            and sequence.save_positions[0] * BLOCK_TOKENS == sequence.num_sent
-        ):
-            self._add_save(sequence, step)
-
-    def _add_save(self, sequence: Sequence, step: PlannedStep) -> None:
-        """Save the next planned checkpoint, unless it is cached already or no blocks are free."""
-        pool = self._pool
-        position = sequence.save_positions.pop(0)
-        size = self.num_blocks_at(position)
-        if self.find_blocks(pool, sequence, position):
+        save = self.plan_save(sequence, sequence.num_sent)
+        planned = sequence.save_positions
+        is_planned = bool(planned) and planned[0] * BLOCK_TOKENS == sequence.num_sent
+        if is_planned:
+            sequence.latest_position = planned.pop(0)
+            sequence.progress_position = 0
+        if save is None:
             return
-        if self._has_host_pool and size > pool.num_empty:
-            self._evict_replaced(sequence, position)
-        if size <= pool.num_free:
-            blocks = pool.allocate(size)
-            sequence.inflight_saves[position] = blocks
+        for position in save.overwritten:
+            self._drop(sequence, position)
+        size = self.num_blocks_at(save.position)
+        if size <= self._pool.num_free:
+            blocks = sequence.inflight_saves[save.position] = self._pool.allocate(size)
             step.saves.append(StateCheckpoint(sequence.number, sequence.num_sent, tuple(blocks)))
+            if not is_planned:
+                sequence.latest_position = sequence.progress_position = save.position
 
-    def choose_replaced(self, sequence: Sequence, position: int) -> list[int]:
-        """The positions of the sequence's own host checkpoints that make room for a new one.
-
-        The pool may hold only a few, so a conversation that would fill over half replaces its own.
-        """
-        pool = self._pool
-        saved = [
-            earlier
-            for earlier in range(1, position)
-            if earlier in sequence.inflight_saves or self.find_blocks(pool, sequence, earlier)
-        ]
-        system_end = find_system_prompt_end(sequence.tokens, sequence.request.message_ends)
-        saved.sort(key=lambda earlier: earlier == system_end)  # The system prompt's goes last.
-        size = self.num_blocks_at(position)
-        num_owned = size + sum(map(self.num_blocks_at, saved))
-        # Free no more than is missing, and no more than the sequence has beyond half the pool.
-        excess = min(size - pool.num_empty, num_owned - pool.capacity // 2)
-        replaced = []
-        while saved and excess > 0:
-            replaced.append(saved.pop(0))
-            excess -= self.num_blocks_at(replaced[-1])
-        return replaced
-
-    def _evict_replaced(self, sequence: Sequence, position: int) -> None:
-        """Free the blocks of `choose_replaced`. Stages run steps in order, and restore before they
-        save, so this includes blocks that steps in flight use."""
-        pool = self._pool
-        pool.release(sequence.restore_blocks)
-        sequence.restore_blocks = []
-        for earlier in self.choose_replaced(sequence, position):
-            pool.release(sequence.inflight_saves.pop(earlier, []))
-            for block_hash in self._checkpoint_hashes(sequence, earlier):
-                pool.evict(block_hash)
+    def _drop(self, sequence: Sequence, position: int) -> None:
+        """Empty the `_reusable_blocks` of a checkpoint."""
+        if self._has_host_pool and position == sequence.inflight_restore_position:
+            self._pool.release(sequence.restore_blocks)
+            sequence.restore_blocks = []
+        self._pool.release(sequence.inflight_saves.pop(position, []))
+        hashes = list(self.hashes_at(sequence, position))
+        self._offload.remove_candidates(hashes)
+        for block_hash in hashes:
+            self._pool.evict(block_hash)
 
     def commit(self, sequence: Sequence, position: int) -> None:
         """Release the checkpoint that a row restored, and cache the one it saved at `position`."""
@@ -181,17 +342,21 @@ class CheckpointManager:
             self._pool.release(sequence.restore_blocks)
             sequence.restore_blocks = []
         if blocks := sequence.inflight_saves.pop(position, []):
-            hashes = self._checkpoint_hashes(sequence, position)
+            hashes = self.hashes_at(sequence, position)
             for block, block_hash in zip(blocks, hashes, strict=True):
                 # What is left of an earlier save must not become a part of this one.
                 self._pool.discard(block_hash)
                 self._pool.register(block, block_hash)
             self._pool.release(blocks)
+            # While the sequence generates, others may push out the checkpoint of its prompt.
+            ends_prompt = not sequence.save_positions and position != sequence.progress_position
+            if ends_prompt and position >= LONG_CONVERSATION_BLOCKS:
+                self.retain(sequence)
 
     def invalidate(self, sequence: Sequence) -> None:
         """Uncache the checkpoint that a failed step was restoring, since it may be corrupt."""
         if sequence.inflight_restore_position:
-            for block_hash in self._checkpoint_hashes(sequence, sequence.inflight_restore_position):
+            for block_hash in self.hashes_at(sequence, sequence.inflight_restore_position):
                 self._pool.discard(block_hash)
 
     def free(self, sequence: Sequence) -> None:
@@ -204,33 +369,36 @@ class CheckpointManager:
         sequence.restore_position = sequence.inflight_restore_position = 0
         sequence.must_load_checkpoint = False
 
-    def offer_for_offloading(self, sequence: Sequence, hashes: list[BlockHash]) -> None:
-        """Mark the checkpoints that the next turn will need, and their KV, for writing to disk.
-
-        `hashes` are those of the sequence's cached KV blocks.
-        """
-        length = len(hashes)
-        pools = self._pool, self._offload.slots
-        saved = [
-            position
-            for position in range(1, length + 1)
-            if any(self.find_blocks(pool, sequence, position) for pool in pools)
-        ]
-        system_end = find_system_prompt_end(sequence.tokens, sequence.request.message_ends)
-        # List each checkpoint worth keeping, after the KV blocks that lead up to it.
+    def retain(self, sequence: Sequence) -> None:
+        """Mark the checkpoints that a conversation keeps as just used, and offer them and their KV
+        for offloading. Replaced ones go first, in memory and on disk."""
+        length = sequence.num_computed // BLOCK_TOKENS
+        saved = self._find_saved(sequence, length)
+        kept = self._choose_kept(sequence, saved)
+        if saved and saved[-1] not in kept and self._is_worth_its_room(saved[-1], kept):
+            kept.append(saved[-1])
+        for position in reversed(self._choose_replaced(sequence, saved, kept)):
+            for pool in (self._pool, self._offload.slots):
+                pool.touch(self.find_blocks(pool, sequence, position), evict_first=True)
+        for position in set(saved).difference(kept):
+            self._offload.remove_candidates(self.hashes_at(sequence, position))
+        hashes = sequence.hashes.hash_prefix(sequence.tokens, length)
         needed: list[BlockHash] = []
         start = 0
-        for position in saved:
-            if position != system_end and position not in saved[-STORED_CHECKPOINTS:]:
-                self._offload.remove_candidates(self._checkpoint_hashes(sequence, position))
-                continue
+        for position in kept:
+            self._pool.touch(self.find_blocks(self._pool, sequence, position))
             if not self._capabilities.whole_checkpoints:
                 needed += hashes[start:position]
-            needed += self._checkpoint_hashes(sequence, position)
+            needed += self.hashes_at(sequence, position)
             start = position
         self._offload.add_candidates(needed, length)
 
-    def _checkpoint_hashes(self, sequence: Sequence, position: int) -> list[BlockHash]:
-        prefix_hash = sequence.hashes.hash_block(sequence.tokens, position - 1)
+    def hashes_at(self, sequence: Sequence, position: int) -> Iterable[BlockHash]:
+        """Hash the blocks of a checkpoint lazily, since most positions have none."""
+        prefix_hash = _hash_prefix(sequence, position)
         size = self.num_blocks_at(position)
-        return [hash_checkpoint_block(prefix_hash, index, size) for index in range(size)]
+        return (hash_checkpoint_block(prefix_hash, index, size) for index in range(size))
+
+
+def _hash_prefix(sequence: Sequence, position: int) -> BlockHash:
+    return sequence.hashes.hash_block(sequence.tokens, position - 1)

@@ -52,10 +52,9 @@ FIRST_HOST_BLOCK = 1 << 30
 class _StepState:
     """What `KVCacheManager` collects between `begin_step` and `end_step`."""
 
-    can_store: bool = False  # this step may write blocks to disk
     is_short_of_blocks: bool = False  # a sequence has to wait for blocks
     blocking_stores: list[BlockHash] = field(default_factory=list)
-    """Cached blocks that a waiting sequence will evict, once they are stored on disk."""
+    """Cached blocks that a waiting sequence will evict or load, once they are stored on disk."""
 
 
 class KVCacheManager:
@@ -152,8 +151,20 @@ class KVCacheManager:
             if start and not checkpoint:
                 # The checkpoint is only on disk, so it needs blocks to be loaded into.
                 num_to_load = self.checkpoints.num_blocks_at(start)
+            # Beside other sequences, a long one waits until there is room for its next checkpoint.
+            state_blocks = self._capabilities.state_blocks
+            if watermark and self.checkpoint_pool is pool and len(prefix_hashes) > state_blocks:
+                watermark += state_blocks
         # A whole checkpoint includes all KV before it, so no cached KV blocks are needed with it.
         hits = [] if self._capabilities.whole_checkpoints else matched[:start]
+
+        to_load = self._list_blocks_to_load(sequence, len(matched), start, num_to_load)
+        # The stores that make room for them must not take their slots.
+        self.offload.touch([*prefix_hashes[: len(hits)], *to_load])
+        if len(self.offload.find(to_load)) < len(to_load):
+            self._step_state.blocking_stores += to_load
+            self._step_state.is_short_of_blocks = True
+            return False
 
         # Stages that cannot share blocks copy the hits that are in use into fresh blocks.
         copied = []
@@ -175,7 +186,6 @@ class KVCacheManager:
         # Copies need not be cached while their originals are.
         sequence.num_committed_blocks = len(hits)
         sequence.num_matched = len(matched)
-        self.offload.touch(prefix_hashes[: len(hits)])
         if self._capabilities.has_state:
             sequence.restore_position = start
             sequence.must_load_checkpoint = num_to_load > 0
@@ -185,6 +195,19 @@ class KVCacheManager:
         if offloaded_slots:
             self._queue_load(sequence)
         return True
+
+    def _list_blocks_to_load(
+        self, sequence: Sequence, num_matched: int, start: int, num_checkpoint_blocks: int
+    ) -> list[BlockHash]:
+        """Return what a sequence will load. With state, it resumes at the checkpoint at `start`."""
+        hashes = self._prefix_hashes(sequence)
+        if not self._capabilities.has_state:
+            missing = hashes[num_matched:]
+            return missing[: self.offload.count_loadable(missing)]
+        to_load = [] if self._capabilities.whole_checkpoints else hashes[num_matched:start]
+        if num_checkpoint_blocks:
+            to_load += self.checkpoints.hashes_at(sequence, start)
+        return to_load
 
     def _try_acquire_cached(
         self,
@@ -211,26 +234,32 @@ class KVCacheManager:
             for block in blocks:
                 pool.acquire(block)
         # This comes after holding the hits, so that they do not count as about to be evicted.
-        if not any(self._queue_blocking_stores(pool, count) for pool, count in allocated.items()):
+        evicted = (self._list_evicted(pool, count) for pool, count in allocated.items())
+        if not any(map(self._queue_blocking_stores, evicted)):
             return True
         for pool, blocks in cached:
             pool.release(blocks)
         return False
 
-    def _queue_blocking_stores(self, pool: BlockPool, count: int) -> bool:
-        """Queue for storing the valuable blocks that allocating `count` blocks would evict.
+    def _list_evicted(self, pool: BlockPool, count: int) -> list[BlockHash]:
+        """Return the cached blocks that are lost if `count` blocks are allocated."""
+        num_lost = self.checkpoints.count_lost_blocks(pool, count)
+        return [block_hash for _, block_hash in pool.next_evicted(pool.num_empty + num_lost)]
+
+    def would_evict_unstored(self) -> bool:
+        """Whether the next KV block to be allocated has yet to be written to disk."""
+        evicted = self.pool.next_evicted(1)
+        return any(self.offload.should_store_before_eviction(lost) for _, lost in evicted)
+
+    def _queue_blocking_stores(self, evicted: Iterable[BlockHash]) -> bool:
+        """Queue for storing the valuable blocks among those that an allocation would evict.
 
         Returns True if there are any. The allocation must then wait until `end_step` has stored
         them.
         """
-        if not self._step_state.can_store or count <= pool.num_empty:
-            return False
-        if self._capabilities.whole_checkpoints:
-            # Their sizes differ, and a checkpoint is lost with any of its blocks.
-            count += self.checkpoints.num_blocks_at(self.pool.capacity)
-        evicted = (block_hash for _, block_hash in pool.next_evicted(count))
         victims = list(filter(self.offload.should_store_before_eviction, evicted))
         self._step_state.blocking_stores += victims
+        self._step_state.is_short_of_blocks |= bool(victims)
         return bool(victims)
 
     def claim_or_await_prefix(self, sequence: Sequence) -> bool:
@@ -268,11 +297,14 @@ class KVCacheManager:
         return not missing or self._claimed_by.get(missing[0]) is sequence
 
     def append_slot(self, sequence: Sequence) -> bool:
-        """Make room in a sequence's blocks for its next token; False if no block is free."""
+        """Make room in a sequence's blocks for its next token; False if no block is free, or
+        if the block to evict must be offloaded first."""
         if sequence.num_sent < len(sequence.blocks) * BLOCK_TOKENS:
             return True
         if not self.pool.num_free:
             self._step_state.is_short_of_blocks |= self.offload.is_copying
+            return False
+        if self._queue_blocking_stores(self._list_evicted(self.pool, 1)):
             return False
         sequence.blocks += self.pool.allocate(1)
         return True
@@ -285,24 +317,21 @@ class KVCacheManager:
         sequence.copy_source_blocks = []
 
     def must_wait_for_checkpoint_blocks(self, sequence: Sequence, count: int) -> bool:
-        """Whether a row of `count` tokens must wait for room for the host checkpoint at its end.
+        """Whether a row of `count` tokens must wait for room for the checkpoint at its end.
 
         This also queues the stores that will make that room.
         """
+        save = self.checkpoints.plan_save(sequence, sequence.num_sent + count)
+        if save is None:
+            return False
         pool = self.checkpoint_pool
-        has_host_pool = pool is not self.pool
-        if not has_host_pool or not sequence.save_positions:
-            return False
-        position = sequence.save_positions[0]
-        size = self.checkpoints.num_blocks_at(position)
-        if sequence.num_sent + count < position * BLOCK_TOKENS or size <= pool.num_empty:
-            return False
-        replaced = self.checkpoints.choose_replaced(sequence, position)
-        num_replaced = sum(map(self.checkpoints.num_blocks_at, replaced))
-        is_copying = any(block >= FIRST_HOST_BLOCK for block in self.offload.blocks_being_copied())
-        must_wait = is_copying or self._queue_blocking_stores(pool, size - num_replaced)
-        self._step_state.is_short_of_blocks |= must_wait
-        return must_wait
+        is_full = self.checkpoints.num_blocks_at(save.position) > pool.num_empty
+        # A copy holds blocks that are next in line, so others would be evicted in their place.
+        is_copying = any(block >= pool.first_block for block in self.offload.blocks_being_copied())
+        if is_full and is_copying and save.position in sequence.save_positions:
+            self._step_state.is_short_of_blocks = True
+            return True
+        return self._queue_blocking_stores(save.evicted)
 
     def rollback(self, sequence: Sequence, count: int) -> None:
         """Roll back the last `count` tokens sent. The sequence keeps its blocks; its next row
@@ -350,8 +379,9 @@ class KVCacheManager:
 
     def free(self, sequence: Sequence) -> None:
         """Free a sequence's blocks. Committed ones stay cached until they are evicted."""
-        if self.offload.slots.capacity and not isinstance(sequence.request.task, Embed):
-            self._offer_for_offloading(sequence)
+        self.checkpoints.free(sequence)
+        if not isinstance(sequence.request.task, Embed):
+            self._retain(sequence)
         uncommitted = self._prefix_hashes(sequence)[sequence.num_committed_blocks :]
         self._release_claims(sequence, uncommitted)
         self._load_queue.pop(sequence.number, None)
@@ -360,15 +390,14 @@ class KVCacheManager:
         self.pool.release(sequence.blocks)
         sequence.copy_source_blocks = []
         sequence.blocks = []
-        self.checkpoints.free(sequence)
 
-    def _offer_for_offloading(self, sequence: Sequence) -> None:
-        """Mark for offloading the blocks that the conversation's next turn will look for."""
-        length = sequence.num_committed_blocks
-        hashes = sequence.hashes.hash_prefix(sequence.tokens, length)
+    def _retain(self, sequence: Sequence) -> None:
+        """Keep, and mark for offloading, what the conversation's next turn will look for."""
         if self._capabilities.has_state:
-            self.checkpoints.offer_for_offloading(sequence, hashes)
-        else:
+            self.checkpoints.retain(sequence)
+        elif self.offload.slots.capacity:
+            length = sequence.num_committed_blocks
+            hashes = sequence.hashes.hash_prefix(sequence.tokens, length)
             self.offload.add_candidates(hashes, length)
 
     def _blocks_per_copy(self, nbytes: int) -> int:
@@ -380,19 +409,18 @@ class KVCacheManager:
     ) -> None:
         """Offload blocks that will be evicted next. Call it before allocating any."""
         num_padding = self._count_padding_blocks(running)
-        may_store = stores != "nothing"
+        has_slots = self.offload.slots.capacity > 0 and not self.offload.is_awaiting_slot_reports
+        self.offload.can_store = has_slots and stores != "nothing"
         # Make blocks empty for padding, but stop at one that should be stored first.
         for _, block_hash in self.pool.next_evicted(num_padding):
-            if may_store and self.offload.should_store_before_eviction(block_hash):
+            if self.offload.should_store_before_eviction(block_hash):
                 break
             self.pool.evict(block_hash)
-        if may_store:
+        if self.offload.can_store:
             step_blocks = blocks_for(self._config.step_tokens)
             limit = min(step_blocks, self._blocks_per_copy(MAX_COPY_BYTES))
             step.store = self.offload.plan_store_before_eviction(limit, step_blocks + num_padding)
-        self._step_state = _StepState(
-            can_store=may_store and not self.offload.is_awaiting_slot_reports
-        )
+        self._step_state = _StepState()
 
     def _count_padding_blocks(self, running: Collection[Sequence]) -> int:
         """How many blocks to keep empty. Stages that cannot share blocks pad a batch to its longest

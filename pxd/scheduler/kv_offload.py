@@ -97,6 +97,8 @@ class OffloadManager:
         # The recent blocks that have no slot yet. True means that even a busy pipeline stores one.
         self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
+        self.can_store = False
+        """Whether the step that is being planned may write."""
         self.num_written = 0
         """How many blocks were given a slot. The caller resets this once it has counted them."""
         self._in_flight: dict[int, _InFlightCopy] = {}
@@ -174,6 +176,20 @@ class OffloadManager:
         """The slots of the longest prefix of `hashes` that can be loaded."""
         return self.slots.find(hashes)
 
+    def count_loadable(self, hashes: Iterable[BlockHash]) -> int:
+        """Return how many leading `hashes` can be loaded, now or after a store.
+
+        A partly evicted prefix may have blocks in memory behind others that are only on disk.
+        """
+        count = 0
+        for block_hash in hashes:
+            is_due = self.should_store_before_eviction(block_hash)
+            is_storable = is_due and self._block_of(block_hash) is not None
+            if not is_storable and not self._has_slot(block_hash):
+                break
+            count += 1
+        return count
+
     def plan_store_before_eviction(self, limit: int, num_to_allocate: int) -> BlockCopy | None:
         """Choose blocks to store, among those that allocating `num_to_allocate` blocks would evict.
 
@@ -187,7 +203,8 @@ class OffloadManager:
 
     def should_store_before_eviction(self, block_hash: BlockHash) -> bool:
         """Whether a block has yet to be stored, and is worth that even in a busy pipeline."""
-        return self._unstored.get(block_hash, False) and not self._has_slot(block_hash)
+        is_due = self.can_store and self._unstored.get(block_hash, False)
+        return is_due and not self._has_slot(block_hash)
 
     def _has_slot(self, block_hash: BlockHash) -> bool:
         return block_hash in self._storing or self.slots.block_of(block_hash) is not None

@@ -43,6 +43,7 @@ class EngineRequest(msgspec.Struct, frozen=True, kw_only=True):
     generated: int = 0  # how many of the last `tokens` are the output of an earlier attempt
     eos: frozenset[int] = frozenset()
     message_ends: frozenset[int] = frozenset()  # the token ids that close a chat message
+    is_user_turn: bool = False  # the prompt's last message is a user's
     priority: int = 0  # lower goes first
     source: str = ""  # the tenant; sources take turns
     client: str = ""  # the clients of one source take turns too
@@ -77,6 +78,7 @@ class Sequence:
     max_length: int = field(init=False)
     admission_order: int = 0
     num_preemptions: int = 0
+    has_sat_out: bool = False  # it was the oldest prompt of a step that had no room for it
     num_cached: int = 0  # tokens from the prefix cache, until the first result has reported them
 
     num_sent: int = 0  # tokens that are in flight or computed, including draft tokens
@@ -101,6 +103,10 @@ class Sequence:
     must_load_checkpoint: bool = False  # those blocks have yet to be loaded from disk
     has_snapshot: bool = False  # the stages keep the state from before the last draft tokens
     save_positions: list[int] = field(default_factory=list)  # the checkpoints still to be saved
+    system_position: int = 0  # where its system prompt ends
+    start_position: int = 0  # the checkpoint that it has resumed from
+    latest_position: int = 0  # the last checkpoint that it has restored or saved
+    progress_position: int = 0  # the same, if that is a progress checkpoint
     inflight_saves: dict[int, list[int]] = field(default_factory=dict)  # position -> blocks
 
     def __post_init__(self) -> None:
@@ -221,6 +227,10 @@ class Sequence:
             not (self.is_awaiting_token or self.is_loading_kv)
             and self.num_sent == len(self.tokens) - 1
         )
+
+    @property
+    def is_generating(self) -> bool:
+        return (self.is_awaiting_token or self.can_decode) and not self.is_scoring_prompt
 
     @property
     def is_idle(self) -> bool:

@@ -13,7 +13,8 @@ free (release). A request's `source` is its tenant, and tenants get fair shares.
 
 Invariants:
 - A request that has not ended is in either `_waiting` or `_running`.
-- It stops running only through `_stop_running`, which frees its blocks and queues its release.
+- It stops running only through `_stop_running`, which queues its release and frees its blocks. One
+  in `_saving` keeps them until its steps are back.
 - Stages run steps in order. That is why freed blocks can be reused while earlier steps are in
   flight, and why every step that `schedule` returns must be sent.
 
@@ -22,16 +23,15 @@ looks for lost requests and leaked blocks under random orders of events.
 """
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from collections.abc import Sequence as Items
 
 import msgspec
 
 from pxd.scheduler import fair_share, preemption
-from pxd.scheduler.batch import PlannedStep, total_work
+from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
-from pxd.scheduler.chunked_prefill import align_chunk, plan_prefill_chunks
+from pxd.scheduler.chunked_prefill import plan_prefill_chunks
 from pxd.scheduler.deadlines import Deadlines
 from pxd.scheduler.image_cache import ImageCache, ImageJob, assign_encoding_keys
 from pxd.scheduler.kv_cache import KVCacheManager
@@ -47,7 +47,6 @@ from pxd.wire import (
     CacheLimits,
     EncoderPass,
     Generate,
-    Row,
     SampledToken,
 )
 
@@ -82,6 +81,8 @@ class Scheduler:
         self._waiting = WaitingQueue(config.max_waiting)
         # By request number, in the order in which to serve them.
         self._running: dict[int, Sequence] = {}
+        # Cancelled requests with a checkpoint in flight, which may have overwritten their last one.
+        self._saving: dict[int, Sequence] = {}
         self._in_flight: dict[int, PlannedStep] = {}
         self._releases: list[int] = []  # the requests that the next step tells the stages to free
         self._lost_releases: list[int] = []  # releases that were in a failed step
@@ -159,6 +160,8 @@ class Scheduler:
     def cancel(self, request_id: int) -> bool:
         """Drop a request in any state; returns False if it has already ended."""
         if request_id in self._running:
+            if self._running[request_id].inflight_saves:
+                self._saving[request_id] = self._running[request_id]
             self._finish(self._running[request_id])
             return True
         sequence = self._waiting.remove(request_id)
@@ -184,7 +187,9 @@ class Scheduler:
         )
         self.config = msgspec.structs.replace(self.config, capabilities=capabilities)
         max_running = self.config.max_running
-        self.kv_cache.resize(kv_tokens // BLOCK_TOKENS, self._running.values())
+        self.kv_cache.resize(
+            kv_tokens // BLOCK_TOKENS, [*self._running.values(), *self._saving.values()]
+        )
         self.pressure.configure(max_running)
         # The stages may grow at once, but shrink only after `_preempt_excess` has made room.
         self._cache_limits = CacheLimits(
@@ -243,7 +248,8 @@ class Scheduler:
         # The stages answer a session's first step with the blocks that they have offloaded.
         # That step admits nothing, since a request could not find its prefix among them yet.
         asks_for_offloaded = self._force_step and self.kv_cache.offload.is_awaiting_slot_reports
-        if not asks_for_offloaded:
+        # Nor could it find a checkpoint that a cancelled request is still saving.
+        if not asks_for_offloaded and not self._saving:
             self._admit()
         for sequence in self.kv_cache.start_loads(step):
             self._preempt(sequence)
@@ -307,16 +313,26 @@ class Scheduler:
         self._in_flight[step.number] = step
         return step
 
-    def step_done(self, step_id: int, sampled: Iterable[SampledToken]) -> list[Generated]:
-        """Accept a step's tokens, and return the results. Ignores unexpected steps and tokens."""
+    def step_done(
+        self, step_id: int, sampled: Iterable[SampledToken], seconds: float = 0.0
+    ) -> list[Generated]:
+        """Accept a step's tokens, and return the results. Ignores unexpected steps and tokens.
+
+        `seconds` is how much of the pipeline's time the step has taken.
+        """
         step = self._in_flight.pop(step_id, None)
         if step is None:
             return []
+        self._prefill_credit.charge(step.prompt_work, seconds)
         by_request: dict[int, list[SampledToken]] = {}
         for sample in sampled:
             by_request.setdefault(sample.request, []).append(sample)
         results = []
         for row in step.rows:
+            if cancelled := self._saving.get(row.request):
+                self.kv_cache.commit(cancelled, row.position + row.count)
+                if not cancelled.inflight_saves:
+                    self.kv_cache.free(self._saving.pop(row.request))
             sequence = self._running.get(row.request)
             # Skip the rows of requests that have ended or restarted since the step was sent.
             if sequence is None or row.position != sequence.num_computed:
@@ -353,6 +369,10 @@ class Scheduler:
         step = self._in_flight.pop(step_id, None)
         if step is not None:
             lost += self._handle_lost_step(step)
+        for request_id in lost:
+            if cancelled := self._saving.pop(request_id, None):
+                self.kv_cache.invalidate(cancelled)
+                self.kv_cache.free(cancelled)
         sequences = [self._running[n] for n in dict.fromkeys(lost) if n in self._running]
         num_tokens = min(len(step.tokens), step.max_tokens) if step is not None else 0
         # A stale step fails because of an earlier one, so it does not shrink the limits again.
@@ -442,9 +462,8 @@ class Scheduler:
             self._add_whole_prompts(step, sequences, limits)
             return
         token_budget, max_decodes = self._compute_decode_budget(sequences, max_in_flight)
-        if limits.shared:
-            sequences = self._select_fair_share(sequences)
-        self._add_decodes(step, sequences, limits, token_budget, max_decodes)
+        decodes = fair_share.limit_decodes(sequences)
+        self._add_decodes(step, decodes, limits, token_budget, max_decodes)
         self._add_prefills(step, sequences, limits)
         if self.config.capabilities.has_mtp and limits.max_draft_tokens and len(step.rows) == 1:
             self._speculator.plan_mtp(step, self._running[step.rows[0].request], limits)
@@ -475,24 +494,15 @@ class Scheduler:
         for sequence in sequences:
             if len(step.rows) >= max_decodes:
                 break
-            if self._can_decode(sequence, step) and self._append_slot_or_preempt(sequence):
-                # Speculate only in a step with one decode, so that draft tokens delay no other.
-                draft_budget = token_budget - len(step.tokens) - 1 if max_decodes == 1 else 0
-                draft_tokens = self._propose_draft_tokens(sequence, draft_budget, limits)
-                sequence.has_snapshot = bool(draft_tokens)
-                self._add_row(step, sequence, 1, draft_tokens)
-
-    def _select_fair_share(self, sequences: Items[Sequence]) -> list[Sequence]:
-        """Return the sequences that may run in a step that several sources share."""
-        sources_in_debt = self._prefill_credit.sources_in_debt(sequences)
-        eligible = []
-        for sequence in sequences:
-            if self.kv_cache.claim_or_await_prefix(sequence):
-                continue  # It waits for blocks, or for a prefix that another sequence computes.
-            if sequence.num_prompt_left and sequence.request.source in sources_in_debt:
+            if not self._can_decode(sequence, step) or not self._append_slot_or_preempt(sequence):
                 continue
-            eligible.append(sequence)
-        return fair_share.select_for_shared_step(eligible)
+            if self.kv_cache.must_wait_for_checkpoint_blocks(sequence, 1):
+                continue
+            # Speculate only in a step with one decode, so that draft tokens delay no other.
+            draft_budget = token_budget - len(step.tokens) - 1 if max_decodes == 1 else 0
+            draft_tokens = self._propose_draft_tokens(sequence, draft_budget, limits)
+            sequence.has_snapshot = bool(draft_tokens)
+            self._add_row(step, sequence, 1, draft_tokens)
 
     def _propose_draft_tokens(
         self, sequence: Sequence, budget: int, limits: StepLimits
@@ -503,8 +513,10 @@ class Scheduler:
         pool = self.kv_cache.pool
         free_slots = len(sequence.blocks) * BLOCK_TOKENS - len(sequence.tokens)
         # If blocks are scarce, draft tokens may only fill the sequence's last block.
-        if self._waiting or pool.num_free < len(self._running):
+        is_scarce = pool.num_free < len(self._running) or self.kv_cache.would_evict_unstored()
+        if self._waiting or is_scarce:
             budget = min(budget, free_slots)
+        budget = self.kv_cache.checkpoints.limit_draft_tokens(sequence, budget)
         draft_tokens = self._speculator.propose(sequence, min(budget, MAX_DRAFT_TOKENS), limits)
         if len(draft_tokens) > free_slots:
             sequence.blocks += pool.allocate(1)
@@ -517,13 +529,12 @@ class Scheduler:
         first is taken whatever its length."""
         budget = min(self.pressure.max_tokens, max(limits.work_budget, MIN_ENCODER_TOKENS))
         waiting = [seq for seq in sequences if not seq.num_sent]
-        if limits.shared:
-            waiting = fair_share.select_for_shared_step(waiting)
-        for sequence in waiting:
+        for sequence in self._prefill_credit.select(waiting, decoding=set()):
             count = len(sequence.tokens)
             fits = not step.rows or len(step.tokens) + count <= budget
             if fits and step.has_header_space_for(sequence):
                 self._add_row(step, sequence, count)
+        self._count_prompt_work(step, first_row=0)
 
     def _can_snapshot(self, sequence: Sequence) -> bool:
         """Whether the stages can snapshot a sequence's state without blocking a waiting request."""
@@ -548,7 +559,7 @@ class Scheduler:
     def _add_prefills(
         self, step: PlannedStep, sequences: Items[Sequence], limits: StepLimits
     ) -> None:
-        """Fill the rest of a step with chunks of prompts, and charge their sources for them."""
+        """Fill the rest of a step with chunks of the prompts whose turn it is."""
         prompts = []
         for sequence in sequences:
             if sequence.number not in self._running:
@@ -556,33 +567,36 @@ class Scheduler:
             must_wait = self.kv_cache.claim_or_await_prefix(sequence)
             if not must_wait and sequence.num_prompt_left > 0:
                 prompts.append(sequence)
-        work = limits.work_budget - total_work(step.rows)
+        if not prompts:
+            return
+        decoding = {seq.request.source for seq in sequences if seq.is_generating}
+        prompts = self._prefill_credit.select(prompts, decoding)
+        work = limits.work_budget - self.config.pass_cost.work(step.rows)
+        if any(decoding - {seq.request.source} for seq in prompts):
+            work = 0  # Somebody else's output pauses only for the smallest worthwhile chunk.
         tokens = self.pressure.max_tokens - len(step.tokens)
         num_decodes = len(step.rows)
         max_scored = min(MAX_SCORED, self.config.step_samples - len(step.tokens))
-        for sequence, count in plan_prefill_chunks(
-            prompts, work, tokens, self.config.prefill_chunk
-        ):
+        for sequence, planned in plan_prefill_chunks(prompts, work, tokens, self.config):
             if not step.has_header_space_for(sequence):
                 continue
+            is_solo = sequence.num_prefill_left > 0 and len(self._running) == 1
+            count = self._size_solo_chunk(sequence, planned) if is_solo else planned
             if self.kv_cache.must_wait_for_checkpoint_blocks(sequence, count):
                 continue
-            if sequence.num_prefill_left > 0 and len(self._running) == 1:
-                self._add_row(step, sequence, self._size_solo_chunk(sequence, count))
-            elif sequence.num_prefill_left > 0:
+            if sequence.num_prefill_left > 0:
                 self._add_row(step, sequence, count)
             elif (num_scored := min(count, max_scored - step.num_scored)) > 0:
                 # Prompt tokens that need logprobs run like draft tokens that are always accepted.
                 self._add_row(step, sequence, 1, sequence.tokens_to_score[: num_scored - 1])
-        if limits.shared and step.rows:
-            self._charge_for_prefill(step.rows[num_decodes:], limits.work_budget)
+        self._count_prompt_work(step, first_row=num_decodes)
 
-    def _charge_for_prefill(self, rows: Items[Row], work_budget: float) -> None:
-        """Charge each source for its prefill rows. One that overspends sits out later steps."""
-        spent: defaultdict[str, float] = defaultdict(float)
-        for row in rows:
-            spent[self._running[row.request].request.source] += total_work([row])
-        self._prefill_credit.charge(spent, work_budget)
+    def _count_prompt_work(self, step: PlannedStep, first_row: int) -> None:
+        """Note whose prompts a step has, so that `step_done` can charge them for its time."""
+        for row in step.rows[first_row:]:
+            source = self._running[row.request].request.source
+            work = self.config.pass_cost.work([row])
+            step.prompt_work[source] = step.prompt_work.get(source, 0.0) + work
 
     def _size_solo_chunk(self, sequence: Sequence, count: int) -> int:
         """Return the size of a chunk that runs alone.
@@ -601,7 +615,7 @@ class Scheduler:
             and not ends_at_checkpoint
             and count < self.pressure.max_tokens
         )
-        return count + 1 if includes_last_token else align_chunk(sequence, count)
+        return count + 1 if includes_last_token else count
 
     def _add_row(
         self, step: PlannedStep, sequence: Sequence, count: int, draft_tokens: Items[int] = ()
@@ -616,9 +630,8 @@ class Scheduler:
         """Get a slot for the next token, preempting others if need be. Returns False if the
         sequence must wait or was preempted itself."""
         while not self.kv_cache.append_slot(sequence):
-            if self.kv_cache.offload.is_copying:
-                # That copy will free blocks.
-                return False
+            if self.kv_cache.pool.num_free or self.kv_cache.offload.is_copying or self._saving:
+                return False  # A block is to be had once a copy or a step is done.
             victim = preemption.choose_victim_for_decode(sequence, list(self._running.values()))
             if victim is None:
                 return False
@@ -658,7 +671,8 @@ class Scheduler:
     def _stop_running(self, sequence: Sequence) -> None:
         """Free a sequence's blocks. The stages get its release after the steps now in flight."""
         del self._running[sequence.number]
-        self.kv_cache.free(sequence)
+        if sequence.number not in self._saving:
+            self.kv_cache.free(sequence)
         if sequence.is_announced:
             self._releases.append(sequence.number)
 

@@ -7,6 +7,7 @@ import msgspec
 
 from pxd.scheduler.cache_sizes import MAX_RUNNING
 from pxd.scheduler.capabilities import Capabilities, lowest_limit
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.speculation_policy import SpeculationPolicy
 from pxd.wire import MAX_SAMPLES
 
@@ -25,6 +26,7 @@ class SchedulerConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_waiting: int = 16384
     prefill_chunk: int = 2048
     """The max tokens of one prompt in a step."""
+    pass_cost: PassCost = PassCost()
     root: bytes = b""
     """The root of all block hashes; it names the model and revision."""
     stages: int = 1
@@ -50,11 +52,9 @@ class StepLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Limits for the next step, which the head derives from its timings."""
 
     work_budget: float = math.inf
-    """Prefill chunks fill the step up to this much work, in the unit of `batch.total_work`."""
+    """Prefill chunks fill the step up to this much work, in the unit of `PassCost`."""
     spare_steps: int = 0
     """How many steps may be in flight beyond `SchedulerConfig.max_in_flight`."""
-    shared: bool = False
-    """Whether to keep the step short because several tenants use the pipeline."""
     max_draft_tokens: int = 0
     """The max draft tokens of a request; 0 unless all stages can roll back."""
     speculation: SpeculationPolicy | None = None

@@ -11,17 +11,15 @@ from collections.abc import Collection, Sequence
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash
 from pxd.wire import ImageSpan, find_split_bidirectional_span
 
-TAIL_TOKENS = 32
+TAIL_TOKENS = 8
 """The next turn may differ in this many last tokens of a prompt. They open the assistant's message,
-which templates render differently once they drop its reasoning."""
+which templates render differently once they drop its reasoning. `llama-server` allows for four."""
 
 MIN_GAP = 4
 """A checkpoint within a prompt must be this many blocks after the one before."""
 
-MIN_INTERVAL = 32
-"""A long prompt also gets checkpoints at regular intervals of at least this many blocks."""
-INTERVAL_STATES = 8
-"""The interval is also at least this many times the size of a checkpoint."""
+LONG_TURN = 32
+"""The same gap, for a prompt that resumes: each checkpoint within it costs a pass."""
 
 
 def hash_checkpoint_block(prefix_hash: BlockHash, index: int, num_blocks: int) -> BlockHash:
@@ -47,28 +45,22 @@ def choose_save_positions(
     *,
     start: int,
     matched: int,
-    state_blocks: int,
 ) -> list[int]:
     """Return the ascending positions to save at, while a prompt is computed from `start` on.
 
     They lie after its first message, before its last one, where it diverges from the `matched`
-    blocks of earlier prompts, at regular intervals, and just before its end.
+    blocks of earlier prompts, and just before its end.
     """
     end = (len(tokens) - TAIL_TOKENS) // BLOCK_TOKENS
     if end <= start:
         return []
     last_message = _find_last_message_start(tokens, message_end_ids, start)
-    interval = max(MIN_INTERVAL, INTERVAL_STATES * state_blocks)
-    candidates = {
-        find_system_prompt_end(tokens, message_end_ids),
-        last_message,
-        matched,
-        *range(0, end, interval),
-    }
+    system_end = find_system_prompt_end(tokens, message_end_ids)
     chosen = []
     previous = start
-    for position in sorted(candidates):
-        if previous + MIN_GAP <= position < end:
+    for position in sorted({system_end, last_message, matched}):
+        min_gap = LONG_TURN if start and 0 < system_end < position else MIN_GAP
+        if previous + min_gap <= position < end:
             chosen.append(position)
             previous = position
     return [*chosen, end]

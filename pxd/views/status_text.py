@@ -352,6 +352,11 @@ def _stage_remarks(stage: StageReport, resume: str) -> Iterator[str]:
     )
     if stage.compiling:
         yield f"{where} is compiling kernels; that happens once, and can take an hour"
+    if stage.offload_paused:
+        yield (
+            f"{where} has reached its daily limit on SSD writes, so conversations that do not fit "
+            "in memory are computed again; a larger `pxd config kv-offload SIZE` raises the limit"
+        )
     if stage.out_of_memory:
         text = "ran out of memory in a step, and retried with smaller steps"
         remedy = "`pxd start --memory SIZE` with a smaller value leaves more headroom"

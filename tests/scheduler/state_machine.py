@@ -160,9 +160,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         assert max(used, default=0) < self.limits.num_blocks
         assert self.scheduler.num_running <= self.limits.max_running
 
-    @rule(shared=st.booleans())
-    def keys_come_and_go(self, shared: bool) -> None:
-        self.scheduler.limit(shared=shared, work_budget=8 if shared else float("inf"))
+    @rule(is_slow=st.booleans())
+    def speed_changes(self, is_slow: bool) -> None:
+        self.scheduler.limit(work_budget=8 if is_slow else float("inf"))
 
     @rule(most=st.sampled_from([0, 1, 4, MAX_DRAFT_TOKENS]))
     def speculation_changes(self, most: int) -> None:
@@ -176,7 +176,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             if number in self.doomed:
                 assert self.scheduler.step_failed(number) == []
                 continue
-            for result in self.scheduler.step_done(number, sampled):
+            for result in self.scheduler.step_done(number, sampled, seconds=1.0):
                 assert result.request not in self.ended
                 self.answers[result.request] += result.tokens
                 if result.finish:

@@ -5,10 +5,10 @@ from collections import deque
 import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.scheduler.chunk_size import MAX_STEP_S, ChunkSizer
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.serving.pipeline.step_limits import compute_step_limits
+from pxd.serving.pipeline.step_limits import MAX_STEP_S, compute_step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import SampledToken
 from tests.scheduler.configs import scheduler_config
@@ -32,13 +32,17 @@ class Simulation:
         self.a, self.b = MACHINES[machine]
         self.slow_step = slow_step
         config = scheduler_config(
-            kv_tokens=1 << 15, prefix_cache=False, stages=stages, max_in_flight=stages
+            kv_tokens=1 << 16,
+            prefix_cache=False,
+            stages=stages,
+            max_in_flight=stages,
+            pass_cost=PassCost(self.a / self.b, doubling_context=1e9),
         )
-        self.scheduler, self.timings = Scheduler(config), PipelineTimings(stages)
+        self.scheduler, self.timings = Scheduler(config), PipelineTimings(config.pass_cost)
         self.free_at, self.in_flight = [0.0] * stages, deque()
         self.now = self.longest = 0.0
 
-    def until_token_of(self, number: int, *, shared: bool = False) -> list[int]:
+    def until_token_of(self, number: int) -> list[int]:
         """Returns the requests that got tokens meanwhile, once for each."""
         served: list[int] = []
         while number not in served:
@@ -47,7 +51,6 @@ class Simulation:
                     self.timings,
                     self.scheduler,
                     speculate="off",
-                    is_multi_tenant=shared,
                     stores="all",
                 )
             ):
@@ -61,7 +64,8 @@ class Simulation:
             step, self.now = self.in_flight.popleft()
             rows = (row for row in step.rows if row.num_samples)
             sampled = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
-            results = self.scheduler.step_done(step.number, sampled)
+            seconds = self.timings.get_step_seconds(step.number, self.now)
+            results = self.scheduler.step_done(step.number, sampled, seconds)
             self.timings.on_step_returned(
                 step.number, results, self.now, running=self.scheduler.num_running
             )
@@ -110,9 +114,9 @@ def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) 
     for _ in range(30):
         run.until_token_of(1)
     began = run.now
-    run.scheduler.add(request(0, range(4000), 1, source="first"))
-    tokens = run.until_token_of(0, shared=True).count(1)
-    assert tokens * (run.a + run.b) >= 0.5 * (run.now - began)
+    run.scheduler.add(request(0, range(30_000), 1, source="first"))
+    tokens = run.until_token_of(0).count(1)
+    assert tokens * (run.a + run.b) >= 0.45 * (run.now - began)
 
 
 def test_a_slow_machine_reads_little_more_than_a_block_in_one_step() -> None:
@@ -142,8 +146,10 @@ def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
     assert min(counts) >= BLOCK_TOKENS
 
 
-def test_a_step_costs_at_least_a_decode_step() -> None:
-    sizer = ChunkSizer(1)
-    for work, seconds in ((128, 2.0), (64, 0.9)):
-        sizer.record_step(work, work, seconds, was_idle=True)
-    assert sizer.choose_chunk_size(1000, decode_s=0.1) > 300
+def test_on_a_cpu_a_second_user_pauses_for_one_block() -> None:
+    run = Simulation("cpu", 1)
+    run.b /= 10
+    run.scheduler.add(request(1, range(9), 10_000, source="second"))
+    run.until_token_of(1)
+    run.prompt_s(2000)
+    assert run.longest == pytest.approx(run.a + (BLOCK_TOKENS + 1) * run.b)

@@ -71,9 +71,8 @@ def test_only_the_same_salt_finds_a_prompt_cached() -> None:
 
 
 @pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
-def test_another_sources_prompts_get_no_more_than_the_budget_of_each_step(length: int) -> None:
+def test_another_sources_prompts_get_half_of_the_time(length: int) -> None:
     scheduler, pipeline = make(prefix_cache=False), Pipeline()
-    scheduler.limit(shared=True, work_budget=8)
     scheduler.add(request(0, QUESTION, ENDLESS, source="owner"))
     positions = Counter[bool]()
     for number in range(1, 300):
@@ -81,7 +80,8 @@ def test_another_sources_prompts_get_no_more_than_the_budget_of_each_step(length
             scheduler.add(request(number, [1] * length, 1, source="guest"))
         step = scheduler.schedule()
         assert step is not None
-        scheduler.step_done(step.number, pipeline.run(step))
+        # A decode takes as long as 8 tokens of a prompt.
+        scheduler.step_done(step.number, pipeline.run(step), seconds=7 + len(step.tokens))
         for row in step.rows:
             positions[row.request == 0] += row.count
     assert 4 < positions[False] / positions[True] < 12

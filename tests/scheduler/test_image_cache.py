@@ -71,7 +71,6 @@ def test_a_block_has_the_hash_of_the_images_that_reach_into_it() -> None:
 
 def test_the_text_before_an_image_and_other_requests_go_on_while_it_is_encoded() -> None:
     system = System()
-    system.scheduler.limit(shared=True)
     waiting = system.ask(60, [image(20, 30, 1)], source="a")
     other = system.ask(10, source="b")
     while system.step():
@@ -147,7 +146,7 @@ def test_a_bidirectional_image_that_never_fits_into_memory_fails() -> None:
 
 def test_state_is_saved_before_a_bidirectional_image_instead_of_inside() -> None:
     system = System(state_blocks=1)
-    system.ask(460, [image(n, 150, 1, bidirectional=True) for n in (140, 295)])
+    system.ask(450, [image(n, 150, 1, bidirectional=True) for n in (140, 295)])
     saves, scheduler = [], system.scheduler
     while scheduler.requests:
         if step := scheduler.schedule():

@@ -133,7 +133,7 @@ def test_nothing_new_is_sent_before_all_that_is_in_flight_is_back() -> None:
 def test_who_came_back_while_the_release_was_lost_begins_once_more() -> None:
     """A step that releases both fails, while the next one has opened one of them again."""
     scheduler, pipeline = make_scheduler(max_in_flight=2, step_tokens=64), Pipeline()
-    prompts = {number: [number + 1] * 30 for number in range(2)}
+    prompts = {number: [number + 1] * 17 for number in range(2)}
     for number, tokens in prompts.items():
         scheduler.add(request(number, tokens, 3))
     answers: dict[int, list[int]] = {0: [], 1: []}

@@ -99,23 +99,18 @@ def test_prompts_take_what_tokens_leave_of_the_budget() -> None:
     scheduler.add(request(1, [1], 9))
     scheduler.add(request(2, range(1000), 9))
     steps = [scheduler.schedule(), scheduler.schedule()]
-    assert [[row.count for row in step.rows] for step in steps if step] == [[1, 199], [190]]
+    assert [[row.count for row in step.rows] for step in steps if step] == [[1, 192], [128]]
 
 
-def test_short_prompts_overtake_a_long_one_that_keeps_half_of_each_step() -> None:
+def test_short_prompts_overtake_a_long_one_that_gets_every_second_step() -> None:
     scheduler, pipeline = make(100_000), Pipeline()
-    scheduler.limit(work_budget=256)
+    scheduler.limit(work_budget=1)
     scheduler.add(request(0, range(5000), 1))
-    left, newcomer, took = 5000 - 1, 0, dict[int, int]()
-    while left:
-        newcomer += 1
-        scheduler.add(request(newcomer, [newcomer] * 120, 1))
-        seen = counts(scheduler, pipeline)
-        assert seen[0] >= min(left, 128 // 3)
-        left -= seen[0]
-        took.update((each, newcomer - each) for each in seen if each)
-    assert newcomer > 20
-    assert max(took.values()) <= 2
+    served = []
+    for newcomer in range(1, 7):
+        scheduler.add(request(newcomer, [newcomer] * 60, 1))
+        served += [number for number, count in counts(scheduler, pipeline).items() if count > 1]
+    assert served == [1, 0, 2, 0, 3, 0]
 
 
 def test_among_equals_the_first_to_come_is_the_first_to_be_done() -> None:
@@ -402,9 +397,7 @@ def test_requests_that_come_at_once_compute_their_common_beginning_once(
         scheduler.cancel(0)
     while scheduler.requests:
         computed += sum(counts(scheduler, pipeline).values())
-    # Who takes over does not have the block that was not full yet.
-    lost = 300 % BLOCK_TOKENS if leaves else 0
-    assert computed == len(common) + (4 - leaves) * rest + lost
+    assert computed == len(common) + (4 - leaves) * rest
 
 
 def test_a_prompt_that_is_all_known_still_feeds_its_last_token() -> None:

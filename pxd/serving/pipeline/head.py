@@ -35,6 +35,7 @@ from pxd.cluster.pipeline_status import (
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.p2p.network import CallFailed
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.image_cache import ImageJob
 from pxd.scheduler.requests import EngineRequest, Generated
 from pxd.scheduler.scheduler import NeverFits, Scheduler
@@ -46,7 +47,7 @@ from pxd.serving.pipeline.outbox import Outbox
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.stage_report import HeadReport
-from pxd.serving.pipeline.step_limits import ActiveTenants, compute_step_limits
+from pxd.serving.pipeline.step_limits import compute_step_limits
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.views.causes import explain_stages
@@ -128,6 +129,8 @@ class Head:
         self._stages = stages
         self._outbox = outbox
         self._images = images
+        self.pass_cost = PassCost()
+        """A session uses the value that it began with."""
         self._offload_pacer = OffloadPacer(pipeline.id, stages)
         self._pipeline_status: PipelineStatus | None = None
         """What the stages last reported; None until the first `on_change`."""
@@ -145,7 +148,7 @@ class Head:
         """Whether the latest step left requests waiting. New ones always wait for a step."""
         self._offload_index_deadline: float | None = None
         """When `OFFLOAD_INDEX_WAIT_S` is over; None before the session's first step."""
-        self._timings = PipelineTimings(len(self.pipeline.stages))
+        self._timings = PipelineTimings(self.pass_cost)
         self._oldest_copy_id: int | None = None
         """The id of the oldest unfinished copy of KV blocks."""
         self._oldest_copy_since = 0.0
@@ -157,7 +160,6 @@ class Head:
         self._request_ids: dict[tuple[str, str], int] = {}
         """By ingress and request name."""
         self._quota = Quota(TOKEN_QUOTA)
-        self._tenants = ActiveTenants()
         self._crash_suspect_id: int | None = None
         """The request that may have crashed an executor, until it gets a token here."""
 
@@ -174,7 +176,7 @@ class Head:
             iteration_started_at = trio.current_time()
             generated = self._handle_next_frame()
             if self._requests:
-                self._offload_pacer.mark_busy()
+                self._offload_pacer.mark_busy(self._scheduler)
             self._check_deadlines()
             while (scheduled := self._schedule()) is not None:
                 step, body = scheduled
@@ -238,8 +240,9 @@ class Head:
         if self._scheduler is None or frame.session != self._session_id:
             return []
         if isinstance(frame, Sampled):
-            results = self._scheduler.step_done(frame.step, frame.tokens)
             now = trio.current_time()
+            seconds = self._timings.get_step_seconds(frame.step, now)
+            results = self._scheduler.step_done(frame.step, frame.tokens, seconds)
             running = self._scheduler.num_running
             self._timings.on_step_returned(frame.step, results, now, running=running)
             return results
@@ -310,7 +313,6 @@ class Head:
             self._timings,
             scheduler,
             speculate=self._stages.settings.speculate,
-            is_multi_tenant=self._tenants.count_active(now) > 1,
             stores=self._offload_pacer.choose_blocks_to_store(scheduler),
         )
         step = scheduler.schedule(limits)
@@ -368,8 +370,7 @@ class Head:
         if active_request is not None:
             del self._request_ids[active_request.ingress, active_request.name]
             self._quota.release(active_request.quota_holder, active_request.num_quota_tokens)
-            self._tenants.on_request_ended(active_request.tenant, trio.current_time())
-            self._offload_pacer.mark_busy()
+            self._offload_pacer.mark_busy(self._scheduler)
         return active_request
 
     def _next_wakeup(self, iteration_started_at: float) -> float:
@@ -444,7 +445,6 @@ class Head:
         alone = not (self._requests or submission.images or scored_tokens(submission.task))
         self._timings.on_request_submitted(request_id, len(submission.tokens), now, alone=alone)
         self._requests[request_id] = active_request
-        self._tenants.on_request_started(active_request.tenant)
         self._request_ids[ingress, submission.request] = request_id
         if submission.suspect:
             self._crash_suspect_id = request_id
@@ -536,6 +536,7 @@ class Head:
             max_in_flight=len(self.pipeline.stages),
             stages=len(self.pipeline.stages),
             image_cache_bytes=self._images.cache_bytes,
+            pass_cost=self.pass_cost,
             root=self.pipeline.id.encode(),
         )
         self._scheduler = Scheduler(config)
@@ -544,7 +545,7 @@ class Head:
         # Random, so that it also differs from the sessions before a restart of this node.
         self._session_id = secrets.randbits(47)
         self._offload_index_deadline = None
-        self._timings = PipelineTimings(len(self.pipeline.stages))
+        self._timings = PipelineTimings(self.pass_cost)
         self._wake.set()
         log.debug(
             "pipeline %s serves: KV cache of %d tokens, %d blocks for offloading",
@@ -570,7 +571,7 @@ class Head:
         queued = set(self._scheduler.queued) if self._scheduler else set()
         self._scheduler = None
         self._encoding_scope.cancel()
-        self._timings = PipelineTimings(len(self.pipeline.stages))
+        self._timings = PipelineTimings(self.pass_cost)
         self._oldest_copy_id = None
         self._oldest_copy_since = 0.0
         if self._requests:
@@ -617,6 +618,7 @@ class Head:
             waiting=scheduler.num_waiting,
             queued=self._has_backlog and scheduler.num_waiting > 0,
             stalled=timings.is_stalled(trio.current_time()),
+            offload_paused=self._offload_pacer.is_paused(scheduler),
             kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),
             metrics=timings.metrics,
         )
@@ -635,6 +637,7 @@ def _to_engine_request(
         generated=submission.generated,
         eos=frozenset(submission.eos),
         message_ends=frozenset(submission.message_ends),
+        is_user_turn=submission.is_user_turn,
         priority=submission.priority,
         source=source,
         client=submission.client,

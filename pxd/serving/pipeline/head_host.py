@@ -15,6 +15,7 @@ from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.image_runner import ImageRunner
 from pxd.serving.pipeline.outbox import Outbox
+from pxd.serving.pipeline.pass_cost import estimate_pass_cost
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.submission import SUBMIT, Submission
@@ -83,7 +84,8 @@ class HeadHost:
             head = Head(pipeline, self._stages, self._outbox, record_queue_time, images)
             self._heads[pipeline_id] = head
             self._nursery.start_soon(head.run)
-        for pipeline_id, (_, model) in wanted.items():
+        for pipeline_id, (pipeline, model) in wanted.items():
+            self._heads[pipeline_id].pass_cost = estimate_pass_cost(model, pipeline)
             self._heads[pipeline_id].set_stopped(is_stopped=model.state == "stopped")
 
     def on_change(self, members: Members) -> None:

@@ -4,8 +4,7 @@ Offloading copies KV blocks to disk, so that a conversation need not be prefille
 are evicted. The head, which schedules a pipeline's steps, calls `choose_blocks_to_store` before
 each step.
 
-Writes are charged to `StageHost.offload_budget`, a token bucket of bytes that all heads of this
-node share. A *slot* is the space for one block on disk.
+Writes are charged to `StageHost.offload_budget`, which all heads of this node share.
 """
 
 import math
@@ -16,8 +15,10 @@ from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import OffloadMode
 from pxd.serving.pipeline.stage_host import StageHost
 
-IDLE_AFTER_S = 2.0
-"""How long a pipeline is idle before it writes, so that copies delay no back-to-back requests."""
+IDLE_AFTER_S = 30.0
+"""How long a pipeline is idle before it writes. An agent's pause for a tool is mostly shorter."""
+WHOLE_IDLE_AFTER_S = 600.0
+"""The same with `Capabilities.whole_checkpoints`, where each write has the whole conversation."""
 
 
 class OffloadPacer:
@@ -34,11 +35,17 @@ class OffloadPacer:
         self.is_node_leaving = False
         """Whether one of the pipeline's nodes is leaving."""
         self.idle_at = -math.inf
-        """When the pipeline will have been idle for `IDLE_AFTER_S`, unless a request comes."""
+        """When the pipeline will count as idle, unless a request comes."""
         self._published_is_pending = False
 
-    def mark_busy(self) -> None:
-        self.idle_at = trio.current_time() + IDLE_AFTER_S
+    def mark_busy(self, scheduler: Scheduler | None) -> None:
+        is_whole = scheduler is not None and scheduler.config.capabilities.whole_checkpoints
+        self.idle_at = trio.current_time() + (WHOLE_IDLE_AFTER_S if is_whole else IDLE_AFTER_S)
+
+    def is_paused(self, scheduler: Scheduler) -> bool:
+        """Whether the budget keeps a pipeline from writing even what it evicts."""
+        is_enabled = scheduler.kv_cache.offload.slots.capacity > 0
+        return is_enabled and not self._has_budget_left(trio.current_time())
 
     def choose_blocks_to_store(self, scheduler: Scheduler) -> OffloadMode:
         """Charge the latest writes to the budget, and return what the next step may write.
@@ -54,7 +61,7 @@ class OffloadPacer:
         if not self._has_budget_left(now):
             return "nothing"
         is_ending = self.is_model_unloading or self.is_node_leaving
-        is_idle = now >= self.idle_at
+        is_idle = now >= self.idle_at and self._stages.offload_budget.allows_idle_writes(now)
         return "all" if is_ending or is_idle else "evicted"
 
     def _charge_new_writes(self, scheduler: Scheduler, now: float) -> None:
@@ -65,7 +72,7 @@ class OffloadPacer:
         self._stages.offload_budget.charge(now, num_bytes)
 
     def _has_budget_left(self, now: float) -> bool:
-        return self._stages.offload_budget.has(now)
+        return self._stages.offload_budget.allows_writes(now)
 
     def publish_pending(self, scheduler: Scheduler | None) -> None:
         """Tell all nodes whether blocks have yet to be written, if that has changed.

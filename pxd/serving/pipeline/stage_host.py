@@ -10,7 +10,6 @@ from collections.abc import Hashable, Iterator, Mapping
 import msgspec
 import trio
 
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
@@ -22,8 +21,8 @@ from pxd.serving.pipeline.slow_node import Slowdown
 from pxd.serving.pipeline.stage import Stage
 from pxd.serving.pipeline.stage_context import Assignment, OpenExecutor, StageContext
 from pxd.serving.pipeline.stage_report import HeadReport
-from pxd.settings import DEFAULT_KV_OFFLOAD, Settings
-from pxd.units import GIB
+from pxd.serving.pipeline.write_budget import WriteBudget
+from pxd.settings import Settings
 from pxd.wire import Buffer, Frame, Step
 
 log = logging.getLogger("pxd.serving.stage")
@@ -31,9 +30,6 @@ SHRINK_TIMEOUT_S = 60.0
 """How long other stages wait for the memory of KV caches that shrink."""
 BUSY_S = 5.0
 """A stage counts as busy for this long after a step; by then its head's record shows the load."""
-OFFLOADS_PER_DAY = 8
-"""How many times a day a node's heads may fill its space for KV offloading, or the default space if
-that is larger. By default that is 64 GiB a day; a small SSD endures 150 TB of writes."""
 
 StageKey = tuple[str, int]
 """A pipeline id and a device index."""
@@ -56,8 +52,7 @@ class StageHost(StageContext):
         settings: Settings,
     ) -> None:
         super().__init__(network, cluster, models, tokenizers, open_executor, settings)
-        bytes_per_day = OFFLOADS_PER_DAY * max(settings.kv_offload_bytes, DEFAULT_KV_OFFLOAD * GIB)
-        self.offload_budget = TokenBucket(bytes_per_day / (24 * 3600), bytes_per_day)
+        self.offload_budget = WriteBudget(settings.kv_offload_bytes)
         """The bytes that the pipelines which begin here may write on each of their stages."""
         self._slowdown = Slowdown()
         self._stages: dict[StageKey, Stage] = {}

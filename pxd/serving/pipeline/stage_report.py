@@ -33,6 +33,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int = 0
     queued: bool = False
     stalled: bool = False
+    offload_paused: bool = False
     kv: KvUsage | None = None
     """None while the pipeline takes no requests."""
     metrics: HeadMetrics = HeadMetrics()
@@ -77,6 +78,7 @@ class StageReporter:
             queued=False,
             stalled=False,
             offloading=False,
+            offload_paused=False,
             kv=None,
             **msgspec.structs.asdict(HeadMetrics()),
         )
@@ -114,6 +116,7 @@ class StageReporter:
             kv_pressure=head.kv.pressure if head.kv else 0,
             queued=head.queued,
             stalled=head.stalled,
+            offload_paused=head.offload_paused,
             # A retiring pipeline is being replaced, and the leader waits for its requests to end.
             requests=head.running + head.waiting if is_retiring else None,
         )

@@ -43,6 +43,8 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     eos: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_EOS_TOKENS)]
     message_ends: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=MAX_EOS_TOKENS)] = ()
     """The tokens that close the prompt's messages; state is saved near some of them."""
+    is_user_turn: bool = False
+    """Whether the prompt's last message is a user's; the state after it is kept longer."""
     priority: Priority = 0
     timeout: Timeout = MAX_TIMEOUT_S
     """In seconds from now, since the nodes' clocks differ."""

@@ -16,8 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from pxd.executors.client.watchdog import StepWatchdog
-from pxd.scheduler.batch import total_work
-from pxd.scheduler.chunk_size import ChunkSizer
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import Generated
 from pxd.scheduler.speculation_policy import SpeculationPolicy
 from pxd.serving.pipeline.pipeline_speed import PipelineSpeed
@@ -64,8 +63,7 @@ class _SentStep(NamedTuple):
     """The step's estimated cost, in multiples of the cost of a prompt's first token."""
     decode_context: int | None
     """The mean context length of its requests if they all decode, and otherwise None."""
-    prefill_tokens: int
-    """The step's tokens if it counts as prefill, and otherwise 0."""
+    is_prefill: bool
 
 
 class _LonePrompt(NamedTuple):
@@ -81,7 +79,8 @@ class PipelineTimings:
     itself, so its duration includes no waiting.
     """
 
-    def __init__(self, stages: int = 1) -> None:
+    def __init__(self, pass_cost: PassCost) -> None:
+        self._pass_cost = pass_cost
         self._in_flight: dict[int, _SentStep] = {}
         """The steps in flight, by id."""
         self._last_returned_at = -math.inf
@@ -95,8 +94,7 @@ class PipelineTimings:
         self._speed = PipelineSpeed()
         self._num_decoding = 0
         """How many requests ran when the last step returned; 0 unless all steps only decoded."""
-        self._seconds_per_work = RunningMedian(num_warmup=1, min_samples=3, window=5)
-        self.chunk_sizer = ChunkSizer(stages)
+        self._seconds_per_work = RunningMedian(num_warmup=0, min_samples=1, window=5)
         self._recent_steps: deque[tuple[float, int]] = deque(maxlen=THROUGHPUT_WINDOW_STEPS)
         """The seconds and the output tokens of each of the latest steps."""
         self.encoding_until = -math.inf
@@ -122,15 +120,21 @@ class PipelineTimings:
         self._lone_draft_tokens = 0 if has_prompt_logprobs else _lone_draft_tokens(rows)
         alone = not self._in_flight and (is_single_decode(rows) or self._lone_draft_tokens != 0)
         self._lone_step_id = step if alone else None
-        prefill_tokens = 0
-        if decode_context is None and any(row.count >= MIN_PREFILL_TOKENS for row in rows):
-            prefill_tokens = sum(row.count for row in rows)
+        is_prefill = decode_context is None and any(row.count >= MIN_PREFILL_TOKENS for row in rows)
         self._in_flight[step] = _SentStep(
-            now, round(total_work(rows)), decode_context, prefill_tokens
+            now, round(self._pass_cost.work(rows)), decode_context, is_prefill
         )
 
     def on_step_failed(self, step: int) -> None:
         self._in_flight.pop(step, None)
+
+    def get_step_seconds(self, step: int, now: float) -> float:
+        """Return the time that a step in flight has taken; 0 for any other.
+
+        Steps overlap, so each counts only from the return of the one before.
+        """
+        sent = self._in_flight.get(step)
+        return now - max(sent.sent_at, self._last_returned_at) if sent else 0.0
 
     def on_step_returned(
         self, step: int, results: Sequence[Generated], now: float, *, running: int = 1
@@ -141,6 +145,7 @@ class PipelineTimings:
         num_tokens = sum(len(result.tokens) for result in results)
         only_decodes = all(sent.decode_context is not None for sent in self._in_flight.values())
         num_decoding = running if only_decodes else 0
+        seconds = self.get_step_seconds(step, now)
         sent = self._in_flight.pop(step)
         if sent.sent_at < self.encoding_until:
             # The vision encoder has slowed this step down.
@@ -157,18 +162,14 @@ class PipelineTimings:
             )
         self._num_decoding = num_decoding
 
-        # Steps overlap, so each counts only from the return of the one before.
-        seconds = now - max(sent.sent_at, self._last_returned_at)
-        was_idle = sent.sent_at >= self._last_returned_at
         self._last_returned_at = now
         self._watchdog.record(sent.work, seconds)
         if sent.work:
             self._recent_steps.append((seconds, num_tokens))
         if step == self._lone_step_id:
             self._record_lone_step(results, now - sent.sent_at)
-        if sent.prefill_tokens:
-            self._seconds_per_work.add(seconds / sent.work)
-            self.chunk_sizer.record_step(sent.prefill_tokens, sent.work, seconds, was_idle=was_idle)
+        if sent.is_prefill:
+            self._seconds_per_work.add(seconds / (self._pass_cost.overhead + sent.work))
         if self._lone_prompt is not None:
             self._record_first_token(self._lone_prompt, results, now)
 
@@ -207,10 +208,9 @@ class PipelineTimings:
         started = max(oldest.sent_at, self._last_returned_at, self.encoding_until)
         return now - started > self._watchdog.timeout_s(oldest.work)
 
-    def estimate_work_budget(self, seconds: float) -> float | None:
-        """How much prefill a stage can do in `seconds`, in the unit of `total_work`; None if not
-        known yet."""
-        return seconds / self._seconds_per_work.value if self._seconds_per_work.value else None
+    def estimate_work(self, seconds: float) -> float:
+        """Return the work, overhead included, that a stage does in `seconds`; 0 if not known."""
+        return seconds / self._seconds_per_work.value if self._seconds_per_work.value else 0.0
 
     @property
     def metrics(self) -> HeadMetrics:

@@ -283,6 +283,7 @@ class ChatIngress:
             sampling=build_sampling_params(generation, vocabulary, tokens, eos, grammar),
             task=task,
             eos=eos,
+            is_user_turn=is_chat and as_chat(prompt)[-1].role == "user",
         )
 
     async def _tokenize(

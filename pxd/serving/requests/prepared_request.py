@@ -37,6 +37,7 @@ class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):
     sampling: SamplingParams
     task: Task
     eos: tuple[int, ...]
+    is_user_turn: bool = False
 
     @property
     def output_start(self) -> int:

@@ -375,6 +375,7 @@ class RequestStream:
             task=self._prepared.task,
             eos=self._prepared.eos,
             message_ends=self._prepared.vocabulary.message_ends[:MAX_EOS_TOKENS],
+            is_user_turn=self._prepared.is_user_turn,
             priority=self._request.priority,
             timeout=timeout,
             tenant=self._request.tenant.id,

@@ -127,6 +127,20 @@ def test_rejected_draft_tokens_are_rolled_back(pipeline: ScheduledPipeline) -> N
     assert len(rows) < 12, "no draft token was accepted"
 
 
+@pytest.mark.parametrize(("num_requests", "drafts"), [(1, 4), (2, 0)], ids=["drafts", "batch"])
+def test_the_next_turn_resumes_within_the_output(
+    pipeline: ScheduledPipeline, num_requests: int, drafts: int
+) -> None:
+    prompts = [TEXT[:124], TEXT[200:340]][:num_requests]
+    text = prompts[0] + uncached(pipeline, prompts[0], 72).tokens
+    wanted = uncached(pipeline, text, 3)
+    pipeline.start(lambda: Guesser(text), offload_slots=0)
+    pipeline.run(prompts, 72, drafts=drafts)
+    (got,) = pipeline.run([text], 3)
+    assert got.cached == 192
+    assert_same(got, wanted)
+
+
 def test_a_preempted_request_goes_on(pipeline: ScheduledPipeline) -> None:
     prompts = [TEXT[:126], TEXT[1:127]]
     wanted = [uncached(pipeline, prompt, 6) for prompt in prompts]

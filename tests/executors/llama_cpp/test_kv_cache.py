@@ -25,7 +25,7 @@ from pxd.scheduler import kv_offload
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import ModelVariant
-from tests.executors.llama_cpp.tiny import VOCAB_SIZE, WIDTH, tiny_gguf
+from tests.executors.llama_cpp.tiny import EXPERTS, VOCAB_SIZE, WIDTH, tiny_gguf
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 from tests.simulated_card.card import SimulatedCard
@@ -47,7 +47,11 @@ SETTINGS = {
 
 
 def model(family: str, root: Path) -> Path:
-    file = tiny_gguf(family, LAYERS, root / family, SETTINGS.get(family, {}))
+    settings = SETTINGS.get(family, {})
+    if family not in ("llama", "gemma4", "nemotron_h", "deepseek4"):
+        # With all experts in use, rounding cannot change which ones a token gets.
+        settings = settings | {"expert_used_count": EXPERTS}
+    file = tiny_gguf(family, LAYERS, root / family, settings)
     return directory_of(file, root / family)
 
 
@@ -63,7 +67,8 @@ class Reference:
     """Scores each answer in an empty context of the whole file, in one call."""
 
     def __init__(self, path: Path, kv_bits: int = 16, tokens: int = 768) -> None:
-        model, size = LlamaModel([*path.glob("*.gguf")]), ContextSize(tokens, 1, batch=tokens)
+        model = LlamaModel([*path.glob("*.gguf")])
+        size = ContextSize(tokens, 1, batch=tokens, outputs=tokens)
         self._context = LlamaContext(model, size, ContextOptions(kv_bits))
         self._context.set_threads(1)
 
@@ -76,8 +81,7 @@ class Reference:
         )
         logprobs = logits - np.log(np.exp(logits).sum(axis=1, keepdims=True))
         wanted = logprobs[range(len(logits)), output.tokens]
-        # Rounding may change the choice of an expert for single tokens. Wrong KV changes all.
-        assert np.median(np.abs(np.subtract(output.logprobs, wanted))) < 0.01
+        assert np.abs(np.subtract(output.logprobs, wanted)).max() < 0.02
 
 
 def bounds_of(path: Path, stages: int) -> list[int]:
@@ -185,6 +189,31 @@ def test_a_conversation_is_kept_to_its_last_token_in_the_least_memory(
     Reference(path, tokens=context).check(prompt, output)
 
 
+@pytest.mark.parametrize("num_stages", [1, 2])
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "qwen35moe", "deepseek4"))
+def test_a_turn_resumes_in_the_output_of_one_that_ended_or_was_cancelled(
+    tmp_path: Path, family: str, num_stages: int
+) -> None:
+    path = model(family, tmp_path)
+    reference = Reference(path)
+    pipeline = ScheduledPipeline.load(path, bounds_of(path, num_stages), KIND, context=1024)
+    drafts = 3 if pipeline.infos[0].capabilities.can_rollback else 0
+    pipeline.start(lambda: Guesser(message(9, 300)))
+
+    def cancel_the_longest() -> None:
+        for row in pipeline.steps[-1].rows:
+            if row.position >= 260:
+                pipeline.scheduler.cancel(row.request)
+
+    prompts = [message(1, 120), message(2, 190)]
+    outputs = pipeline.run(prompts, 80, drafts=drafts, after_step=cancel_the_longest)
+    turns = [prompt + output.tokens for prompt, output in zip(prompts, outputs, strict=True)]
+    outputs += pipeline.run(turns, 5)
+    assert [output.cached for output in outputs] == [0, 0, 192, 256]
+    for prompt, output in zip(prompts + turns, outputs, strict=True):
+        reference.check(prompt, output)
+
+
 def test_requests_that_share_a_prefix_each_have_room_for_a_window(tmp_path: Path) -> None:
     path = directory_of(tiny_gguf("gemma4", 6, tmp_path), tmp_path)
     pipeline = ScheduledPipeline.load(path, (0, 6), KIND, context=1536)
@@ -273,7 +302,7 @@ def test_blocks_of_two_saves_are_never_restored_as_one_checkpoint(tmp_path: Path
         pipeline.run([prompt], 1)
     last_block = max((tmp_path / "first").glob("kv/*/*"))
     shutil.copy(last_block, tmp_path / "second" / last_block.relative_to(tmp_path / "first"))
-    for cached in (0, 128):
+    for cached in (0, 192):
         pipeline.start()
         pipeline.run([prompt], 1)
         computed = sum(row.count for step in pipeline.steps for row in step.rows)

@@ -9,7 +9,7 @@ from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import NodeRecord, Quarantine, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelRefused, StageRejected
-from pxd.serving.pipeline import step_limits
+from pxd.scheduler.chunk_size import PassCost
 from pxd.serving.pipeline.crash_loop import MAX_CRASHES, MAX_FAILED_LOADS, QUARANTINE_DURATIONS_S
 from pxd.serving.pipeline.head import CRASH_WINDOW_S
 from pxd.serving.pipeline.slow_node import SLOW_FOR_S
@@ -83,7 +83,7 @@ async def test_after_a_death_in_a_step_smaller_ones_are_tried(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", 4000)
-    monkeypatch.setattr(step_limits, "INITIAL_PREFILL_TOKENS", 4096)
+    monkeypatch.setattr(PassCost, "min_chunk", lambda *_: 4096)
     async with ServingCluster("a").running() as cluster:
         node = cluster.nodes["a"]
         node.executor_type = Killed

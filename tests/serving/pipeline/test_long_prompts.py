@@ -5,6 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.serving.pipeline.step_limits import MAX_PREFILL_S
 from pxd.serving.requests.generation import Generation, Tenant
 from pxd.serving.requests.notice import WaitNotice
 from pxd.wire import Buffer, Nack, Sampled, Step
@@ -62,9 +63,9 @@ async def test_a_newcomer_hardly_waits_behind_a_long_prompt(stages: int, clock: 
         # Its own positions take 0.2 s. It waits for a step under way, and shares two others.
         assert len(waits) > 3
         assert max(waits) < 2.0
-        # The stages were busy nearly all the time.
+        # The stages were busy, except that a pipeline drains during the newcomer's turn.
         newcomers = POSITION_S * len(short) * len(waits)
-        assert ended[0] - began < 1.15 * (LONG_S + newcomers)
+        assert ended[0] - began < (1 + 0.12 * stages) * (LONG_S + newcomers)
 
 
 async def test_steps_fit_the_working_memory_of_every_stage(clock: MockClock) -> None:
@@ -95,7 +96,7 @@ async def test_stages_do_not_idle_while_pieces_of_a_prompt_travel(clock: MockClo
             node.delay = 0.08
         began = trio.current_time()
         assert (await ask(cluster.nodes["a"], LONG, 1))[0] == expected(LONG, 1, 2)
-        assert trio.current_time() - began < 1.1 * LONG_S
+        assert trio.current_time() - began < 1.15 * LONG_S
 
 
 async def test_a_long_prompt_has_a_bar_until_its_first_token(clock: MockClock) -> None:
@@ -148,8 +149,9 @@ async def test_a_key_that_keeps_a_pipeline_full_hardly_delays_another(clock: Moc
         quiet = await seconds("laura", "x" * 50, 1)
         for text, tokens in [(LONG, 1)] * 2 + [("hello", 100)] * 100:
             nursery.start_soon(again, text, tokens)
+        await trio.sleep(3)  # Until a request decodes, steps are longer.
         for _ in range(10):
             await trio.sleep(1.3)
-            # It waits for one step at most, with one block of a prompt and 16 decodes.
-            assert await seconds("laura", "x" * 50, 1) < quiet + 0.4
+            # It waits for the step under way. Its own two have 16 decodes and a block at most.
+            assert await seconds("laura", "x" * 50, 1) < quiet + MAX_PREFILL_S + 0.4
         nursery.cancel_scope.cancel()

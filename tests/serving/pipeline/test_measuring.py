@@ -4,7 +4,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.serving.pipeline import step_limits
+from pxd.scheduler.chunk_size import PassCost
 from tests.serving.harness import FakeTokenizer, ServingCluster, reference
 from tests.serving.pipeline.reports import reported
 from tests.serving.prompts import NAMES, ask, prompt
@@ -50,7 +50,7 @@ async def test_the_head_tells_how_fast_the_pipeline_is(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Pieces of a prompt would be computed by several stages at once.
-    monkeypatch.setattr(step_limits, "INITIAL_PREFILL_TOKENS", 4096)
+    monkeypatch.setattr(PassCost, "min_chunk", lambda *_: 4096)
     async with measuring(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         whole = sum(PACE.values())

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from pxd.cluster.records import MAX_LINKS, NodeRecord, StageReport
-from pxd.scheduler.batch import DOUBLING_CONTEXT
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import Generated
 from pxd.serving.pipeline.running_median import RunningMedian
 from pxd.serving.pipeline.stage_timings import StageTimings
@@ -77,7 +77,7 @@ class Session:
     """A pipeline whose steps take as long as the test says."""
 
     def __init__(self) -> None:
-        self.timings = PipelineTimings()
+        self.timings = PipelineTimings(PassCost(overhead=0))
         self.now = 100.0
         self.step = 0
 
@@ -95,10 +95,10 @@ def test_the_pace_of_prompts_is_that_of_the_slowest_stage() -> None:
     for _ in range(5):
         session.run((prefill(8), *(decode(number) for number in range(40))), 4.0)
         session.run((Row(1, 7, 32, 32),), 4.0)  # draft tokens
-    assert session.timings.estimate_work_budget(1.0) is None
+    assert session.timings.estimate_work(1.0) == 0
     for _ in range(4):
         session.run((prefill(100),), 0.5)
-    assert session.timings.estimate_work_budget(0.25) == pytest.approx(50)
+    assert session.timings.estimate_work(0.25) == pytest.approx(50)
     # Steps that follow each other closely were under way at the same time.
     first = session.step
     for step in range(first, first + 12):
@@ -106,14 +106,14 @@ def test_the_pace_of_prompts_is_that_of_the_slowest_stage() -> None:
     for step in range(first, first + 12):
         session.now += 0.1
         session.timings.on_step_returned(step, [], session.now)
-    assert session.timings.estimate_work_budget(0.25) == pytest.approx(250)
+    assert session.timings.estimate_work(0.25) == pytest.approx(250)
 
 
 def test_one_odd_step_changes_no_pace_and_a_long_context_is_no_slowness() -> None:
     session = Session()
-    for position, seconds in ((0, 1.0), (0, 1.0), (0, 9.0), (0, 1.0), (DOUBLING_CONTEXT, 2.0)):
+    for position, seconds in ((0, 1.0), (0, 1.0), (0, 9.0), (0, 1.0), (4096, 2.0)):
         session.run((Row(1, position, 100, 0),), seconds)
-    assert session.timings.estimate_work_budget(1.0) == pytest.approx(100)
+    assert session.timings.estimate_work(1.0) == pytest.approx(100)
 
 
 def test_time_per_token_of_one_request_alone() -> None:
@@ -129,7 +129,7 @@ def test_time_per_token_of_one_request_alone() -> None:
 
 
 def test_a_speculative_or_batched_step_is_no_sample() -> None:
-    timings = PipelineTimings()
+    timings = PipelineTimings(PassCost(overhead=0))
     for step in range(0, 90, 3):
         timings.on_step_sent(step, (Row(1, 8, 5, 5),), step)
         timings.on_step_returned(step, [], step + 0.5)
@@ -158,7 +158,7 @@ def test_tokens_per_second_count_only_time_at_work() -> None:
 
 
 def test_steps_in_flight_together_share_their_time() -> None:
-    timings = PipelineTimings()
+    timings = PipelineTimings(PassCost(overhead=0))
     timings.on_step_sent(0, DECODE, 0.0)
     for step in range(40):
         timings.on_step_sent(step + 1, DECODE, step + 0.5)
@@ -167,7 +167,7 @@ def test_steps_in_flight_together_share_their_time() -> None:
 
 
 def learned() -> PipelineTimings:
-    timings = PipelineTimings()
+    timings = PipelineTimings(PassCost(overhead=0))
     for step, (rows, seconds) in enumerate(((DECODE, 0.1), ((prefill(1024),), 2.0))):
         timings.on_step_sent(step, rows, step * 10.0)
         timings.on_step_returned(step, [], step * 10.0 + seconds)
@@ -175,7 +175,7 @@ def learned() -> PipelineTimings:
 
 
 def test_the_first_step_may_take_long() -> None:
-    timings = PipelineTimings()
+    timings = PipelineTimings(PassCost(overhead=0))
     assert not timings.is_stalled(1000.0)
     timings.on_step_sent(0, DECODE, 0.0)
     assert not timings.is_stalled(MAX_STALLED_S)

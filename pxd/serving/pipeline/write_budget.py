@@ -1,0 +1,35 @@
+"""Limits the SSD wear that KV offloading causes on a node."""
+
+from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.settings import DEFAULT_KV_OFFLOAD
+from pxd.units import GIB
+
+FILLS_PER_DAY = 32
+"""How many times a day a node's heads may fill its space for KV offloading, or the default space if
+that is larger. By default that is 256 GiB a day, which an SSD rated for 600 TB endures for 6 years.
+"""
+EVICTION_RESERVE = 0.75
+"""The share of a day's bytes that is only for blocks which would otherwise be lost."""
+DAY_S = 24 * 3600
+
+
+class WriteBudget:
+    """A token bucket of bytes. Once it is empty, writing pauses until it can fill the space again:
+    a trickle of blocks would save no conversation."""
+
+    def __init__(self, space_bytes: int) -> None:
+        self._space_bytes = max(space_bytes, DEFAULT_KV_OFFLOAD * GIB)
+        self._bytes_per_day = FILLS_PER_DAY * self._space_bytes
+        self._bucket = TokenBucket(self._bytes_per_day / DAY_S, self._bytes_per_day)
+        self._paused_until = float("-inf")
+
+    def charge(self, now: float, num_bytes: int) -> None:
+        self._bucket.charge(now, num_bytes)
+        if not self._bucket.has(now):
+            self._paused_until = self._bucket.ready_at(self._space_bytes)
+
+    def allows_writes(self, now: float) -> bool:
+        return now >= self._paused_until
+
+    def allows_idle_writes(self, now: float) -> bool:
+        return self._bucket.has(now, EVICTION_RESERVE * self._bytes_per_day)
