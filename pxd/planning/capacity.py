@@ -16,7 +16,12 @@ from itertools import accumulate, pairwise
 
 import msgspec
 
-from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes, window_bytes_per_token
+from pxd.planning.cost.llama_cpp_cache import (
+    CELL_PADDING,
+    CPU_BATCH,
+    bare_state_bytes,
+    window_bytes_per_token,
+)
 from pxd.planning.layout import layout_on, smallest_layout
 from pxd.planning.model import (
     MAX_SIZE,
@@ -274,7 +279,7 @@ class StageSizes:
         model = self.model
         kind = self._memory_kind
         cells = tokens
-        if layout.requests > 1 and any(model.windows):
+        if model.is_paged and layout.requests > 1 and any(model.windows):
             cells = max(tokens, layout.requests * min(max(model.windows), tokens) + layout.batch)
         # The weights' bytes already have one state of the spare sequence.
         num_states = (layout.requests + 1) * (layout.snapshots + 1) - 1
@@ -283,6 +288,11 @@ class StageSizes:
         nbytes = cells * (self._kv[end] - self._kv[start])
         nbytes += num_states * (self._state[end] - self._state[start])
         nbytes += max(0, layout.batch - CPU_BATCH) * (self._window[end] - self._window[start])
+        if not model.is_paged:
+            # Each further request has cells of its own. Half of a token's bytes are a checkpoint's.
+            own_bytes = (cells + CELL_PADDING) * (self._kv[end] - self._kv[start]) // 2
+            own_bytes += (layout.batch + CELL_PADDING) * (self._window[end] - self._window[start])
+            nbytes += (layout.requests - 1) * own_bytes
 
         # The rest of the working memory is for logits, frames and sampling.
         unused_bytes = working_bytes_on(model, kind) * 5 // 8

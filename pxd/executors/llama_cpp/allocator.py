@@ -236,16 +236,19 @@ class ContextAllocator:
         layout = allocation.layout
         batch = max(layout.batch, self._min_batch)
         cells = allocation.tokens
-        if layout.requests > 1 and any(self._sizes.window_bytes_per_token):
+        is_paged = self._sizes.is_paged
+        if is_paged and layout.requests > 1 and any(self._sizes.window_bytes_per_token):
             # Requests share a prefix's KV but not its window, and llama.cpp gives all windows
             # together no more cells than the context has.
             cells = max(cells, layout.requests * min(self._model.window, cells) + batch)
         return ContextSize(
             cells=pad_cells(cells + len(PROBE_TOKENS)),
-            sequences=layout.requests + 1 if self._sizes.is_paged else 1,  # +1: the spare
+            sequences=layout.requests + 1 if is_paged else layout.requests,  # +1: the spare
             snapshots=layout.snapshots,
             batch=batch,
             outputs=min(outputs, batch),
+            # DeepSeek V4 has no unified cache, and MiniMax M3's attention would be dense in one.
+            is_unified=is_paged,
         )
 
     def _build_cache_spec(self, allocation: Allocation, size: ContextSize) -> CacheSpec:

@@ -63,11 +63,12 @@ class ContextOptions(NamedTuple):
 class ContextSize(NamedTuple):
     """How much a context holds."""
 
-    cells: int  # positions of KV, of all sequences together
+    cells: int  # positions of KV, of all sequences together if `is_unified`
     sequences: int
     snapshots: int = 0  # earlier recurrent states of each sequence, for rollback
     batch: int = 64  # the max tokens of a call
     outputs: int = 64  # the max rows of logits of a call
+    is_unified: bool = True  # if not, each sequence has `cells` of its own
 
 
 class Batch(NamedTuple):
@@ -331,13 +332,12 @@ def _parse_buffer_sizes(log_lines: list[str]) -> tuple[int, int]:
 def _build_context_params(size: ContextSize, options: ContextOptions) -> Any:
     """Return the `llama_context_params` for this size and these options."""
     params = llama.llama_context_default_params()
-    params.n_ctx = size.cells
+    params.n_ctx = size.cells if size.is_unified else size.cells * size.sequences
     params.n_seq_max = size.sequences
     params.n_rs_seq = size.snapshots
     params.n_batch = params.n_ubatch = size.batch
     params.n_outputs_max = max(size.outputs, size.sequences)
-    # In a unified cache, MiniMax M3's attention would be dense. It runs one sequence.
-    params.kv_unified = size.sequences > 1
+    params.kv_unified = size.is_unified and size.sequences > 1
     params.swa_full = False
     params.pooling_type = options.pooling
     params.embeddings = bool(options.pooling)

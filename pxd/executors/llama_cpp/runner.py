@@ -213,6 +213,8 @@ class LlamaRunner:
 
     def _can_share_call(self, row: Row) -> bool:
         """Whether llama.cpp would run the row in one graph with others, and in their order."""
+        if not self._context.size.is_unified:
+            return False  # It batches only rows of equal length, with consecutive sequence ids.
         if not self._context.model.is_recurrent:
             return True
         # With recurrent state, llama.cpp reorders rows that are longer than one token. Without any

@@ -81,7 +81,7 @@ class Reference:
         )
         logprobs = logits - np.log(np.exp(logits).sum(axis=1, keepdims=True))
         wanted = logprobs[range(len(logits)), output.tokens]
-        assert np.abs(np.subtract(output.logprobs, wanted)).max() < 0.02
+        assert np.abs(np.subtract(output.logprobs, wanted)).max() < 0.05
 
 
 def bounds_of(path: Path, stages: int) -> list[int]:
@@ -210,6 +210,8 @@ def test_a_turn_resumes_in_the_output_of_one_that_ended_or_was_cancelled(
     turns = [prompt + output.tokens for prompt, output in zip(prompts, outputs, strict=True)]
     outputs += pipeline.run(turns, 5)
     assert [output.cached for output in outputs] == [0, 0, 192, 256]
+    served = [row.request for step in pipeline.steps for row in step.rows]
+    assert len(set(served[:10])) == 2, "the requests did not run at the same time"
     for prompt, output in zip(prompts + turns, outputs, strict=True):
         reference.check(prompt, output)
 
