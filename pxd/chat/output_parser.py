@@ -132,8 +132,8 @@ class _OpenCall:
 class OutputParser:
     """Splits one output; returned text is final.
 
-    Reasoning can only come first, and a call ends it. Each call comes whole. One that is ambiguous,
-    cut or quoted stays text. Calls of tools that were not offered count, as in vLLM: an agent then
+    A call ends the reasoning that it stands in. Each call comes whole. One that is ambiguous, cut
+    or quoted stays text. Calls of tools that were not offered count, as in vLLM: an agent then
     tells its model, while text would end its work.
     """
 
@@ -290,16 +290,24 @@ class OutputParser:
         if self._markers and self._markers.end in match[0] and self._awaits_reasoning_end:
             self._awaits_reasoning_end = False
             self._quotations = QuotationTracker()
-            if self._state == "reasoning":
+            if match[0].strip() == self._markers.end.strip() and self._state != "content":
                 self._state = "after reasoning"
         elif kind == "reasoning_end":
+            # A stray one is dropped.
             if self._quotations.is_in_sentence_or_code or self._content_has_reasoning_begin:
                 self._emit_text(space + match[0])
+        elif kind == "reasoning_begin" and self._reopens_reasoning(match[0]):
+            self._awaits_reasoning_end = True
+            self._state = "reasoning"
         elif kind != "markup":
             self._content_has_reasoning_begin |= kind == "reasoning_begin"
             self._emit_text(space + match[0])
         elif self._state == "content start":
             self._state = "content"
+
+    def _reopens_reasoning(self, marker: str) -> bool:
+        # `<think>` may be XML in the answer, but a tag with a bar is a special token.
+        return "|" in marker and not self._quotations.is_in_sentence_or_code
 
     def _advance_in_call(self, call: _OpenCall) -> bool:
         """Try to read the call up to where it may end next. Return False to wait for output."""

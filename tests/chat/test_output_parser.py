@@ -70,6 +70,7 @@ def test_slip_with_one_reading_is_repaired(family: str, right: str, slip: str) -
         pytest.param("a{close}\nb", id="closing-tag"),
         pytest.param("a{close}{end}\nb", id="end-of-call"),
         pytest.param("Like this:\n{call}\nor this:\n{call}\n", id="whole-calls"),
+        pytest.param("End it with {tag}", id="closing-tag-as-last-word"),
         pytest.param("a{open}b", id="opening-tag"),
         pytest.param(
             '<function>\n <parameter name="a">1</parameter>\n <parameter name="b">2</parameter>\n'
@@ -81,7 +82,13 @@ def test_slip_with_one_reading_is_repaired(family: str, right: str, slip: str) -
 def test_markers_in_a_value_arrive(family: str, value: str) -> None:
     form = format_of(family)
     opener = form.tags.begin_for("string").replace("{key}", "path")
-    text = value.format(open=opener, close=form.tags.end, end=form.call_end, call=write(family))
+    text = value.format(
+        open=opener,
+        tag=form.tags.end.strip(),
+        close=form.tags.end,
+        end=form.call_end,
+        call=write(family),
+    )
     assert parse(family, write(family, text=text)) == ("", "", [MEANT | {"text": text}])
 
 
@@ -129,7 +136,7 @@ def test_generic_syntax_is_a_call_only_if_the_template_has_none() -> None:
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize(
     ("rest", "content"),
-    [("", ""), ("\n{end}\n\n", ""), ("{end}Done.", "Done."), ("{end}{call}", "")],
+    [("", ""), ("\n{end}\n\n", ""), ("{end}\n\nDone.", "Done."), ("{end}{call}", "")],
 )
 def test_call_ends_reasoning(family: str, rest: str, content: str) -> None:
     begin, end, *_ = chat_tokenizer(TEMPLATES[family]).vocabulary.markers or ()
@@ -157,6 +164,7 @@ def test_reasoning_budget_does_not_cut_a_call() -> None:
     [
         ("gemma4", "<|channel>thought\nHm.<channel|>Saved.<channel|>"),
         ("gemma4", "<|channel>Hm.<channel|>Saved."),
+        ("gemma4", "Saved.<|channel>thought\nHm.<channel|>"),
         ("glm", "<think>Hm.</think>\n</think>\nSaved."),
         (
             "gpt-oss",

@@ -188,12 +188,13 @@ class TagReader:
         if value.rstrip().endswith(self._first_tag_of_closer):
             raise ValueError("a part of a closing tag may be doubled")
         for closer in self._find_stray_closers(value):
-            if not self._closing_tags.fullmatch(value, closer.end()):
+            follows_space = value.endswith(" ", 0, closer.start())
+            if follows_space or not self._closing_tags.fullmatch(value, closer.end()):
                 continue
             # Only a line of its own tells such a tag from the end of a value.
             if not self._gap or value[closer.end() :].strip():
                 raise ValueError("a closing tag may be doubled")
-            if closer.end() == len(value):
+            if closer.start() > 0 and closer.end() == len(value):
                 return value[: closer.start()].removesuffix(self._gap)
         return value
 
