@@ -8,8 +8,6 @@ import os
 import sys
 from pathlib import Path
 
-from pxd import hardware
-
 _ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -26,10 +24,10 @@ def is_from_wheel() -> bool:
     return not (is_from_installer() or is_single_file or is_clone)
 
 
-def suggest_sglang() -> str:
-    """Return a sentence that offers SGLang, if it suits this machine's GPU and is not there."""
+def suggest_sglang(capabilities: list[float]) -> str:
+    """Return an offer of SGLang, if it is missing and suits these compute capabilities."""
     is_installed = Path(f"{sys.prefix}-sglang").exists()
-    if is_installed or max(hardware.nvidia_capabilities(), default=0) < 8:
+    if is_installed or max(capabilities, default=0) < 8:
         return ""
     return f"On this GPU, SGLang (10 GB) runs most safetensors faster: {how_to_add('sglang')}."
 

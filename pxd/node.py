@@ -507,8 +507,7 @@ class Node:
                 self.network.discovery(),
                 self.network.refusals(),
                 connected=bool(peers),
-                expects_peers=self._expects_peers
-                and not self.operations.former_members.all_left_on_purpose,
+                expects_peers=self._expects_peers,
                 former_members=self.cluster.record.former_members,
                 uptime=uptime,
                 now=time.time(),

@@ -22,10 +22,9 @@ def test_a_wheel_names_one_of_its_extras(
     assert named in tomllib.loads(PYPROJECT.read_text())["project"]["optional-dependencies"]
 
 
-@pytest.mark.parametrize(("gpus", "suits"), [("", False), ("7.5\n", False), ("6.1\n8.6\n", True)])
+@pytest.mark.parametrize(("gpus", "suits"), [([], False), ([7.5], False), ([6.1, 8.6], True)])
 def test_sglang_is_offered_on_gpus_that_suit_it(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, gpus: str, suits: bool
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, gpus: list[float], suits: bool
 ) -> None:
     monkeypatch.setattr("sys.prefix", str(tmp_path))
-    monkeypatch.setattr("pxd.hardware._run_command", lambda *_: gpus)
-    assert ("scripts/install sglang" in install_advice.suggest_sglang()) == suits
+    assert ("scripts/install sglang" in install_advice.suggest_sglang(gpus)) == suits

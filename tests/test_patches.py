@@ -41,6 +41,7 @@ def test_a_name_that_is_gone_cannot_be_patched() -> None:
         Patch("json:JSONDecoder.no_such_method").apply(print)
 
 
+@pytest.mark.slow
 def test_transformers_offers_what_it_offers_without_the_index(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
     place = str(tmp_path / "compiled")

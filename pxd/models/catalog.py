@@ -9,7 +9,7 @@ in one format and quantization. A cost (`ModelCost`) is the bytes and FLOPs of e
 """
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -277,6 +277,20 @@ def match_model_name(name: str, models: Mapping[str, str]) -> str | None:
     return None
 
 
+def match_abbreviation(name: str, models: Collection[str]) -> str | None:
+    """Return the only model that is `name` with suffixes, such as its quantization; else None."""
+    matches = [model for model in models if name.lower() in _abbreviations(model)]
+    return matches[0] if len(matches) == 1 else None
+
+
+def _abbreviations(model: str) -> Iterator[str]:
+    """For ann/Tiny-1B-Instruct:Q8_0, yield tiny-1b-instruct and tiny-1b."""
+    *words, last = re.split("[-:]", model.rpartition("/")[2].lower())
+    while words and (last in ("instruct", "it", "gguf", "ud") or is_quantization(last.upper())):
+        yield "-".join(words)
+        last = words.pop()
+
+
 def unknown_model_advice(requested: str, names: Collection[str]) -> str:
     """Return what to say after "there is no such model": the nearest of `names` and of the
     well-known models, and how to find others."""
@@ -287,10 +301,8 @@ def unknown_model_advice(requested: str, names: Collection[str]) -> str:
     similar = find_similar_names(requested, (entry.name for entry in catalog()))
     if absent := [name for name in similar if not match_model_name(name, known_models)]:
         advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
-    words = re.findall(
-        r"[a-z]+|\d[\d.]*b?", normalize_model_name(requested).rpartition("/")[2].lower()
-    )
-    advice.append(f"`pxd search {' '.join(words[:4]) or 'WORDS'}` searches Hugging Face")
+    advice.append("`pxd search WORDS` searches Hugging Face")
+    advice.append("a file on another machine needs a `pxd pull` there")
     return "; ".join(advice)
 
 

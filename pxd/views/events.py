@@ -16,7 +16,7 @@ from pxd.views.tables import AMBER, GREY
 WARNING_EVENTS: frozenset[EventKind] = frozenset(
     {"crashed", "died", "missing", "interrupted", "failed", "lost"}
 )
-ROUTINE_EVENTS: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moved"})
+ROUTINE_EVENTS: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moving", "moved"})
 """These are frequent where models load on demand, so they never displace the other kinds."""
 MAX_EVENTS_PER_SUBJECT = 100
 
@@ -74,6 +74,8 @@ def _describe_event(event: Event, who: str) -> str:
             return f"{model} is loaded{on}"
         case "unloaded":
             return f"{model} is unloaded"
+        case "moving":
+            return f"{model} is moving"
         case "moved":
             return f"{model} now runs{on}"
         case "grouped":

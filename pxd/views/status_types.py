@@ -409,6 +409,7 @@ EventKind = Literal[
     # Models.
     "loaded",
     "unloaded",
+    "moving",
     "moved",
     "grouped",
     "ungrouped",

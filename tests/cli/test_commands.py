@@ -77,6 +77,8 @@ def test_a_command_starts_the_service_if_there_is_one(
         def restart(self) -> None:
             write_daemon_file(default_instance, server.url)
 
+    monkeypatch.delenv("PXD_DATA_DIR")
+    monkeypatch.setattr("pxd.cli.find_daemon.default_data_dir", lambda: default_instance)
     monkeypatch.setattr("pxd.cli.autostart.service_manager", Service)
     monkeypatch.delattr("pxd.cli.autostart.start_detached")
     assert pxd("open", "--url", "https://anna.example").exit_code == 0

@@ -76,7 +76,7 @@ async def nodes(nursery: trio.Nursery, tmp_path: Path) -> Nodes:
 
 @pytest.fixture(autouse=True)
 def quiet_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This machine's own firewall and multicast are none of these tests' business."""
+    """This machine's own firewall, multicast and packages are none of these tests' business."""
 
     async def nothing(*_: object) -> list[Firewall]:
         return []
@@ -86,6 +86,7 @@ def quiet_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(firewall, "detect_firewalls", nothing)
     monkeypatch.setattr(multicast_probe, "probe_interfaces", fine)
+    monkeypatch.setattr("pxd.doctor.executor_check.find_missing_vision_package", lambda _: "")
 
 
 async def cluster(nodes: Nodes, directory: Path) -> list[Node]:

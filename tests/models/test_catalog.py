@@ -11,6 +11,7 @@ from pxd.models.catalog import (
     StoredCost,
     catalog,
     find_catalog_entry,
+    match_abbreviation,
     match_model_name,
 )
 from pxd.models.file_choice import choose_files
@@ -161,3 +162,10 @@ def test_gguf_files_have_the_bits_that_their_names_say() -> None:
         assert bits == sorted(bits, reverse=True)
         assert all(4.2 < each < 6 for each in bits[:1])
         assert all(each > 2.5 for each in bits)
+
+
+def test_a_name_may_lack_its_quantization_if_one_model_matches() -> None:
+    name = "ann/Tiny-1B-Instruct-GGUF:Q8_0"
+    assert match_abbreviation("tiny-1b", [name]) == name
+    assert match_abbreviation("tiny", [name]) is None
+    assert match_abbreviation("tiny-1b", [name, "Tiny-1B-Q4_K_M"]) is None

@@ -159,6 +159,7 @@ def test_only_what_may_change_the_argmax_needs_all_logits() -> None:
     assert not SamplingState(SamplingParams(temperature=1), 3).is_argmax(5)
 
 
+@pytest.mark.slow
 def test_a_large_vocabulary_is_filtered_without_losing_anyone() -> None:
     """Of peaked and of flat distributions."""
     generator = np.random.default_rng(5)

@@ -96,6 +96,7 @@ async def test_requests_come_after_the_test(clock: MockClock) -> None:
         assert await ask(node, "hello", 4) == (expected("hello", 4, 1), "length")
 
 
+@pytest.mark.slow
 async def test_clients_go_first_and_a_pass_is_remembered(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

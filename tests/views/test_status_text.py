@@ -209,6 +209,7 @@ async def play(capacity: list[int], schedule: list[Step]) -> None:
 @example([1, 1, 0, 0], [("drain", "b", 70), ("use", "huge", 7)])
 @example([2, 2, 0, 0], [("die", "b", 610), ("forget", "b", 7), ("lose an answer", "", 70)])
 @example([4, 0, 0, 0], [("unpin", "small", 7), ("ask", "medium", 7), ("finish", "", 70)])
+@pytest.mark.slow
 def test_the_headline_is_true(capacity: list[int], schedule: list[Step]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(former_members, "write_private", lambda *_: None)

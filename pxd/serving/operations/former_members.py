@@ -72,12 +72,6 @@ class FormerMembers:
             with trio.move_on_at(deadline if self._not_yet_seen else float("inf")):
                 await changed.wait()
 
-    @property
-    def all_left_on_purpose(self) -> bool:
-        """Whether the machines that have gone were all stopped or forgotten by people."""
-        states = {entry.state for entry in self._former}
-        return bool(states) and states <= {"left", "forgotten"}
-
     async def forget(self, name_or_id: str) -> NodeRef:
         """Remove a former member from all nodes' lists. Raises `AccessError`."""
         self._merge_and_publish()

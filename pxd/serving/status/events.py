@@ -325,6 +325,8 @@ def _observe_models(
         new = replace(new, group=_is_tensor_parallel(old, model))
         seen[model.name] = new
         kind = _classify_model_change(old, new)
+        if old and kind == "interrupted" and _is_planned_move(old, model, status):
+            kind = "moving"
         # A model that is found loaded may have been so for long. Only layers on this node are sure
         # to have been loaded since it started.
         found_loaded = kind == "loaded" and not watched
@@ -349,6 +351,13 @@ def _observe_models(
         if name not in seen and old.state != "failed"
     ]
     return seen, unload_events + events
+
+
+def _is_planned_move(old: SeenModel, model: ModelView, status: ClusterStatus) -> bool:
+    """Return whether a model is loading on other machines, although it has lost none."""
+    planned = {node for pipeline in model.pipelines for stage in pipeline for node in stage.nodes}
+    alive = {node.id for node in status.nodes if node.state == "alive"}
+    return bool(planned) and planned != set(old.nodes) and alive.issuperset(old.nodes)
 
 
 def _next_model_state(old: SeenModel | None, model: ModelView, now: float) -> SeenModel | None:

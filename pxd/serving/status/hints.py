@@ -56,9 +56,9 @@ def get_connection_hints(
     if expects_peers and is_local_network_denied():
         return [f"{LOCAL_NETWORK_DENIED}: {LOCAL_NETWORK_REMEDY}"]
     recent = [refusal for refusal in refusals if now - refusal.at <= RECENT_S]
-    # It is normal that a machine does not answer after its user has stopped it.
-    stopped_ids = {member.id for member in former_members if member.state in ("left", "forgotten")}
-    recent = [refusal for refusal in recent if refusal.message or refusal.peer not in stopped_ids]
+    # The status already says that these are offline.
+    offline_ids = {member.id for member in former_members if member.state != "unseen"}
+    recent = [refusal for refusal in recent if refusal.message or refusal.peer not in offline_ids]
     sentences = [_format_refusal(refusal) for refusal in reversed(recent)]
     messages = list(dict.fromkeys(sentences))[:REFUSALS_SHOWN]
     other_cluster_nodes = discovered.foreign
@@ -73,7 +73,7 @@ def get_connection_hints(
             f"cannot look for other nodes on the local network ({mdns_error}): join with "
             "`pxd join CODE --at HOST`"
         )
-    if expects_peers and uptime >= SETTLING_S:
+    if expects_peers and not offline_ids and uptime >= SETTLING_S:
         messages.append(
             "no connection with another node of the cluster; `pxd doctor` can diagnose this"
         )

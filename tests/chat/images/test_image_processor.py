@@ -54,6 +54,7 @@ def model_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Model]
 
 
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "idefics3", "qwen3_5", "gemma3"))
+@pytest.mark.slow
 def test_tokens_spans_and_arrays_are_those_of_transformers(
     model_of: Callable[[str], Model], family: str
 ) -> None:
@@ -96,6 +97,7 @@ def test_an_image_stays_in_a_result_if_it_can(
     assert end in model_of(family).read(chat, [LOOK])
 
 
+@pytest.mark.slow
 def test_images_get_the_processors_template_and_texts_the_tokenizers(tmp_path: Path) -> None:
     path = make_processor_files("qwen2_5_vl", tmp_path) / "tokenizer_config.json"
     own = {"chat_template": "{% for m in messages %}{{ '>' + m.content }}{% endfor %}"}

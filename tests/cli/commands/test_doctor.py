@@ -152,6 +152,7 @@ def test_a_daemon_that_refuses(server: LiveServer, default_instance: Path) -> No
     assert "does not hold the token" in result.stderr
 
 
+@pytest.mark.slow
 def test_without_a_daemon_for_real(default_instance: Path) -> None:
     """The machine is whatever it is; the order and the cause are not."""
     result = run("doctor", "--json", PXD_DATA_DIR=str(default_instance))

@@ -44,6 +44,7 @@ async def test_failing_steps_restart_only_an_executor_that_fails_its_check(
         assert len(node.executors) == 2
 
 
+@pytest.mark.slow
 async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -244,6 +244,7 @@ async def test_nobody_waits_for_what_will_not_come(clock: MockClock) -> None:
             await ask(node, "x", timeout=100)
 
 
+@pytest.mark.slow
 async def test_every_request_of_a_pipeline_may_end_at_once(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))

@@ -94,6 +94,7 @@ def body(content: str, count: int) -> dict[str, object]:
     return {"messages": [message], "temperature": 0, "max_tokens": count, "min_tokens": count}
 
 
+@pytest.mark.slow
 async def test_it_runs_in_chunks_while_others_go_on(
     model: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -71,6 +71,13 @@ class Anna:
 BEN, CARL = node("ben"), node("carl")
 
 
+def test_a_planned_move_is_no_fault() -> None:
+    anna = Anna()
+    anna.sees(BEN, model("anna"))
+    anna.sees(BEN, model("ben", state="loading"))
+    assert anna.sees(BEN, model("ben", state="loading")) == ["m is moving"]
+
+
 def test_a_day_in_a_cluster() -> None:
     anna, dead = Anna(), node("ben", "dead")
     assert anna.sees(model(state="loading")) == ["anna started"]

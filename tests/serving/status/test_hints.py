@@ -53,8 +53,8 @@ def test_a_node_that_was_never_meant_to_have_company_is_left_alone() -> None:
     assert len(hinted()) == 1
 
 
-def test_a_stopped_machine_is_not_expected_to_answer() -> None:
+def test_an_offline_machine_is_not_expected_to_answer() -> None:
     failed_dial = Refusal("10.0.0.2:8471", "laptop", "is pxd running on that machine?", 990.0)
-    stopped = FormerMember("laptop", 1, "left", 900.0)
+    offline = FormerMember("laptop", 1, "dead", 900.0)
     assert hinted(NOTHING, failed_dial, expects_peers=False)
-    assert not hinted(NOTHING, failed_dial, expects_peers=False, former_members=(stopped,))
+    assert not hinted(NOTHING, failed_dial, former_members=(offline,))

@@ -164,6 +164,10 @@ def _pull_if_missing(client: Client, name: str, source: str) -> ModelEntry:
     except DaemonError as error:
         if error.code != "model_not_found":
             raise
+    from pxd.models.catalog import match_abbreviation
+
+    if full_name := match_abbreviation(name, [model.name for model in client.status().stored]):
+        return client.model(full_name)
     return client.model(pull_model(client, {"model": source}, wait=True, quiet=False).name)
 
 

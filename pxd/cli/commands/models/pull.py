@@ -10,6 +10,7 @@ from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
+from pxd.hardware import nvidia_capabilities
 from pxd.install_advice import suggest_sglang
 from pxd.views.formats import sanitize
 from pxd.views.progress import CHECKING, Progress
@@ -63,8 +64,8 @@ def pull(
         status = client.status()
         text = f"Pulled {model}.{_format_usage_hint(status, result.name)}"
         formats = {stored.name: stored.details.format for stored in status.stored}
-        if formats.get(result.name) == "safetensors" and (advice := suggest_sglang()):
-            text += f"\n{advice}"
+        if formats.get(result.name) == "safetensors":
+            text = f"{text}\n{suggest_sglang(nvidia_capabilities())}".rstrip()
     else:
         text = f"Pulling {model} in the background. `pxd list` shows the progress."
     print_result(result, text, as_json=as_json)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli.commands.node import restart, service, start_options
+from pxd.cli.commands.node import service, start_options
 from pxd.cluster.records import ModelChoice
 from pxd.identity import Ticket
 from tests.api.fakes import LiveServer
@@ -88,7 +88,9 @@ def test_a_model_is_chosen_once_and_not_whenever_the_service_starts(
 def test_restart_starts_a_service_that_is_stopped(
     manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restart, "service_manager", lambda: manager)
+    monkeypatch.delenv("PXD_DATA_DIR")
+    monkeypatch.setattr("pxd.cli.find_daemon.default_data_dir", lambda: default_instance)
+    monkeypatch.setattr("pxd.cli.autostart.service_manager", lambda: manager)
     assert "no node is running" in pxd("restart").stderr
     manager.definition.touch()
     manager.starts = lambda: write_daemon_file(default_instance, "http://127.0.0.1:1")
