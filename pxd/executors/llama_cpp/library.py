@@ -32,6 +32,8 @@ _INTEGRATED_GPU = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
 _LOG_LEVEL_WARN = 3  # GGML_LOG_LEVEL_WARN
 _LOG_LEVEL_ERROR = 4  # GGML_LOG_LEVEL_ERROR
 _MAX_WARNINGS = 200
+_FALSE_ALARMS = re.compile("default pooling_type|n_ctx_train")
+"""pxd always names the pooling, and its contexts hold the tokens of several requests."""
 
 
 class TypeTraits(ctypes.Structure):
@@ -218,8 +220,10 @@ def on_log(level: int, data: bytes, _: object) -> None:
 
 def _warn_once(text: str) -> None:
     """Log a warning, unless it differs only in its numbers from an earlier one."""
+    if not text or _FALSE_ALARMS.search(text):
+        return
     pattern = re.sub(r"\d+", "0", text)
-    if text and pattern not in _warned and len(_warned) < _MAX_WARNINGS:
+    if pattern not in _warned and len(_warned) < _MAX_WARNINGS:
         _warned.add(pattern)
         log.warning("llama.cpp: %s", text)
 

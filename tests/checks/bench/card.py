@@ -4,6 +4,7 @@ import shlex
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -30,7 +31,12 @@ from tests.checks.households.__main__ import parse_household
 from tests.checks.households.computer import Failure
 from tests.simulated_card.shapes import write_real_size
 
-SCENARIOS: dict[str, Callable[..., Rows]] = {"prompt": prompt, "guest": guest, "agents": agents}
+SCENARIOS: dict[str, Callable[..., Rows]] = {
+    "prompt": prompt,
+    "guest": guest,
+    "agents": agents,
+    "none": lambda _: iter(()),
+}
 LLAMA_OPTIONS = {"untuned": "-c 75840", "tuned": "-c 147456 -ub 2048 -np 4 -kvu"}
 HOST_LAYERS_AT_16_GIB = {"untuned": 24, "tuned": 30}
 """How many layers of Qwen3.6-35B keep their experts in RAM with those options."""
@@ -56,7 +62,7 @@ def card(
 
     llama-server must be linked dynamically, and be built from the source of pxd's llama.cpp.
     """
-    scenarios = [text for text in scenarios or SCENARIOS if text != "none"]
+    scenarios = scenarios or ["prompt", "guest", "agents"]
     names = servers.split(",")
     unknown = {text.partition(":")[0] for text in scenarios} - SCENARIOS.keys()
     unknown |= set(names) - {"pxd", *LLAMA_OPTIONS}
@@ -67,15 +73,16 @@ def card(
     program = "" if names == ["pxd"] else find_program(programs, ["llama-server"])
     if reason := netns.why_not():
         sys.exit(reason)
-    columns = {}
+    columns: dict[str, dict[tuple[str, str], str]] = {name: {} for name in names}
     # /tmp may be in RAM, and pxd offloads gigabytes of KV.
     with TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root:
         try:
             file = write_real_size(model, Path(root, "model", f"{MODEL}.gguf"))
             home = Home(parse_household(machines), model, file, kv_bits)
-            for name in names:
+            # Each scenario gets a new server, as leftovers in its caches would change the result.
+            for name, scenario in product(names, scenarios):
                 with _serve(name, home, program, llama) as server:
-                    columns[name] = _run_scenarios(server, scenarios)
+                    columns[name] |= _run_scenario(server, scenario)
         except (Unavailable, ValueError, Failure, BenchError) as error:
             sys.exit(str(error))
     print(f"{model} on a simulated {machines}, not a GPU; in seconds that the card has charged")
@@ -96,17 +103,16 @@ def _serve(name: str, home: Home, program: str, options: str) -> AbstractContext
     return serve_with_llama_server(home, [program, *shlex.split(options)])
 
 
-def _run_scenarios(server: Server, scenarios: list[str]) -> dict[tuple[str, str], str]:
+def _run_scenario(server: Server, scenario: str) -> dict[tuple[str, str], str]:
     """Return the values by scenario and row. Rows after a server's error are missing."""
     values = {}
-    for text in scenarios:
-        name, *numbers = text.split(":")
-        try:
-            for title, value in SCENARIOS[name](server, *map(int, numbers)):
-                say(f"  {title}: {value}")
-                values[text, title] = value
-        except (BenchError, httpx.HTTPError) as error:
-            say(f"  {text} fails: {error}")
+    name, *numbers = scenario.split(":")
+    try:
+        for title, value in SCENARIOS[name](server, *map(int, numbers)):
+            say(f"  {title}: {value}")
+            values[scenario, title] = value
+    except (BenchError, httpx.HTTPError) as error:
+        say(f"  {scenario} fails: {error}")
     return values
 
 

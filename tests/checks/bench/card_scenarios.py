@@ -159,5 +159,7 @@ def agents(server: Server, count: int = 4, tokens: int = PROMPT_TOKENS, num_keys
         list(pool.map(work, range(count)))
     end = time.monotonic()
     title = f"{count} agents of {tokens:,} tokens, {count * NUM_TURNS} turns"
-    yield title, _format_seconds(server.passes(start, end))
+    passes = server.passes(start, end)
+    yield title, _format_seconds(passes)
+    yield "  tokens computed", f"{sum(one.tokens for one in passes):,}"
     yield "  on the clock", f"{end - start:.0f}"

@@ -11,8 +11,7 @@ pytest.importorskip("llama_cpp")
 
 from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.llama_cpp import library
-from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
-from pxd.executors.llama_cpp.model import LlamaModel, simulate
+from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.protocol import StepRejected
 from pxd.weights.gguf import read_header
 from tests.executors.llama_cpp.plain import load_stages
@@ -64,12 +63,10 @@ def test_experts_in_ram_are_pinned(tmp_path: Path) -> None:
 
 
 def test_warnings_are_logged_once_and_not_for_simulations(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(library, "_warned", set())
-    file = tiny_gguf("llama", 2, tmp_path, {"context_length": 256})
-    LlamaContext(simulate(read_header(file)), ContextSize(512, 1), ContextOptions())
-    assert not caplog.text
-    for cells in (512, 1024):
-        LlamaContext(LlamaModel([file]), ContextSize(cells, 1), ContextOptions())
-    assert caplog.text.count("n_ctx_train") == 1
+    for mib, quiet in ((1, True), (2, False), (3, False)):
+        with library.capture_log(quiet=quiet):
+            library.on_log(library._LOG_LEVEL_WARN, b"failed to pin %d MiB" % mib, None)
+    assert caplog.messages == ["llama.cpp: failed to pin 2 MiB"]
