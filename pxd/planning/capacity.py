@@ -35,6 +35,7 @@ from pxd.planning.model import (
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import Group, shard_model_cost
 from pxd.planning.working_memory import compute_buffer_bytes, working_bytes_on
+from pxd.scheduler.blocks import round_up_to_blocks
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import Shard
 
@@ -137,7 +138,7 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     expert_bytes = sizes.expert_bytes(0, model.layers)
     # What must stay on GPUs even if all experts are offloaded: the other weights, and the KV.
     gpu_only_bytes = max(
-        1, sum(model.layer_bytes) - expert_bytes + sizes.min_kv_bytes(0, model.layers)
+        1, sum(model.layer_bytes) - sum(model.expert_bytes) + sizes.min_kv_bytes(0, model.layers)
     )
     changed = {}
     for host in inputs.offers:
@@ -211,7 +212,10 @@ class StageSizes:
         self._kv = _prefix_sums(model.kv_bytes_per_token)
         self._state = _prefix_sums(bare_state_bytes(model))
         self._window = _prefix_sums(window_bytes_per_token(model))
-        self._experts = _prefix_sums(model.expert_bytes)
+        expert_bytes = model.expert_bytes
+        if model.gguf:  # The MTP head is one more layer. Its experts go to RAM with the last one's.
+            expert_bytes[-1] += min(expert_bytes[-1], model.mtp_bytes)
+        self._experts = _prefix_sums(expert_bytes)
         # Even a stage without attention is charged for KV blocks. All stages get that minimum, so
         # that adding a layer never makes a stage smaller.
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0
@@ -266,12 +270,15 @@ class StageSizes:
         """Bytes of a cache for `tokens` positions of layers [start, end), with state and layout."""
         token_bytes = max(self._kv[end] - self._kv[start], self._min_token_bytes)
         state_bytes = self._state[end] - self._state[start]
-        cache_bytes = CacheSizes(token_bytes, state_bytes, 0).bytes_for(tokens)
-        if self.layout == NO_LAYOUT:
-            return cache_bytes
         layout = layout_on(self.layout, self._memory_kind)
         if not self.model.gguf:
-            return cache_bytes + layout.attention_bytes
+            return (
+                CacheSizes(token_bytes, state_bytes, 0).bytes_for(tokens) + layout.attention_bytes
+            )
+        # The smallest layout has one request's state, and a checkpoint of it.
+        cache_bytes = round_up_to_blocks(tokens) * token_bytes + 2 * state_bytes
+        if layout == NO_LAYOUT:
+            return cache_bytes
         return max(cache_bytes, self._llama_context_bytes(start, end, tokens, layout))
 
     def _llama_context_bytes(self, start: int, end: int, tokens: int, layout: Layout) -> int:

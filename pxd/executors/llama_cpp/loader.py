@@ -114,6 +114,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         advice = f"their experts need that much RAM, so {LOW_MEMORY_ADVICE}"
         check_weights_fit(pinned_bytes, available_host_memory(), advice)
     has_mtp = False
+    # If all layers keep their experts in RAM, so does the MTP head.
+    has_mtp_on_host = spec.host_layers == len(layers)
     mtp_head_bytes = mtp_bytes(header, layer_sizes) if is_last else 0
     if mtp_head_bytes:
         stage_with_mtp = stage
@@ -122,7 +124,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
                 header, spec.start, spec.end, grids=has_image_grids, mtp=True
             )
 
-        required_bytes = device_bytes + mtp_head_bytes + spec.working_bytes
+        required_bytes = (
+            device_bytes + (0 if has_mtp_on_host else mtp_head_bytes) + spec.working_bytes
+        )
         check = partial(_simulate_mtp_head, stage_with_mtp, options, required_bytes)
         has_mtp = try_fast_path("mtp", check)
         if has_mtp:
@@ -130,7 +134,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
 
     # If the header is unchanged, llama.cpp can open the files itself.
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
-    model = LlamaModel(source, host_layers=spec.host_layers, progress=progress, mtp=has_mtp)
+    host_layers = spec.host_layers + 1 if has_mtp_on_host else spec.host_layers
+    model = LlamaModel(source, host_layers=host_layers, progress=progress, mtp=has_mtp)
     mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
 
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.

@@ -63,7 +63,9 @@ class LlamaMtpHead(LlamaContext):
             embedding: Needed if the model was loaded without its embeddings.
         """
         size = ContextSize(MTP_CONTEXT, 1, batch=MAX_MTP_BATCH, outputs=1)
-        super().__init__(model, size, options._replace(is_mtp=True, ports=StagePorts()))
+        # Its batches are too small to be worth a buffer for uploading experts.
+        options = options._replace(is_mtp=True, ports=StagePorts(), op_offload=False)
+        super().__init__(model, size, options)
         # Only Qwen3-Next's graph keeps just the outputs' hidden states. The others have one for
         # every token, and would return the first token's if they were masked.
         self._is_masked = model.architecture == "qwen3next"
