@@ -51,7 +51,9 @@ struct Prices {
     double of_attention(const ggml_tensor *node) const {
         const ggml_tensor *queries = node->src[0];
         const ggml_tensor *keys = node->src[1];
-        double cells = keys->ne[1];
+        // The keys may be those of the whole pool. The mask has the cells that are read.
+        const ggml_tensor *mask = node->src[3];
+        double cells = mask ? mask->ne[0] : keys->ne[1];
         double cell_bytes = 2 * ggml_row_size(keys->type, keys->ne[0]) * keys->ne[2];
         double attended = cells - queries->ne[1] / 2;
         double operations = 4 * 4 * ggml_nelements(queries) * attended;
