@@ -14,7 +14,6 @@ import logging
 import os
 import secrets
 import tempfile
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, BinaryIO, Literal, TypedDict
 
@@ -166,22 +165,14 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """The term of the leader election. Must never decrease."""
     models: StoredModelChoice | None = None
     """The cluster's pinned models. A greater stamp means a newer choice."""
-    sources: tuple[tuple[str, str], ...] = ()
-    """The `sources` of that choice."""
     asked: str | None = None
     """The value of `--model`, kept until it is pinned or a user pins something else."""
-    local_sources: Mapping[str, str] = {}
-    """The directory or hub id that people gave on this node for a model, by its name."""
     last_used: tuple[Count, str] = (0, "")
     """The stamp and the name of the chat model that was used last."""
     drained: bool = False
     drain_forced: bool = False
     drained_until: Annotated[float, msgspec.Meta(ge=0, le=1e11)] = 0.0
     """The state of `pxd drain`; these three fields are as in `NodeRecord`."""
-    added: tuple[str, ...] = ()
-    """Models that this node keeps in full."""
-    updates: Mapping[str, tuple[str, str, str]] = {}
-    """The added models of which a newer revision is being downloaded, with that revision."""
     trusted: tuple[str, ...] = ()
     """The sources of models whose remote code may run on this node."""
 
@@ -192,15 +183,11 @@ class StateChanges(TypedDict, total=False):
     incarnation: int
     term: int
     models: StoredModelChoice
-    sources: tuple[tuple[str, str], ...]
     asked: str | None
-    local_sources: Mapping[str, str]
     last_used: tuple[int, str]
     drained: bool
     drain_forced: bool
     drained_until: float
-    added: tuple[str, ...]
-    updates: Mapping[str, tuple[str, str, str]]
     trusted: tuple[str, ...]
 
 

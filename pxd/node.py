@@ -58,12 +58,9 @@ from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
 from pxd.serving.lost_gpus import retry_lost_gpus
 from pxd.serving.memory_offer import keep_memory_offer_updated
-from pxd.serving.model_manager.download_progress import download_views
-from pxd.serving.model_manager.downloads import Downloads
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import offline_models
-from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
@@ -97,6 +94,8 @@ from pxd.serving.status.view import (
 )
 from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEMO_MODEL, Settings, StartupError
 from pxd.startup import StoredIdentity
+from pxd.store.pull_status import download_views, pull_views
+from pxd.store.stored import stored_models
 from pxd.units import parse_layers
 from pxd.views.events import WARNING_EVENTS, format_event, select_recent_events
 from pxd.views.formats import disambiguate_names
@@ -197,22 +196,22 @@ class Node:
         executors.borrow_memory = partial(
             merge_runner.borrow_memory, first_device.overhead + DESCRIBE_BYTES
         )
-        self._model_manager = ModelManager(
+        self.models = ModelManager(
             self.network,
             cluster,
-            settings.files.cache,
+            settings.files,
             executors.describe,
             merge_runner,
-            self.access.set_revision,
+            self.access.set_entry,
             lambda name, values: self.model_settings.store(name, values),
             nursery,
         )
-        specs = self._model_manager.specs
-        tokenizers = self._model_manager.tokenizers
+        specs = self.models.specs
+        tokenizers = self.models.tokenizers
         self.data_plane = DataPlane(
             self.network,
             cluster,
-            self._model_manager.models,
+            self.models,
             tokenizers,
             executors.open,
             settings,
@@ -223,15 +222,12 @@ class Node:
         self._loops = (
             Leader(self.network, cluster, specs, self.plans).run,
             SelfTest(cluster, self.data_plane, tokenizers).run,
-            partial(self._model_manager.scrub, self.data_plane.stages.on_files_damaged),
         )
 
         # Administration and status.
-        self.model_settings: SettingsManager = SettingsManager(
-            cluster, self.access, self._model_manager
-        )
+        self.model_settings: SettingsManager = SettingsManager(cluster, self.access, self.models)
         served_models = ServedModels(
-            cluster, self._model_manager, settings.model, self.model_settings.store
+            cluster, self.models, settings.model, self.model_settings.store
         )
         self.api_keys = ApiKeys(self.network, cluster, self.access)
         self.operations = Operations(
@@ -239,10 +235,8 @@ class Node:
             ModelRemover(
                 self.network,
                 cluster,
-                self.downloads,
-                served_models,
+                self.models,
                 self.loader.unload,
-                self.access.set_revision,
                 settings.files.kv_offload,
             ),
             Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready),
@@ -251,7 +245,7 @@ class Node:
             Restarter(self.network, cluster, self._stop_to_restart),
         )
         self.events = EventLog(cluster, self.status, settings.files.events, self._log_event)
-        self._link_prober = LinkProber(self.network, cluster, self._model_manager)
+        self._link_prober = LinkProber(self.network, cluster, self.models.store)
         self._shutdown = GracefulShutdown(cluster, self.clients, settings.leave_timeout)
         self._doctor = Doctor(self.network, cluster, self.status, settings)
         self.network.on_frame(self._on_frame, self._should_read_body)
@@ -301,7 +295,7 @@ class Node:
         try:
             await self._nursery.start(self.network.run)
             # The node must know its models before it answers requests.
-            await self._nursery.start(self._model_manager.run)
+            await self._nursery.start(self.models.run, self.data_plane.stages.on_files_damaged)
             await self._start_http(closing, http_done)
         except OSError as error:
             raise StartupError(str(error)) from error
@@ -407,10 +401,6 @@ class Node:
             log.log(level, "%s", format_event(event, self._node_names()))
 
     @property
-    def downloads(self) -> Downloads:
-        return self._model_manager.downloads
-
-    @property
     def ingress(self) -> ChatIngress:
         return self.data_plane.ingress
 
@@ -486,11 +476,13 @@ class Node:
         models = model_views(
             plan,
             self.cluster.members,
-            self._model_manager.tokenizers.optional_capabilities,
+            self.models.tokenizers.optional_capabilities,
             self._context_watcher.peak_contexts,
             self.cluster.model_uses(),
             now,
         )
+        store = self.models.store
+        pulled = pull_views(self.cluster, store)
         return ClusterStatus(
             self_id=self.network.peer_id,
             leader=self.gossip.leader,
@@ -515,13 +507,13 @@ class Node:
             stored=stored_models(live, self.cluster.model_settings),
             downloads=download_views(live),
             aliases=self.model_settings.aliases(),
-            added=self.downloads.views(),
-            progress=self.loader.progress.poll_all(self.downloads.views()),
+            added=pulled,
+            progress=self.loader.progress.poll_all(pulled, store.disk.hasher.progress.copy()),
             pending=with_offline_reasons(unplanned_views(self.cluster), self.cluster),
             offline_models=offline_models(self.cluster),
             default_model=default_model(self.cluster),
             events=list(select_recent_events(self.events.history.events, notable=40, routine=10)),
-            describing=self._model_manager.models.status_text,
+            describing=store.status_text,
             waits_for=self._shutdown.waits_for,
         )
 
@@ -620,14 +612,14 @@ class Node:
     def _should_read_body(self, peer: str, frame: Frame) -> bool:
         """Whether to read the body of a frame whose header has arrived."""
         if isinstance(frame, Weights):
-            return self._model_manager.receiver.expects(peer, frame)
+            return self.models.store.sources.receiver.expects(peer, frame)
         return self.data_plane.stages.should_read_body(peer, frame)
 
     async def _on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         if isinstance(frame, Filler):  # part of a bandwidth measurement
             self._link_prober.meter.on_filler_frame(peer, frame)
         elif isinstance(frame, Weights):
-            self._model_manager.receiver.on_frame(peer, frame, body)
+            self.models.store.sources.receiver.on_frame(peer, frame, body)
         else:
             self.cluster.mark_busy()
             await self.data_plane.on_frame(peer, frame, body)

@@ -65,8 +65,6 @@ class Patch(NamedTuple):
 
 
 _FIND_MODELS = Patch("transformers.utils.import_utils:define_import_structure")
-_CHUNK_SIZE = Patch("huggingface_hub.constants:DOWNLOAD_CHUNK_SIZE")
-_UNSHARED_BLOBS = Patch("huggingface_hub.constants:HF_HUB_DISABLE_SHARED_BLOBS")
 _JINJA_SANDBOX = Patch("transformers.utils.chat_template_utils:ImmutableSandboxedEnvironment")
 
 
@@ -100,16 +98,6 @@ def accept_llama_cpp_templates() -> None:
             return changes_list or super().is_safe_attribute(obj, attr, value)
 
     _JINJA_SANDBOX.apply(Sandbox)
-
-
-def set_download_chunk_size(size: int) -> None:
-    """Set the hub client's chunk size in bytes. By default, a broken connection loses 10 MB."""
-    _CHUNK_SIZE.apply(size)
-
-
-def disable_shared_blobs() -> None:
-    """Turn off the blob store that the hub's repositories share, where no file has one owner."""
-    _UNSHARED_BLOBS.apply(True)
 
 
 @contextmanager

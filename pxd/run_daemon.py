@@ -8,6 +8,7 @@ thread, when signals are already handled.
 import logging
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
@@ -25,7 +26,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.process import log_output, memory, scratch
 from pxd.process.lean_imports import import_quickly
 from pxd.process.signals import stop_on_signal
-from pxd.settings import Settings, StartupError
+from pxd.settings import DataFiles, Settings, StartupError
 
 if TYPE_CHECKING:
     from pxd.node import Node
@@ -61,8 +62,26 @@ async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -
         raise error from None
 
 
+def _lock_models_dir(settings: Settings) -> AbstractContextManager[object]:
+    """Claim `--models-dir`, where two nodes would delete each other's files."""
+    if settings.models_dir is None:
+        return nullcontext()
+    store = settings.files.store
+    if any((unused := DataFiles(settings.data_dir).store).glob("blobs/*")):
+        log.warning("the models in %s are not used; move them to %s, or delete them", unused, store)
+    try:
+        store.parent.mkdir(exist_ok=True)
+        store.mkdir(exist_ok=True, mode=0o700)
+        return identity.lock_data_dir(store / "lock")
+    except OSError as error:
+        reason = f"{error.strerror}; is its disk mounted?"
+    except identity.IdentityError:
+        reason = "it is read-only, or another node uses it; choose another directory"
+    raise StartupError(f"cannot use --models-dir {store.parent}: {reason}")
+
+
 async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> bool:
-    with identity.lock_data_dir(settings.files.lock):
+    with identity.lock_data_dir(settings.files.lock), _lock_models_dir(settings):
         log_output.add_log_file(settings.files.log)
         log.info("starting %s with pxd %s, process %d", settings.name, pxd.__version__, os.getpid())
         # Executors leave files behind if their daemon was killed.

@@ -151,6 +151,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             env="PXD_DATA_DIR",
         ),
     ]
+    models_dir: Annotated[
+        str | None,
+        Option(
+            "Keep downloaded models in this directory, such as on a larger disk. Default: the data "
+            "directory.",
+            "DIR",
+            env="PXD_MODELS_DIR",
+        ),
+    ] = None
     http: Annotated[
         str | None,
         Option(
@@ -367,13 +376,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def files(self) -> "DataFiles":
-        return DataFiles(self.data_dir)
+        return DataFiles(self.data_dir, self.models_dir)
 
 
 class DataFiles:
     """Names the files in a data directory."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, models_dir: str | None = None) -> None:
         self.root = root
         self.node_key = root / "node.key"
         self.cluster_key = root / "cluster.key"
@@ -398,7 +407,8 @@ class DataFiles:
         digest = hashlib.sha256(os.fsencode(root.absolute())).hexdigest()[:16]
         runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())
         self.daemon_fallback = runtime / f"pxd-{os.getuid()}-{digest}.json"
-        self.cache = root / "cache"
+        self.store = Path(models_dir or root, "pxd-models")
+        self.checks = root / "checks"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"
         self.kv_offload = root / "kv-offload"

@@ -130,11 +130,11 @@ class ModelVariant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     vision: bool = True
     """Whether the vision encoder is loaded, if the model has one that pxd can run."""
 
-    def make_id(self, fingerprint: str) -> str:
-        """Return an id for this variant of the weights that have `fingerprint`."""
+    def make_id(self, revision: str) -> str:
+        """Return an id for this variant of the files of `revision`."""
         if self == DEFAULT_VARIANT:
-            return fingerprint
-        return fingerprint + msgspec.json.encode(self).decode()
+            return revision
+        return revision + msgspec.json.encode(self).decode()
 
 
 DEFAULT_VARIANT = ModelVariant()

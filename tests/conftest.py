@@ -5,7 +5,6 @@ import gc
 import os
 import signal
 import threading
-from pathlib import Path
 
 import httpx
 import pytest
@@ -61,13 +60,6 @@ QUICK_PATHS = ("tests/e2e/test_cluster.py", "tests/executors/contract/")
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.nodeid.startswith(SLOW_PATHS) and not item.nodeid.startswith(QUICK_PATHS):
         item.add_marker(pytest.mark.slow)
-
-
-@pytest.fixture
-def hub_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make `tmp_path` the hub's cache, also for new processes."""
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
-    monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path))
 
 
 @pytest.fixture

@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec, Revision
+from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 
 
-def spec(layers: int = 1, context: int = 0, **revision: str) -> ModelSpec:
+def spec(layers: int = 1, context: int = 0, revision: str = "") -> ModelSpec:
     zeros = (0,) * layers
     cost = replace(UNKNOWN_COST, layer_bytes=zeros, kv_bytes_per_token=zeros)
-    return ModelSpec(cost=cost, context=context, revision=Revision(**revision))
+    return ModelSpec(cost=cost, context=context, revision=revision)

@@ -19,6 +19,7 @@ LAYERS = (
     "control",
     "process weights models chat p2p",
     "views",
+    "store",
     "executors",
     "serving",
     "startup memory_budget",
@@ -106,7 +107,7 @@ def violations(source: str, module: str) -> list[str]:
                 found.append(f"{module} must not import {name}")
         elif top in TENSOR_LIBRARIES and package != "executors":
             found.append(f"{module} imports {name}, a tensor library, outside executors/")
-        elif package in PURE_PACKAGES and not is_pure(top):
+        elif (package in PURE_PACKAGES or module.startswith("pxd.store.core")) and not is_pure(top):
             found.append(f"{module} is in a pure package and imports {name}")
     return found
 

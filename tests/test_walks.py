@@ -15,7 +15,7 @@ WALKS = {
     "A chat request": request,
     "A model loaded on demand": load_on_demand,
     "A node that joins": join,
-    "A model fetched from another node": fetch,
+    "A model that is downloaded": fetch,
 }
 
 

@@ -21,11 +21,10 @@ from pxd.api.app import create_app
 from tests.api.fakes import FakeDaemon
 from tests.control.household import Household
 from tests.memory_network import MemoryHub
-from tests.models.files import write_random
 from tests.p2p.gossip_nodes import settle, start
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import ServingCluster
-from tests.serving.model_manager.peers.members import Members
+from tests.store.home import HALVES, open_home
 
 PACKAGE = Path(pxd.__file__).parent
 
@@ -93,13 +92,12 @@ async def join() -> set[str]:
 
 
 async def fetch() -> set[str]:
-    """Some layers of a model that a node gets from another one."""
+    """A model from the hub that is pinned on two nodes."""
     with tempfile.TemporaryDirectory() as root:
-        cluster = Members(Path(root), "anna", "ben")
-        cluster.give("anna", write_random(Path(root) / "model"))
-        async with cluster.running():
+        async with open_home(Path(root)) as home:
+            home.upload()
             with modules_entered() as entered:
-                await cluster.nodes["ben"].fetch(1, 3)
+                await home.pin(HALVES)
     return entered
 
 

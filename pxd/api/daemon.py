@@ -5,7 +5,7 @@ from typing import Protocol
 from pxd.api.access.sharing import Sharing
 from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
-from pxd.serving.model_manager.downloads import Downloads
+from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.leave import ActiveRequests
@@ -43,7 +43,7 @@ class Daemon(Protocol):
     """The token that a program needs to control this daemon. Never log it."""
 
     @property
-    def downloads(self) -> Downloads:
+    def models(self) -> ModelManager:
         """Which models were added to this node."""
 
     @property

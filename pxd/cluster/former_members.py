@@ -32,9 +32,7 @@ def make_former_member(
     device = record.devices[0] if record.devices else None
     device_label = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
     models = (
-        FormerModel(model.name, model.source, model.is_whole)
-        for model in record.models
-        if model.layer_ranges
+        FormerModel(model.name, model.is_whole) for model in record.models if model.layer_ranges
     )
     return FormerMember(
         id=record.id,

@@ -1,9 +1,8 @@
 """Pins and unpins models. A pinned model stays loaded even without requests.
 
-A `ModelChoice` holds the pinned `names`, the `outgoing` models, which serve only until the pinned
-ones do, and `sources`: the path or hub id behind each name. It is immutable. Each change makes a
-copy with the next `stamp`, nodes gossip it, and the greatest stamp wins. `by` is the id of the node
-that makes the change.
+A `ModelChoice` holds the pinned `names`, and the `outgoing` models, which serve only until the
+pinned ones do. It is immutable. Each change makes a copy with the next `stamp`, nodes gossip it,
+and the greatest stamp wins. `by` is the id of the node that makes the change.
 """
 
 from collections.abc import Iterable
@@ -11,7 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from pxd.cluster.model_names import resolve_model_name, suggest_names
-from pxd.cluster.records import MAX_CHOSEN, MAX_SOURCES, ModelChoice
+from pxd.cluster.records import MAX_CHOSEN, ModelChoice
 
 
 class ChoiceError(Exception):
@@ -31,13 +30,10 @@ def latest_choice(choices: Iterable[ModelChoice | None], max_stamp: int) -> Mode
     return max(credible, default=ModelChoice(stamp=0, by="", names=()))
 
 
-def pin_model(
-    current: ModelChoice, by: str, name: str, source: str = "", *, only: bool = False
-) -> ModelChoice:
+def pin_model(current: ModelChoice, by: str, name: str, *, only: bool = False) -> ModelChoice:
     """Return the choice after node `by` pins a model; `current` itself if nothing changes.
 
-    A model keeps the `source` with which it was first chosen. With `only`, the models pinned before
-    become outgoing: they stop once `name` is served.
+    With `only`, the models pinned before become outgoing: they stop once `name` is served.
 
     Raises `ChoiceError` if too many models would be pinned.
     """
@@ -57,7 +53,7 @@ def pin_model(
     replaced = pinned if only else ()
     ending = dict.fromkeys((*replaced, *current.outgoing))
     outgoing = tuple(other for other in ending if other not in names)[:MAX_CHOSEN]
-    return _with_source(_with_models(current, by, names, outgoing), name, source)
+    return _with_models(current, by, names, outgoing)
 
 
 def _with_models(
@@ -68,44 +64,17 @@ def _with_models(
     )
 
 
-def _with_source(choice: ModelChoice, name: str, source: str) -> ModelChoice:
-    """Note where a model comes from, unless that is known or empty."""
-    sources = {name: source} if source else {}  # Newest first.
-    sources.update(choice.sources)  # A source that is already recorded wins.
-    served_names = {*choice.names, *choice.outgoing}
-    in_use = [(model, path) for model, path in sources.items() if model in served_names]
-    unused = [(model, path) for model, path in sources.items() if model not in served_names]
-    return msgspec.structs.replace(choice, sources=tuple(in_use + unused)[:MAX_SOURCES])
-
-
 def unpin_model(current: ModelChoice, by: str, name: str) -> ModelChoice:
     """Return the choice after node `by` unpins a model.
 
     `name` is resolved by `resolve_model_name`. Raises `ChoiceError` if it matches no served model.
     """
-    stopped = resolve_model_name(name, served_models(current))
+    served = {other: other for other in (*current.names, *current.outgoing)}
+    stopped = resolve_model_name(name, served)
     if stopped is None:
-        message = (
-            f"the cluster does not serve {name!r}; {suggest_names(name, served_models(current))}"
-        )
+        message = f"the cluster does not serve {name!r}; {suggest_names(name, served)}"
         raise ChoiceError("unknown_model", message)
     names = tuple(other for other in current.names if other != stopped)
     # With no pinned model left, the outgoing ones have no successor to wait for.
     outgoing = tuple(other for other in current.outgoing if other != stopped) if names else ()
     return _with_models(current, by, names, outgoing)
-
-
-def forget_model(current: ModelChoice, by: str, name: str) -> ModelChoice:
-    """Return a choice that has no trace of a model that is no longer served."""
-    return msgspec.structs.replace(
-        current,
-        stamp=current.stamp + 1,
-        by=by,
-        outgoing=tuple(other for other in current.outgoing if other != name),
-        sources=tuple((model, source) for model, source in current.sources if model != name),
-    )
-
-
-def served_models(choice: ModelChoice) -> dict[str, str]:
-    """Return the models that are served or about to be, with their sources."""
-    return {name: choice.source_of(name) for name in (*choice.names, *choice.outgoing)}

@@ -28,7 +28,6 @@ MIN_SIMILARITY = 0.65
 MAX_GAP_TO_BEST_MATCH = 0.5
 """How far a suggestion's score may be below the best one."""
 
-_COMMIT_CHARS = 40
 _ADAPTER_SEPARATOR = " with adapter "
 _HUB_CACHE_DIR = re.compile(r"/.*/models--(.+)/snapshots/[^/]+")
 """A directory in the cache of Hugging Face. Captures `OWNER--REPOSITORY`."""
@@ -41,8 +40,6 @@ _GGUF_SUFFIX = re.compile(rf"(-00001-of-\d{{5}})?\{GGUF}$")
 _QUANTIZATION = re.compile(
     r"(?:^|[.-])((?:UD-)?(?:I?Q[1-8]|TQ[12]|MXFP4|NVFP4|BF16|F16|F32)\w*)$", re.IGNORECASE
 )
-_PXD_MODEL_DIR = re.compile(r"(/.*/models/.+)-[0-9a-f]{16}")
-"""A directory in which pxd keeps a model from other nodes."""
 _HUB_PREFIX_OR_LATEST_TAG = re.compile(r"^(https?://)?(hf\.co|huggingface\.co)/|:latest$")
 """The prefix that Ollama's clients give a model of the hub, and the default tag."""
 _HUB_URL = re.compile(
@@ -94,15 +91,6 @@ def is_gguf_source(source: str) -> bool:
     return source.endswith(GGUF) or bool(
         _OLLAMA_MANIFEST.fullmatch(source) or _TAGGED_HUB_ID.fullmatch(source)
     )
-
-
-def gguf_commit(source: str) -> str:
-    """Return the commit of a GGUF file in the cache of Hugging Face; empty for any other source."""
-    if not _HUB_CACHE_GGUF.fullmatch(source):
-        return ""
-    commit_and_file = source.rsplit("/snapshots/", 1)[1]
-    commit = commit_and_file.split("/")[0]
-    return commit[:_COMMIT_CHARS]
 
 
 def full_name(source: str) -> str:
@@ -283,6 +271,4 @@ def _split_name_parts(source: str) -> list[str]:
     source = _GGUF_SUFFIX.sub("", source.rstrip("/"))
     if match := _HUB_CACHE_DIR.fullmatch(source):
         return match[1].split("--")
-    if match := _PXD_MODEL_DIR.fullmatch(source):
-        source = match[1]
     return source.lstrip("/").split("/")

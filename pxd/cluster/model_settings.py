@@ -5,7 +5,7 @@ of a model's settings has its own timestamp, so concurrent changes to different 
 A full table evicts emptied entries first, and then the oldest.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import accumulate
 from typing import Annotated, Any, Literal, get_args, get_type_hints
@@ -15,14 +15,14 @@ import msgspec.inspect
 from msgspec import Meta
 
 from pxd.cluster import replicated
-from pxd.cluster.model_spec import Revision
+from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.replicated import NEVER_SET_STAMP, PRE_JOIN_STAMP, next_stamp
+from pxd.settings import DEMO_MODEL
 from pxd.wire import (
     MAX_CONTEXT,
     MAX_COUNT,
     MAX_REPLICAS,
     Count,
-    Identifier,
     KvBits,
     ModelOptions,
     Name,
@@ -37,7 +37,6 @@ MAX_CONFIGURED = MAX_ALIASES = 256
 MAX_SETTINGS_BYTES = 2 << 20
 """The limit for all models together. The table travels in one message."""
 
-MAX_OFFLINE = 32
 
 ALIAS_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.:+@-]{0,95}\Z"
 
@@ -233,33 +232,13 @@ class AliasEntry(msgspec.Struct, frozen=True, order=True):
         return max(self, other)
 
 
-class RevisionEntry(msgspec.Struct, frozen=True, order=True):
-    stamp: Count
-    model: Name
-    revision: Revision
-    """Empty once the model is removed."""
-    offline: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=MAX_OFFLINE)] = ()
-    """The nodes that missed its removal. They delete their files when they see this."""
-
-    @property
-    def key(self) -> str:
-        return self.model
-
-    @property
-    def retention_priority(self) -> tuple[bool, int]:
-        return bool(self.revision.files_digest or self.offline), self.stamp
-
-    def merge(self, other: "RevisionEntry") -> "RevisionEntry":
-        return max(self, other)
-
-
 class SettingsTable(msgspec.Struct, frozen=True, dict=True):
-    """The settings, aliases and revisions of all models. Build it with `merge`, which keeps it
+    """The settings, aliases and names of all models. Build it with `merge`, which keeps it
     sorted and within its limits."""
 
     entries: Annotated[tuple[SettingsEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
     aliases: Annotated[tuple[AliasEntry, ...], Meta(max_length=MAX_ALIASES)] = ()
-    revisions: Annotated[tuple[RevisionEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
+    names: Annotated[tuple[ModelEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
 
     @cached_property
     def digest(self) -> bytes:
@@ -277,21 +256,32 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def all_entries(self) -> tuple[replicated.Entry, ...]:
-        return *self.entries, *self.aliases, *self.revisions
+        return *self.entries, *self.aliases, *self.names
 
-    def revision_of(self, model: str) -> Revision:
-        """Return the files that were last pulled or chosen by that name; empty if any will do."""
-        for entry in self.revisions:
-            if entry.model == model:
-                return entry.revision
-        return Revision()
+    @cached_property
+    def sources(self) -> dict[str, str]:
+        """The path or hub id of each model that the cluster has, by its name."""
+        pulled = {entry.name: entry.source or entry.name for entry in self.names if entry.current}
+        return {DEMO_MODEL: DEMO_MODEL} | pulled
 
-    def with_revision(
-        self, now: float, model: str, revision: Revision, offline: tuple[str, ...] = ()
-    ) -> "SettingsTable":
-        """Return the table with a model's new revision. An empty one marks the model as removed."""
-        entry = RevisionEntry(next_stamp(now, self.revisions), model, revision, offline)
-        return self.merge(SettingsTable(revisions=(entry,)))
+    def sources_of(self, names: Iterable[str]) -> dict[str, str]:
+        return {name: self.sources.get(name, name) for name in names}
+
+    def entry_of(self, model: str) -> ModelEntry | None:
+        return next((entry for entry in self.names if entry.name == model), None)
+
+    def revision_of(self, model: str) -> str:
+        """Return the revision that plans use for a name; empty if it was not pulled."""
+        entry = self.entry_of(model)
+        return entry.served if entry else ""
+
+    def is_current(self, model: str, revision: str) -> bool:
+        """Return False if the name now means other files."""
+        return self.revision_of(model) in ("", revision)
+
+    def with_entry(self, entry: ModelEntry) -> "SettingsTable":
+        """Return the table with `entry`, unless it has a later one for that name."""
+        return self.merge(SettingsTable(names=(entry,)))
 
     def for_model(self, model: str) -> ModelSettings:
         """Return the settings of the model with exactly that name."""
@@ -357,10 +347,8 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         aliases = tuple(
             msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.aliases
         )
-        revisions = tuple(
-            msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.revisions
-        )
-        return SettingsTable(entries, aliases, revisions)
+        names = tuple(msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.names)
+        return SettingsTable(entries, aliases, names)
 
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":
         """Return both tables merged, within the limits; see `replicated.merge`."""
@@ -371,7 +359,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         return SettingsTable(
             entries[num_evicted:],
             replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp),
-            replicated.merge(self.revisions, other.revisions, MAX_CONFIGURED, max_stamp),
+            replicated.merge(self.names, other.names, MAX_CONFIGURED, max_stamp),
         )
 
 

@@ -4,35 +4,17 @@ To *describe* a model is to have an executor read its files and report a `ModelS
 what the planner needs: the bytes of each layer's weights and KV cache, and where it can be split.
 """
 
-from typing import Annotated
-
 import msgspec
 
 from pxd.cluster.causes import Cause, Support, Supports
+from pxd.cluster.model_entry import Revision
 from pxd.planning.model import ModelCost
 from pxd.wire import Count, Reason, ToolSupport
-
-Digest = Annotated[str, msgspec.Meta(max_length=128)]
 
 UNKNOWN_COST = ModelCost(
     layer_bytes=(), embedding_bytes=0, lm_head_bytes=0, tied=False, kv_bytes_per_token=(), splits=()
 )
 """The placeholder cost of a model that is not described yet, or that was refused."""
-
-
-class Revision(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Identifies the files of a model. An empty field matches any files."""
-
-    fingerprint: Digest = ""
-    """A digest of the weights."""
-    commit: Digest = ""
-    """The commit on the hub; empty if the files do not come from there."""
-    files_digest: Digest = ""
-    """A digest of the weights and the tokenizer."""
-
-    def matches(self, other: "Revision") -> bool:
-        """Return whether `other` has the files that this revision asks for. Not symmetric."""
-        return self.files_digest in ("", other.files_digest)
 
 
 class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +24,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     A model that nobody has described, or that is refused, has no layers.
     """
 
-    revision: Revision = Revision()
+    revision: Revision = ""
     context: Count = 0
     """The model's own context, in tokens."""
     cost: ModelCost = UNKNOWN_COST
@@ -55,14 +37,6 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     tools: ToolSupport = ToolSupport()
     support: Supports = ()
     """Which nodes run it. Without any entry, all do."""
-
-    @property
-    def fingerprint(self) -> str:
-        return self.revision.fingerprint
-
-    @property
-    def files_digest(self) -> str:
-        return self.revision.files_digest
 
     @property
     def is_known(self) -> bool:

@@ -1,20 +1,16 @@
-"""Checks whether the nodes' partial copies of a model add up to the whole model.
+"""Checks whether the nodes' partial copies of a model add up to the whole model."""
 
-A node may store only some of a model's layers. A copy's `fingerprint` is the `files_digest` of its
-revision, so copies with equal fingerprints can be combined.
-"""
-
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from pxd.cluster.records import ModelOnDisk, NodeRecord
 
 
-def lacks_vision_encoder(name: str, files_digest: str, records: Iterable[NodeRecord]) -> bool:
+def lacks_vision_encoder(name: str, revision: str, records: Iterable[NodeRecord]) -> bool:
     """Whether the nodes have all layers of a model, but none has its vision encoder.
     `--no-vision` does not fetch that."""
     copies = (copy for record in records for copy in record.models)
     return is_complete_without_vision(
-        [copy for copy in copies if (copy.name, copy.fingerprint) == (name, files_digest)]
+        [copy for copy in copies if (copy.name, copy.revision) == (name, revision)]
     )
 
 
@@ -29,7 +25,7 @@ def is_complete_without_vision(copies: Sequence[ModelOnDisk]) -> bool:
 
 def has_all_layers(model: ModelOnDisk, copies: Iterable[ModelOnDisk]) -> bool:
     """Whether the copies of the same revision as `model` have all its layers together."""
-    same_revision = (copy for copy in copies if copy.fingerprint == model.fingerprint)
+    same_revision = (copy for copy in copies if copy.revision == model.revision)
     covered_until = 0
     for start, end in sorted(
         layer_range for copy in same_revision for layer_range in copy.layer_ranges
@@ -38,3 +34,30 @@ def has_all_layers(model: ModelOnDisk, copies: Iterable[ModelOnDisk]) -> bool:
             covered_until = max(covered_until, end)
     # A model whose number of layers is unknown (0) is never complete.
     return model.layers > 0 and covered_until >= model.layers
+
+
+def copies_of(revision: str, records: Iterable[NodeRecord]) -> dict[str, ModelOnDisk]:
+    """Return what each node has of a revision, by node id."""
+    return {
+        record.id: copy for record in records for copy in record.models if copy.revision == revision
+    }
+
+
+def is_complete(revision: str, records: Iterable[NodeRecord]) -> bool:
+    """Whether the nodes have all layers of a revision together."""
+    copies = copies_of(revision, records).values()
+    return any(has_all_layers(copy, copies) for copy in copies)
+
+
+def disk_budget(record: NodeRecord, revision: str, replaced: Collection[str] = ()) -> int:
+    """Return the bytes that a node can add to its copy of a revision. That counts what it would
+    drop of other models, what those have yet to fetch, and all of the `replaced` revisions."""
+    budget = record.free_disk or 0
+    for copy in record.models:
+        if copy.revision == revision:
+            continue
+        if copy.revision in replaced:
+            budget += copy.managed_bytes
+        else:
+            budget += copy.spare_bytes - copy.missing_bytes
+    return max(0, budget)

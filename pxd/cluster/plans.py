@@ -259,7 +259,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def variant_id(self) -> str:
         """Stages, pipelines and caches carry over between plans only if this is the same."""
-        return self.variant.make_id(self.spec.fingerprint)
+        return self.variant.make_id(self.spec.revision)
 
     @property
     def cost(self) -> ModelCost | None:

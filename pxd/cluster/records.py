@@ -15,6 +15,7 @@ from typing import Annotated, Final, Literal, TypedDict
 
 import msgspec
 
+from pxd.cluster.model_entry import Revision
 from pxd.cluster.plans import Epoch
 from pxd.planning.links import GroupPath
 from pxd.planning.model import NO_LAYOUT, Layout, MemoryKind
@@ -32,10 +33,11 @@ PerDevice = Annotated[tuple[tuple[DeviceIndex, Count], ...], msgspec.Meta(max_le
 
 MAX_LINKS = 16
 MAX_MODELS = 64
-MAX_LAYER_RUNS = MAX_DOWNLOADS = 4
+MAX_LAYER_RUNS = 16
+MAX_DOWNLOADS = 4
+MAX_COPY_PROBLEM = 300
 MAX_CHOSEN = 8
 MAX_DEMANDS = 24
-MAX_SOURCES = 2 * MAX_CHOSEN
 MAX_QUARANTINED = MAX_DOWNGRADES = 8
 MAX_REJECTED_CUTS = 8
 MAX_FAST_PATH_REASON = 160
@@ -298,19 +300,18 @@ class ModelDetails(msgspec.Struct, frozen=True, array_like=True, order=True):
     format: _Word = ""
 
 
+ProofState = Literal["unproven", "proven", "refuted"]
+"""Whether the bytes of a file were compared with its SHA-256; see `pxd.store.checker`."""
+
+
 class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A model of which this node has files, perhaps not all."""
+    """A revision of which this node has files, perhaps not all. During an update a name has two,
+    and the served one comes first."""
 
     name: Name
-    fingerprint: Annotated[str, msgspec.Meta(max_length=128)] = ""
-    """Tells apart revisions with the same name. Compare it with `Revision.files_digest`."""
-    is_original: bool = False
-    """Whether it is a directory that people keep here. Otherwise the files came from the hub, from
-    other nodes or with pxd."""
-    source: Name = ""
-    """The directory or hub id that people gave for it on this node, if it is not the name."""
-    readable: bool = True
-    """Whether others may ask the node for its files; not if a download has only begun."""
+    revision: Revision = ""
+    is_pulled: bool = False
+    """Whether it was pulled here, so that this node keeps all of it."""
     layers: Count = 0
     layer_ranges: Annotated[
         tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_LAYER_RUNS)
@@ -329,6 +330,13 @@ class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
     details: ModelDetails = ModelDetails()
     lacks_vision: bool = False
     """Whether it has a vision encoder whose weights are not here."""
+    spare_bytes: Count = 0
+    """How much of it would be dropped to make room."""
+    missing_bytes: Count = 0
+    """How much of it this node has yet to fetch."""
+    proof: ProofState = "proven"
+    problem: Annotated[str, msgspec.Meta(max_length=MAX_COPY_PROBLEM)] = ""
+    """Why its pull makes no progress here."""
 
     @property
     def is_whole(self) -> bool:
@@ -381,7 +389,7 @@ class Quarantine(msgspec.Struct, frozen=True, array_like=True, order=True):
 class RejectedCut(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A layer at which plans must not split a model, because an executor has rejected that."""
 
-    files_digest: Annotated[str, msgspec.Meta(max_length=128)]
+    revision: Revision
     layer: Count
 
 
@@ -415,7 +423,6 @@ class FormerModel(msgspec.Struct, frozen=True, array_like=True):
     """A model of which a former member had weights. The fields are those of `ModelOnDisk`."""
 
     name: Name
-    source: Name
     is_whole: bool
 
 
@@ -443,7 +450,6 @@ class LostAnswers(msgspec.Struct, frozen=True):
 
 
 Names = Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_CHOSEN)]
-Sources = Annotated[tuple[tuple[Name, Name], ...], msgspec.Meta(max_length=MAX_SOURCES)]
 
 
 class ModelChoice(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -460,12 +466,6 @@ class ModelChoice(msgspec.Struct, frozen=True, array_like=True, order=True):
     """In the order in which they were chosen."""
     outgoing: Names = ()
     """Models chosen earlier, which are served until those in `names` are."""
-    sources: Sources = ()
-    """Each model's name, and the directory or hub id that people gave for it. Those without are
-    found by name alone. Stopped models stay, so that no other one gets their names."""
-
-    def source_of(self, name: str) -> str:
-        return dict(self.sources).get(name, name)
 
 
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -535,9 +535,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Network paths to the peers that matter most to it."""
     models: Annotated[tuple[ModelOnDisk, ...], msgspec.Meta(max_length=MAX_MODELS)] = ()
     downloads: Annotated[tuple[HubDownload, ...], msgspec.Meta(max_length=MAX_DOWNLOADS)] = ()
-    free_disk: Annotated[tuple[Count, ...], msgspec.Meta(max_length=2)] = ()
-    """Free bytes on the disk of its data directory, and on that of the hub's cache if that is
-    another one."""
+    free_disk: Count | None = None
+    """The bytes that weights may still take on the disk of its store, beside the reserve."""
     relay: bool = False
     """Whether it relays traffic for members that cannot reach each other."""
     leaving: bool = False
@@ -579,7 +578,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     def can_send_model(self, model: str) -> bool:
         """Return whether the node can send files of a model."""
-        return any(stored.name == model and stored.readable for stored in self.models)
+        return any(stored.name == model and stored.layers for stored in self.models)
 
     def reserved_bytes_on(self, device: int) -> int:
         """Return the bytes of a device's offer that stages cannot use.
@@ -632,7 +631,7 @@ class RecordChanges(TypedDict, total=False):
     links: tuple[PeerLink, ...]
     models: tuple[ModelOnDisk, ...]
     downloads: tuple[HubDownload, ...]
-    free_disk: tuple[int, ...]
+    free_disk: int
     leaving: bool
     drained: bool
     drain_forced: bool

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.causes import MAX_SOFTWARE, Cause, Support
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
-from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan
 from pxd.control.inputs import inputs_from_members, nodes_by_software
@@ -43,7 +43,7 @@ def describe(name: str, snapshot: Snapshot) -> Description:
         cut.layer
         for member in snapshot.members.values()
         for cut in member.record.rejected_cuts
-        if cut.files_digest == spec.files_digest
+        if cut.revision == spec.revision
     }
     if not rejected:
         return description
@@ -109,7 +109,7 @@ def _describe_from_answers(name: str, snapshot: Snapshot) -> Description:
 
 
 def _build_queries(
-    name: str, options: ModelOptions, revision: Revision, snapshot: Snapshot
+    name: str, options: ModelOptions, revision: str, snapshot: Snapshot
 ) -> dict[str, SpecQuery]:
     """Return a query for each software in the cluster, the leader's own first."""
     leader_software = snapshot.members[snapshot.leader].record.software
@@ -121,9 +121,9 @@ def _build_queries(
     return {software: SpecQuery(name, software, variant, revision) for software in all_software}
 
 
-def _discard_if_outdated(model: ModelPlan | None, revision: Revision) -> ModelPlan | None:
+def _discard_if_outdated(model: ModelPlan | None, revision: str) -> ModelPlan | None:
     """Return `model` if it was planned with the files of `revision`, else None (it is outdated)."""
-    is_valid = model and model.spec.is_known and revision.matches(model.spec.revision)
+    is_valid = model and model.spec.is_known and revision in ("", model.spec.revision)
     return model if is_valid else None
 
 
@@ -189,7 +189,7 @@ def _merge_specs(
 
 def _find_cuts_in_use(current: ModelPlan | None, spec: ModelSpec) -> set[int]:
     """Return the layers at which the running pipelines of these weights are split."""
-    if current is None or current.spec.fingerprint != spec.fingerprint:
+    if current is None or current.spec.revision != spec.revision:
         return set()
     stages = [stage for pipeline in current.pipelines for stage in pipeline.stages]
     starts = {stage.start for stage in stages if stage.start != 0}

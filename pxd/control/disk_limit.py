@@ -1,7 +1,8 @@
-"""Limits the layers of a GGUF model on a node to those that its disk can store."""
+"""Limits the layers of a model on a node to those that its disk can store."""
 
 from itertools import accumulate
 
+from pxd.cluster.partial_copies import disk_budget
 from pxd.cluster.records import NodeRecord
 from pxd.planning.model import ModelCost
 
@@ -28,14 +29,14 @@ def max_layers_on(record: NodeRecord, device: int, model: str, cost: ModelCost) 
 def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | None:
     """How many consecutive layers fit on the disk, wherever they begin; None if all do.
 
-    Also returns None if the model is not GGUF, or if the node reports no free space figure.
+    Also returns None if the node reports no free space figure.
     """
     stored = next((stored for stored in record.models if stored.name == model), None)
-    if not cost.gguf or not record.free_disk or (stored and stored.is_whole):
+    if record.free_disk is None or (stored and stored.is_whole):
         return None
-    # `free_disk[0]` is the disk of the data directory. The bytes that pxd already stores for this
-    # model count as available.
-    budget_bytes = USABLE_SHARE * (record.free_disk[0] + (stored.managed_bytes if stored else 0))
+    # The layers that the node stores already count as available.
+    room = disk_budget(record, stored.revision if stored else "")
+    budget_bytes = USABLE_SHARE * (room + (stored.managed_bytes if stored else 0))
     vision_bytes = cost.vision.weight_bytes if cost.vision else 0
     if not cost.layers or cost.total_bytes + vision_bytes <= budget_bytes:
         return None

@@ -86,7 +86,7 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         version
         for version in ranked
         if version.variant_id == best.variant_id
-        and version.spec.files_digest == best.spec.files_digest
+        and version.spec.revision == best.spec.revision
         and version.layers == best.layers
     ]
     # Of pipelines that share a device only one stays, a loaded one if possible. The other loaded
@@ -139,7 +139,7 @@ def _preference(model: ModelPlan, snapshot: Snapshot) -> _Preference:
     """Rank one side's plan for a model; the greatest is preferred."""
     settings = snapshot.settings
     loaded = _loaded_pipelines(model, snapshot.members)
-    has_revision = settings.revision_of(model.name).matches(model.spec.revision)
+    has_revision = settings.is_current(model.name, model.spec.revision)
     has_options = model.options == settings.for_model(model.name).options
     num_requests = sum(snapshot.members[pipeline.head].record.running for pipeline in loaded)
     num_stages = sum(len(pipeline.stages) for pipeline in loaded)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from pxd.cluster.partial_copies import copies_of
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import StageReport
@@ -16,11 +17,12 @@ from pxd.control.inputs import (
     find_surviving_stages,
     offers_key,
     placements_to_keep,
+    schedulable_nodes,
     uses_missing_device,
 )
 from pxd.control.snapshot import FullReplan, ReconcilerState, Snapshot
 from pxd.control.timers import Timers
-from pxd.planning.result import PlanInputs, ReplanInputs, Spare
+from pxd.planning.result import MAX_STORED_RANGES, PlanInputs, ReplanInputs, Spare
 from pxd.wire import MAX_REPLICAS
 
 IDLE_S = 30.0
@@ -59,6 +61,8 @@ def build_replan_inputs(
     is_pinned = wanted.name in snapshot.choice.names
     target = _choose_num_replicas(wanted, current, snapshot, timers)
     on_disk = _machines_with_files(wanted, current, snapshot)
+    is_loaded = current is not None and bool(current.pipelines or current.spares)
+    stored = () if is_loaded else _stored_layers(wanted, snapshot)
     if current is None:
         _note_full_replan(name, inputs, snapshot, state)
         # An on-demand model returns to the nodes where it last ran, since they have its files.
@@ -69,6 +73,7 @@ def build_replan_inputs(
             rebalance=True,
             max_pipelines=target.num_pipelines,
             on_disk=on_disk,
+            stored=stored,
         )
     basis = ReplanInputs(
         inputs=inputs,
@@ -78,6 +83,7 @@ def build_replan_inputs(
         max_pipelines=target.num_pipelines,
         load=target.requests_per_pipeline,
         on_disk=on_disk,
+        stored=stored,
     )
     options_changed = wanted.options != current.options
     if _check_full_replan_due(
@@ -145,6 +151,16 @@ def _is_crowded(head: StageReport, requests: int) -> bool:
     return requests > 1 and 1 + per_request * (requests - 1) >= CROWDED_SLOWDOWN
 
 
+def _stored_layers(wanted: ModelPlan, snapshot: Snapshot) -> tuple[Spare, ...]:
+    copies = copies_of(wanted.spec.revision, schedulable_nodes(snapshot.members))
+    return tuple(
+        Spare(node, start, end)
+        for node, copy in copies.items()
+        for start, end in copy.layer_ranges
+        if start < end <= wanted.spec.cost.layers
+    )[:MAX_STORED_RANGES]
+
+
 def _machines_with_files(
     wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot
 ) -> tuple[str, ...]:
@@ -152,8 +168,7 @@ def _machines_with_files(
         node
         for node, member in snapshot.members.items()
         for stored in member.record.models
-        if stored.is_whole
-        and (stored.name, stored.fingerprint) == (wanted.name, wanted.spec.files_digest)
+        if stored.is_whole and (stored.name, stored.revision) == (wanted.name, wanted.spec.revision)
     }
     if current is not None:
         machines |= {standby.node for standby in current.standby}

@@ -65,6 +65,7 @@ def _build_variant_requests(
                 rebalance=True,
                 max_pipelines=basis.max_pipelines,
                 on_disk=basis.on_disk,
+                stored=basis.stored,
             )
             requests.append(PlanRequest(variant, from_scratch, grouping=tp_constraints))
     return requests
@@ -106,7 +107,7 @@ def _why_vision_is_disabled(
     if current and current.spec.is_known and current.why_no_images is None:
         return None
     records = (member.record for member in snapshot.members.values() if member.is_live)
-    lacks = lacks_vision_encoder(name, description.spec.files_digest, records)
+    lacks = lacks_vision_encoder(name, description.spec.revision, records)
     return Cause("vision-not-fetched") if lacks else None
 
 

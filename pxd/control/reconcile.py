@@ -151,11 +151,7 @@ def _finalize(
     """Give the memory that is left to the KV caches, and add what only nodes need to know."""
     records = [member.record for member in snapshot.members.values()]
     scratch_bytes = BytesByDevice({record.id: record.copy_bytes for record in records})
-    disk_sources = {
-        entry.name: entry.source for record in records for entry in record.models if entry.source
-    }
-    # The path or hub id with which a model was pinned overrides what nodes report.
-    sources = disk_sources | dict(snapshot.choice.sources)
+    sources = {entry.name: entry.source for entry in snapshot.settings.names}
     return [
         replace(
             with_allocated_context(model, snapshot.model(model.name), needs.get(model.name, 0)),

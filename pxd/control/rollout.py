@@ -216,7 +216,7 @@ def _reserve_spares(
 def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
     """Keep the old variant while the new one waits, so that options that do not fit never stop a
     serving model."""
-    if model.state != "waiting" or old is None or old.spec.fingerprint != model.spec.fingerprint:
+    if model.state != "waiting" or old is None or old.spec.revision != model.spec.revision:
         return model
     if old.variant.vision == model.variant.vision:
         return msgspec.structs.replace(model, variant=old.variant)
@@ -282,7 +282,7 @@ def _retirement_candidates(
     model: ModelPlan, old: ModelPlan, members: Members
 ) -> Iterable[PipelinePlan]:
     """Yield the pipelines of the previous plan that still serve and are not in the new one."""
-    if old.variant_id != model.variant_id or old.spec.files_digest != model.spec.files_digest:
+    if old.variant_id != model.variant_id:
         return
     current_ids = {pipeline.id for pipeline in model.pipelines}
     reused_stages = _find_reused_stages(model, old)

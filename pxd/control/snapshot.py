@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from pxd.cluster.demand import ModelUse
+from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelChoice

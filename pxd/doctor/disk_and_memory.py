@@ -9,6 +9,7 @@ import psutil
 from pxd import hardware
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
+from pxd.settings import DataFiles
 from pxd.views import formats
 
 MIN_DATA_FREE_BYTES = 64 << 20
@@ -33,16 +34,13 @@ class DiskAndMemory(msgspec.Struct, frozen=True, kw_only=True):
     """Memory that this process and its executors hold."""
 
 
-def measure(data_dir: Path) -> DiskAndMemory:
+def measure(files: DataFiles) -> DiskAndMemory:
     """Measure free disk space and memory. This blocks briefly, so run it in a worker thread."""
-    from huggingface_hub import constants
-
-    cache = Path(constants.HF_HUB_CACHE)
     return DiskAndMemory(
-        data_dir=data_dir,
-        data_free=_free_bytes(data_dir),
-        cache_dir=cache,
-        cache_free=_free_bytes(cache),
+        data_dir=files.root,
+        data_free=_free_bytes(files.root),
+        cache_dir=files.store,
+        cache_free=_free_bytes(files.store),
         total=hardware.memory_total(),
         available=hardware.memory_available(),
         swapped=psutil.swap_memory().used,
@@ -82,9 +80,9 @@ def check_disk(machine: DiskAndMemory | None) -> list[Finding]:
         remedy = "free some space there, or start with another --data-dir"
         return [findings.problem("disk", text, remedy)]
     where = formats.format_path(machine.cache_dir)
-    text = f"{formats.format_size(machine.cache_free)} free in the model cache {where}"
+    text = f"{formats.format_size(machine.cache_free)} free for models in {where}"
     if machine.cache_free < MIN_CACHE_FREE_BYTES:
-        remedy = "free some space before you pull a large model, or set HF_HOME to a larger disk"
+        remedy = "free some space before you pull a large model, or use `pxd config models-dir DIR`"
         return [findings.note("disk", text, remedy)]
     return [findings.ok("disk", text)]
 

@@ -149,8 +149,7 @@ class Doctor:
             start_time = time.monotonic()
             cluster = self._cluster
             facts = gather_facts(self._network, cluster.members, self._status(), self._settings)
-            # A model's first source is the one for this node.
-            sources = {name: cluster.sources_of(name)[0] for name in cluster.choice.names}
+            sources = cluster.model_settings.sources_of(cluster.choice.names)
             probed = await run_probes(
                 DEADLINE_S,
                 firewalls=partial(firewall.detect_firewalls, _required_ports(*facts.ports)),
@@ -159,7 +158,7 @@ class Doctor:
                 clock_offsets=partial(
                     clocks.measure_offsets, self._clock, self._network, facts.connected_peers
                 ),
-                machine=_in_thread(disk_and_memory.measure, self._settings.data_dir),
+                machine=_in_thread(disk_and_memory.measure, self._settings.files),
                 file_findings=_in_thread(versions_and_files.check_files, facts, sources),
                 gpu_maker=_in_thread(hardware.gpu_maker),
                 rdma=rdma.detect,
@@ -263,7 +262,7 @@ async def examine_without_daemon(
         multicast=partial(multicast_probe.probe_interfaces, list_interfaces()),
         device=_measure_device,
         gguf_measurement=measure_for_gguf,
-        machine=_in_thread(disk_and_memory.measure, settings.data_dir),
+        machine=_in_thread(disk_and_memory.measure, settings.files),
         taken_ports=partial(_find_taken_ports, [port, data_port]),
         gpu_maker=_in_thread(hardware.gpu_maker),
         rdma=rdma.detect,

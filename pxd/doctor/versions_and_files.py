@@ -8,8 +8,7 @@ from packaging.version import InvalidVersion, Version
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts
 from pxd.doctor.findings import Finding
-from pxd.models.errors import ModelError
-from pxd.models.hub import hugging_face
+from pxd.store.core.manifest import is_hub_id
 from pxd.views import formats
 
 
@@ -42,16 +41,17 @@ def _parse_version(version: str) -> Version:
 
 
 def check_models(facts: Facts) -> list[Finding]:
-    """Compare models of the same name by the fingerprints in the records."""
+    """Compare models of the same name by the revisions in the records."""
     holders_by_model: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     records = [
         ("this node", facts.own_record),
         *((peer.name, peer.record) for peer in facts.live_peers),
     ]
     for name, record in records:
-        for model in record.models:
-            if model.fingerprint:
-                holders_by_model[model.name][model.fingerprint].append(name)
+        # During an update a name has two revisions, and the served one comes first.
+        for model in {model.name: model for model in reversed(record.models)}.values():
+            if model.revision:
+                holders_by_model[model.name][model.revision].append(name)
     results = []
     for model_name, revisions in sorted(holders_by_model.items()):
         if len(revisions) == 1:
@@ -60,39 +60,29 @@ def check_models(facts: Facts) -> list[Finding]:
             results.append(findings.ok("model-files", text))
             continue
         text = f"the files of {model_name} differ between nodes, which cannot serve it together"
-        remedy = f"copy the same files to all nodes, then `pxd pin {model_name}`"
+        remedy = f"start all machines, then `pxd pull {model_name}`"
         details = tuple(
-            f"{fingerprint[:12]}: {formats.format_list(names)}"
-            for fingerprint, names in revisions.items()
+            f"{revision[:12]}: {formats.format_list(names)}"
+            for revision, names in revisions.items()
         )
         results.append(findings.warning("model-files", text, remedy, details))
     return results
 
 
 def check_files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
-    """Check whether this machine can get the files of models, given by name and source.
-
-    Blocks, so run it in a worker thread. It does not contact the hub.
-    """
+    """Check whether this machine can get the files of models, given by name and source."""
     results = []
     for name, source in sources.items():
-        holders = [peer.name for peer in facts.live_peers if peer.record.can_send_model(name)]
-        try:
-            if hugging_face.find_cached_directory(source) is not None:
-                continue
-            text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
-        except ModelError as error:
-            # The source is neither a hub id nor a usable directory here.
-            if facts.own_record.can_send_model(name):
-                continue  # a GGUF file, or a copy that was made here
-            if not holders:
-                remedy = (
-                    "put the model there on at least one node, or choose one by its Hugging "
-                    "Face ID: `pxd pin M`"
-                )
-                results.append(findings.problem("model-files", str(error), remedy))
-                continue
-        if holders:
+        if any(model.name == name and model.layer_ranges for model in facts.own_record.models):
+            continue
+        if holders := [peer.name for peer in facts.live_peers if peer.record.can_send_model(name)]:
             text = f"this node gets its files of {name} from {formats.format_list(holders)}"
-        results.append(findings.note("model-files", text))
+            results.append(findings.note("model-files", text))
+        elif is_hub_id(source.partition(":")[0]):
+            text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"
+            results.append(findings.note("model-files", text))
+        else:
+            text = f"no online machine has the files of {name}"
+            remedy = f"start the machine that has them, or `pxd pull {source}`"
+            results.append(findings.problem("model-files", text, remedy))
     return results

@@ -100,7 +100,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     path: str  # a directory in Hugging Face layout
     start: int  # the stage runs layers [start, end)
     end: int
-    fingerprint: str = ""  # whose layout the directory must have, unless empty
+    revision: str = ""  # identifies the files, for KV that is offloaded
     variant: ModelVariant = DEFAULT_VARIANT
     kv_bytes: int = 0  # for the KV caches of all requests together
     context: int = 0  # for this and the next three, see `CacheTarget`
@@ -177,7 +177,6 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     tied: bool
     kv_bytes_per_token: tuple[int, ...]  # of each layer
     splits: tuple[int, ...]  # layers before which a pipeline may be cut
-    fingerprint: str
     state_bytes: tuple[int, ...] = ()  # of each layer, for a request of any length; empty if none
     unsupported: Reason = ""  # why the model cannot be served in stages; empty if it can
     gguf: bool = False  # the daemon sets it

@@ -1,2 +1,5 @@
-"""Finds, downloads, describes, stores and verifies a model's files. The code here blocks;
-`pxd.serving.model_manager` runs it in threads."""
+"""Reads and describes a model's directory. Everything here blocks. `pxd.store` gets the files."""
+
+from pathlib import Path
+
+DEMO_DIRECTORY = Path(__file__).parent / "demo"

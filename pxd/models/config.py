@@ -12,8 +12,8 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from pxd.cluster.model_settings import MAX_STOP_LENGTH, MAX_STOPS, ModelSettings
+from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
-from pxd.models.store.containment import check_directory
 from pxd.planning.cost.fields import dtype_of
 from pxd.weights.safetensors import check_json_size, reject_lfs_pointer
 

@@ -10,45 +10,35 @@ An MTP head is an optional extra layer that drafts tokens for speculative decodi
 stage. Its tensors are either numbered like layers after the last (`_is_draft_layer`), or have
 "mtp." in their names. The latter may be in a separate file, `MTP_HEAD`. `_draft_tensors` says which
 of them the last stage gets.
-
-Nodes compare models by fingerprint. Its first half hashes the configuration and the tensors'
-layout, and its second half identifies the weights. It must not depend on which parts a node has.
 """
 
-import hashlib
 import logging
-import os
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from pxd.models.config import MAX_LAYERS, ModelConfig
+from pxd.models.config import MAX_LAYERS, ModelConfig, read_json_bytes
+from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
 from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, read_model_header, weight_files
 from pxd.models.rope_scaling import Yarn
 from pxd.models.shards import (
     INDEX_NAME,
+    MAX_INDEX_BYTES,
     ShardIndex,
     find_missing_shards,
     is_stale_index,
     map_tensors_to_files,
     read_index,
+    read_named_header,
     read_shard_headers,
 )
-from pxd.models.store.chunks import (
-    BOOKKEEPING_DIR,
-    ChunkedFile,
-    group_consecutive,
-    is_sparse_copy,
-)
-from pxd.models.store.manifest import read_label
-from pxd.models.store.stamps import cache_until_files_change
-from pxd.models.store.weight_digests import file_digests
+from pxd.models.stamps import cache_until_files_change
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.tensors import (
     EMBEDDING,
@@ -63,12 +53,13 @@ from pxd.planning.cost.tensors import (
 from pxd.planning.cost.vision import count_vision_parameters
 from pxd.units import cdiv
 from pxd.weights import gguf
-from pxd.weights.safetensors import TensorInfo, read_header
+from pxd.weights.safetensors import TensorInfo
+from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.models")
 
-FINGERPRINT_HALF_LENGTH = 32
-"""The hex digits in each half of a fingerprint."""
+INCOMPLETE_TENSORS = f"{BOOKKEEPING_DIR}/incomplete"
+"""In a view, lists the tensors whose data is not on this node."""
 MAX_LISTED_FILES = 8
 
 # Tensors that code computes itself, and scales of activations and caches, unused here.
@@ -76,20 +67,17 @@ _COMPUTED = re.compile(
     r"(inv_freq|(attn|attention)\.(masked_)?bias"
     r"|\.(input|output|activation|[kqv])_(scale|zero_point|global_scale))$"
 )
-# The origin of a model does not change what it computes.
-_CONFIG_NOISE = frozenset({"_name_or_path", "transformers_version", "_commit_hash"})
 
 
 class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     """Describes a model's files. Sizes are None if the configuration leaves them to its code.
 
     Attributes:
-        fingerprint: A digest of configuration and layout, followed by one of the weights.
         layer_prefix: What precedes the layer number in the names of decoder layers' tensors. None
             if the names do not number all layers, so that only their total size is known.
         shards: The name of each tensor's file.
         has_exact_sizes: Whether byte counts come from headers rather than estimates.
-        missing: The files that are not fetched yet.
+        missing: The files that the index names in vain; only with `allow_partial`.
         incomplete_tensors: The tensors whose file is here, but lacks their data.
     """
 
@@ -113,7 +101,6 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The dtype of activations. For GGUF it is float32, as in llama.cpp, whatever the weights'."""
     upcast: bool
     """Whether weights of 16 bits are loaded as float32. Sizes then count them so."""
-    fingerprint: str
     layer_prefix: str | None
     shards: dict[str, str]
     has_exact_sizes: bool
@@ -125,37 +112,10 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The rope scaling that was asked for, and that `context` includes."""
 
     @property
-    def layout(self) -> str:
-        """The part of `fingerprint` for configuration and layout."""
-        return self.fingerprint[:FINGERPRINT_HALF_LENGTH]
-
-    @property
     def total_bytes(self) -> int:
         """The size of the language model's weights."""
         lm_head_bytes = 0 if self.tied else self.lm_head_bytes
         return sum(self.layer_bytes) + self.embedding_bytes + lm_head_bytes
-
-    def present_layer_ranges(self) -> tuple[tuple[int, int], ...]:
-        """Return the ranges [start, end) of the layers whose weights are on disk.
-
-        The first layer counts only together with the embedding, and the last with `lm_head`.
-        """
-        missing_files = set(self.missing)
-        missing_tensors = self.incomplete_tensors | {
-            name for name, file in self.shards.items() if file in missing_files
-        }
-        missing_layers = {self.layer_of(tensor) for tensor in missing_tensors}
-        if missing_tensors:
-            lacks_input = bool(missing_tensors & self.input_tensors)
-            lacks_output = bool(missing_tensors & self.output_tensors)
-            if self.layer_prefix is None and (lacks_input or lacks_output):
-                return ()  # The missing tensors could belong to any layer.
-            if lacks_input:
-                missing_layers.add(0)
-            if lacks_output:
-                missing_layers.add(self.layers - 1)
-        present_layers = (layer for layer in range(self.layers) if layer not in missing_layers)
-        return tuple((run.start, run.stop) for run in group_consecutive(present_layers))
 
     @property
     def input_tensors(self) -> frozenset[str]:
@@ -214,11 +174,6 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     def _has_mtp_head(self) -> bool:
         """Whether there is an MTP head for MLX, or one by llama.cpp's tensor names."""
         return bool(self.mtp_tensors) or f"blk.{self.layers}.nextn.eh_proj.weight" in self.shards
-
-    def has_data(self, tensors: frozenset[str]) -> bool:
-        """Return whether all of these tensors are here."""
-        files = {self.shards[tensor] for tensor in tensors}
-        return not tensors & self.incomplete_tensors and files.isdisjoint(self.missing)
 
     def files_for(self, start: int, end: int, *, vision: bool = False) -> tuple[str, ...]:
         """Return the names of the files that a stage of layers [start, end) needs, with the
@@ -294,35 +249,28 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @cache_until_files_change
-def describe_files(
-    directory: Path, *, allow_partial: bool = False, layout_only: bool = False
-) -> ModelFiles:
+def describe_files(directory: Path, *, allow_partial: bool = False) -> ModelFiles:
     """Describe the model in `directory`. Raises `ModelError`.
 
     Args:
-        allow_partial: Accept a user's directory that lacks weights files. Implies `layout_only`.
-        layout_only: Do not hash the weights. The fingerprint then has only its first half.
+        allow_partial: Accept a user's directory that lacks weights files.
     """
-    layout_only = layout_only or allow_partial
     if not directory.is_dir():
         raise ModelError(f"there is no directory {directory}")
     config = ModelConfig.read(directory)
     if is_gguf(directory):
-        return _describe_gguf(directory, config, layout_only=layout_only)
+        return _describe_gguf(directory, config)
     index = read_index(directory)
     headers = read_shard_headers(directory, index)
     if index and is_stale_index(index, headers, config.layers):
         index = None
     shards = map_tensors_to_files(directory, index, headers)
     missing = tuple(sorted(set(shards.values()) - headers.keys()))
-    if missing and not allow_partial and not _may_be_partial(directory):
+    if missing and not allow_partial:
         raise ModelError(
             f"{directory} lacks {_format_files(missing)}: copy the rest of the model there"
         )
     tensors = {tensor: headers[file][tensor] for tensor, file in shards.items() if file in headers}
-    # Both halves of the fingerprint leave out the file `MTP_HEAD`, which changes no output.
-    layout = _layout_digest(config, index, tensors)
-    hashed_files = tuple(headers)
     if mtp_header := _read_mtp_head(directory):
         headers[MTP_HEAD] = mtp_header
         shards = dict.fromkeys(mtp_header, MTP_HEAD) | shards
@@ -361,26 +309,24 @@ def describe_files(
         eos=config.eos,
         dtype=config.dtype,
         upcast=config.upcast,
-        fingerprint=layout if layout_only else layout + _weights_digest(directory, hashed_files),
         layer_prefix=prefix,
         shards=shards,
         has_exact_sizes=not missing,
         present_files=tuple(sorted(headers.keys() & shards.values())),
         missing=missing,
-        incomplete_tensors=_find_incomplete_tensors(directory, headers),
+        incomplete_tensors=_read_incomplete_tensors(directory),
     )
 
 
 def _read_mtp_head(directory: Path) -> dict[str, TensorInfo]:
     try:
-        mtp_header = read_header(directory / MTP_HEAD) if (directory / MTP_HEAD).is_file() else {}
+        return read_named_header(directory / MTP_HEAD) if (directory / MTP_HEAD).is_file() else {}
     except ModelError as error:
         log.warning("the MTP head is left out: %s", error)
         return {}
-    return mtp_header if all(name.startswith("mtp.") for name in mtp_header) else {}
 
 
-def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -> ModelFiles:
+def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
     tensors = read_model_header(directory).tensors
     layers = config.layers
     paths = weight_files(directory)
@@ -391,14 +337,6 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
     shards = {tensor: file for file in reversed(headers) for tensor in headers[file].tensors}
     sizes = sum_tensor_sizes({name: tensor.nbytes for name, tensor in tensors.items()}, layers)
     vision = headers[MMPROJ].tensors.values() if MMPROJ in headers else ()
-    layout = [
-        (
-            header.metadata.encoded,
-            {name: (tensor.shape, tensor.type) for name, tensor in header.tensors.items()},
-        )
-        for header in headers.values()
-    ]
-    layout_digest = _short_hash(msgspec.msgpack.encode((config.raw, layout)))
     layer_prefix, _ = find_layers(tensors, layers)
     return ModelFiles(
         format="gguf",
@@ -416,13 +354,12 @@ def _describe_gguf(directory: Path, config: ModelConfig, *, layout_only: bool) -
         eos=config.eos,
         dtype="float32",
         upcast=False,
-        fingerprint=layout_digest + ("" if layout_only else _weights_digest(directory, headers)),
         layer_prefix=layer_prefix,
         shards=shards,
         has_exact_sizes=True,
         present_files=tuple(headers),
         missing=(),
-        incomplete_tensors=_find_incomplete_tensors(directory, headers),
+        incomplete_tensors=_read_incomplete_tensors(directory),
     )
 
 
@@ -449,18 +386,14 @@ def _check_no_extra_layers(
             )
 
 
-def _find_incomplete_tensors(directory: Path, files: Iterable[str]) -> frozenset[str]:
-    """Return the tensors that are incomplete, in a directory that pxd fills."""
-    paths = filter(is_sparse_copy, (directory / file for file in files))
+def _read_incomplete_tensors(directory: Path) -> frozenset[str]:
+    if not (directory / INCOMPLETE_TENSORS).is_file():
+        return frozenset()
+    data = read_json_bytes(directory / INCOMPLETE_TENSORS, MAX_INDEX_BYTES)
     try:
-        return frozenset(name for path in paths for name in ChunkedFile(path).incomplete_tensors())
-    except OSError as error:
+        return msgspec.json.decode(data, type=frozenset[str])
+    except DECODE_ERRORS as error:
         raise ModelError(f"{directory} cannot be read: {error}") from error
-
-
-def _may_be_partial(directory: Path) -> bool:
-    """Return whether files arrive one by one, from the hub or from other nodes."""
-    return bool(snapshot_commit(directory)) or (directory / BOOKKEEPING_DIR).is_dir()
 
 
 def _format_files(files: Sequence[str]) -> str:
@@ -512,57 +445,3 @@ def _estimate_vision_bytes(config: ModelConfig, tensors: Iterable[str]) -> int:
     dtype_bytes = 4 if config.dtype == "float32" else 2
     element_bytes = min(config.element_bytes, 1) if is_packed else dtype_bytes
     return int(count_vision_parameters(config.raw, config.hidden_size or 0) * element_bytes)
-
-
-def _layout_digest(
-    config: ModelConfig, index: ShardIndex | None, tensors: Mapping[str, TensorInfo]
-) -> str:
-    """Return a digest of the configuration and the layout of the tensors.
-
-    If there is an index, its map counts as layout, so that nodes with different shards agree.
-    """
-    settings = {key: value for key, value in config.raw.items() if key not in _CONFIG_NOISE}
-    layout = (
-        (sorted(index.weight_map.items()), index.total_size)
-        if index
-        else sorted((name, msgspec.to_builtins(tensor)) for name, tensor in tensors.items())
-    )
-    return _short_hash(msgspec.json.encode((settings, layout), order="deterministic"))
-
-
-def _weights_digest(directory: Path, files: Collection[str]) -> str:
-    """Return a digest of the weights. If they may be incomplete, use what their source says: the
-    hub's commit, or the label of a copy.
-
-    The label is the file in which pxd notes a copy's name and fingerprint. A copy lacks it while it
-    is being created or deleted. The digest is then empty, and only the layout can be compared.
-    """
-    if commit := snapshot_commit(directory):
-        return _short_hash(commit.encode())
-    is_made_by_pxd = (directory / BOOKKEEPING_DIR).is_dir()
-    if is_made_by_pxd and all(is_sparse_copy(directory / file) for file in files):
-        label = read_label(directory)
-        return label.fingerprint[FINGERPRINT_HALF_LENGTH:] if label else ""
-    return contents_digest({file: file_digests.sha256(directory / file) for file in files})
-
-
-def contents_digest(digests: Mapping[str, str]) -> str:
-    """Return the second half of a fingerprint, from the SHA-256 of each weights file by its
-    name."""
-    return _short_hash(msgspec.json.encode(sorted(digests.items())))
-
-
-def _short_hash(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()[:FINGERPRINT_HALF_LENGTH]
-
-
-def snapshot_commit(directory: Path) -> str:
-    """Return the hub commit of a snapshot directory in the hub's cache; otherwise empty."""
-    if directory.parent.name != "snapshots":
-        return ""
-    from huggingface_hub.constants import HF_HUB_CACHE
-
-    # Anybody can give a directory elsewhere the name of a commit.
-    repository = directory.parent.parent
-    cached = os.path.realpath(Path(HF_HUB_CACHE, repository.name))
-    return directory.name if cached == os.path.realpath(repository) else ""

@@ -12,7 +12,7 @@ class DiskFull(ModelError):
 
 
 class ChecksumError(ModelError):
-    """A file differs from its digest, and cannot be fetched again."""
+    """A file differs from its digest."""
 
 
 class MergeError(ModelError):
@@ -21,10 +21,6 @@ class MergeError(ModelError):
 
 class NoSuchModel(ModelError):
     """Neither this machine nor the hub has a model of that name."""
-
-
-class DownloadCancelled(ModelError):
-    """The model was removed during its download."""
 
 
 class HubUnavailable(ModelError):

@@ -5,19 +5,18 @@ from pathlib import Path
 import msgspec
 
 from pxd.models.config import ModelConfig, read_json
+from pxd.models.containment import check_directory
 from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.encoders import read_encoder_cost
 from pxd.models.errors import ModelError
 from pxd.models.gguf.cost import read_gguf_cost
 from pxd.models.gguf.directory import is_gguf, weight_files
-from pxd.models.shards import INDEX_NAME
-from pxd.models.store.containment import check_directory
+from pxd.models.shards import INDEX_NAME, read_named_header
 from pxd.models.vision import add_vision_cost, read_vision, read_vision_cost, vision_from_config
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
 from pxd.planning.model import Experts, ModelCost
-from pxd.weights.safetensors import read_header
 
 
 def read_cost(directory: Path) -> ModelCost:
@@ -74,7 +73,7 @@ def read_tensors(directory: Path, model_files: ModelFiles) -> dict[str, StoredTe
     return {
         name: StoredTensor(tensor.dtype, tensor.shape, tensor.loaded_bytes(upcast=upcast))
         for file in sorted(set(model_files.shards.values()))
-        for name, tensor in read_header(directory / file).items()
+        for name, tensor in read_named_header(directory / file).items()
     }
 
 

@@ -10,23 +10,27 @@ import os
 import re
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from pxd.models.config import ModelConfig, read_json
+from pxd.models.containment import is_view
 from pxd.models.errors import ModelError
-from pxd.models.store.chunks import BOOKKEEPING_DIR, read_tensor_spans
-from pxd.models.store.manifest import MAX_FILES
-from pxd.models.store.weight_digests import READ_BYTES
+from pxd.models.file_patterns import MAX_FILES
+from pxd.models.gguf.directory import MTP_HEAD
 from pxd.planning.cost.tensors import (
     find_layers,
 )
-from pxd.weights.safetensors import TensorInfo, TensorName, read_header
+from pxd.settings import GGUF
+from pxd.weights import gguf
+from pxd.weights.safetensors import TensorInfo, TensorName, data_offset, read_header
 
 INDEX_NAME = "model.safetensors.index.json"
 MAX_INDEX_BYTES = 128 << 20
+READ_BYTES = 4 << 20
 
 Headers = Mapping[str, Mapping[str, TensorInfo]]
 """The safetensors header of each file, by the file's name."""
@@ -155,7 +159,7 @@ def _check_duplicate_tensor(
     directory: Path, tensor: str, first: str, second: str, read_spans: _ReadSpans
 ) -> None:
     """Raise `ModelError` if two files have different data for a tensor: loaders may use either."""
-    if (directory / BOOKKEEPING_DIR).is_dir():
+    if is_view(directory):
         return  # checked at its source; data may be missing here
     digests = {_hash_tensor(directory / file, tensor, read_spans) for file in (first, second)}
     if len(digests) > 1:
@@ -187,3 +191,28 @@ def find_missing_shards(files: Collection[str]) -> list[str]:
                 names.add(f"{prefix}{number:0{len(digits)}}-of-{total}.safetensors")
             break  # A model has one series.
     return sorted(names - {*files})
+
+
+def tensor_name(file: str, stored_name: str) -> str:
+    """Return a tensor's name in the model. An MTP head that is published alone lacks the prefix."""
+    return f"mtp.{stored_name.removeprefix('mtp.')}" if file == MTP_HEAD else stored_name
+
+
+def read_named_header(path: Path) -> dict[str, TensorInfo]:
+    """Return a safetensors file's tensors by their `tensor_name`. Raises `ModelError`."""
+    return {tensor_name(path.name, name): info for name, info in read_header(path).items()}
+
+
+def read_tensor_spans(path: Path, name: str = "") -> dict[str, tuple[int, int]]:
+    """Return the byte range [begin, end) of each tensor of a safetensors or GGUF file, with its
+    padding and in file order. `name` tells the format if `path` does not. Raises `ModelError` and
+    `OSError`."""
+    if (name or path.name).endswith(GGUF):
+        begins = {key: tensor.offset for key, tensor in gguf.read_header(path).tensors.items()}
+    else:
+        header = read_named_header(path)
+        data_start = data_offset(header, path.stat().st_size)
+        ordered = sorted(header, key=lambda key: header[key].data_offsets)
+        begins = {key: data_start + header[key].data_offsets[0] for key in ordered}
+    # Each tensor ends where the next begins, and the last at the end of the file.
+    return dict(zip(begins, pairwise((*begins.values(), path.stat().st_size)), strict=True))

@@ -43,6 +43,7 @@ from pxd.planning.problem import Problem
 from pxd.planning.result import ClusterPlan, ReplanInputs
 from pxd.planning.session import TimedPipeline, as_placement, sessions_per_hour
 from pxd.planning.spares import LoadedRanges
+from pxd.planning.stored_layers import follow_disks
 from pxd.planning.tensor_parallel.groups import devices_of
 
 MOVE_GAIN = 1.1
@@ -212,11 +213,29 @@ class _Replanner:
         first = self._find_fastest_pipeline(fetch_gain=MACHINE_GAIN)
         if first is None:
             return []
+        first = self._prefer_stored_layers(first)
         pipelines = self._add_replicas([first])
         if len(pipelines) < self._num_wanted and len(first.order) > 1:
             # The first pipeline may have taken machines that could serve by themselves.
             return self._try_splitting_first(pipelines)
         return pipelines
+
+    def _prefer_stored_layers(self, fastest: TimedPipeline) -> TimedPipeline:
+        """Leave layers on the disks that have them, unless `fastest` would be worth moving loaded
+        ones."""
+        problem = self._problem
+        holders = {layers.node for layers in self._basis.stored}
+        if holders.issubset(self._basis.on_disk):
+            return fastest
+        nodes = [node for node in self._free_nodes([]) if problem.machine_of(node) in holders]
+        starts = [fastest]
+        if not {*fastest.order} <= {*nodes} and (on_holders := self._search.find_fastest(nodes)):
+            starts.insert(0, on_holders)
+        for start in starts:
+            for pipeline in follow_disks(problem, self._timer, start, self._basis.stored):
+                if not self._is_better([fastest], [pipeline]):
+                    return pipeline
+        return fastest
 
     def _try_splitting_first(self, pipelines: list[TimedPipeline]) -> list[TimedPipeline]:
         """Redivide the first pipeline's nodes and the free ones, if that gives more pipelines."""

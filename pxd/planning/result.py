@@ -109,6 +109,9 @@ class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The TP groups. Each replaces the offers of its ranks, and no offer is in two groups."""
 
 
+MAX_STORED_RANGES = 1024
+
+
 class ReplanInputs(msgspec.Struct, frozen=True, kw_only=True):
     """All that a plan follows from: its inputs, what was there before, and what may change."""
 
@@ -128,3 +131,5 @@ class ReplanInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The requests on each pipeline, if they are the reason why another one is wanted."""
     on_disk: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=1024)] = ()
     """The machines that have the model's files, or fetch them to stand by."""
+    stored: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=MAX_STORED_RANGES)] = ()
+    """While nothing of the model is loaded, the layers on each machine's disk."""

@@ -96,8 +96,6 @@ class Cluster:
         """The plan in force. Only `PlanSync` sets it."""
         self.model_settings = SettingsTable()
         """The settings and aliases of all models. Only `AccessControl` changes it."""
-        self.local_sources = dict(state_file.state.local_sources)
-        """The sources that people gave on this node, by the models' names."""
         self._gossip = gossip
         self._state_file = state_file
         self._clock = clock
@@ -218,12 +216,6 @@ class Cluster:
     def get_model_plan(self, name: str) -> ModelPlan | None:
         """Return the model with exactly that name in the plan in force."""
         return self.plan.model(name) if self.plan else None
-
-    def sources_of(self, name: str) -> tuple[str, ...]:
-        """Return where to look for a model's files: this node's source, then the cluster's."""
-        choice = self.record.choice
-        shared = choice.source_of(name) if choice else name
-        return tuple(dict.fromkeys((self.local_sources.get(name, shared), shared)))
 
     @property
     def pipeline_peers(self) -> frozenset[str]:

@@ -14,7 +14,7 @@ log = logging.getLogger("pxd.serving.context")
 
 class _ModelContext(NamedTuple):
     config: tuple[str, ModelOptions]
-    """The fingerprint of the model's weights, and its options."""
+    """The model's revision, and its options."""
     num_tokens: int
     peak_tokens: int
     """The highest `num_tokens` since `config` last changed."""
@@ -49,7 +49,7 @@ class ContextWatcher:
 
     def _record_context(self, model: ModelPlan, num_tokens: int) -> None:
         previous = self._contexts.get(model.name)
-        config = model.spec.fingerprint, model.options
+        config = model.spec.revision, model.options
         peak_tokens = num_tokens
         if previous and previous.config == config:
             peak_tokens = max(num_tokens, previous.peak_tokens)

@@ -12,7 +12,7 @@ from pxd.cluster.plans import Plan
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.metrics import Metrics
-from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.head_host import HeadHost
 from pxd.serving.pipeline.stage_context import OpenExecutor
@@ -34,7 +34,7 @@ class DataPlane:
         self,
         network: Network,
         cluster: Cluster,
-        models: ModelSource,
+        models: ModelManager,
         tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,

@@ -5,7 +5,8 @@ reports one number from 0 to 1: up to `FETCH_SHARE` it fetches files, and beyond
 A `ProgressEstimator` per model turns successive readings into what the user sees.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 import trio
@@ -13,7 +14,6 @@ import trio
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import FETCH_SHARE
-from pxd.models.store.weight_digests import file_digests
 from pxd.serving.cluster import Cluster
 from pxd.views.formats import format_size_fraction, sanitize
 from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, Progress, ProgressEstimator
@@ -40,6 +40,7 @@ class ModelProgress:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._fetching: dict[str, PulledModelView] = {}
+        self._hashing: dict[str, float] = {}
         self._estimators: dict[str, tuple[ProgressEstimator, float]] = {}
         """By model: its estimator, and when its progress was last asked for."""
 
@@ -52,9 +53,12 @@ class ModelProgress:
             if polled_at > since and self._get_phase(name)
         }
 
-    def poll_all(self, added: Iterable[PulledModelView]) -> dict[str, Progress]:
+    def poll_all(
+        self, added: Iterable[PulledModelView], hashing: Mapping[Path, float]
+    ) -> dict[str, Progress]:
         """Return all progress by name: of models, including `added` ones, and of files being
         hashed."""
+        self._hashing = {path.name: done for path, done in hashing.items()}
         self._fetching = {model.name: model for model in added if model.state == "fetching"}
         self.on_change()
         downloads = (
@@ -62,7 +66,7 @@ class ModelProgress:
             for record in self._cluster.live_records()
             for download in record.downloads
         )
-        names = {*self._cluster.statuses(), *downloads, *self._fetching, *_get_hashing_progress()}
+        names = {*self._cluster.statuses(), *downloads, *self._fetching, *self._hashing}
         return {name: progress for name in sorted(names) if (progress := self.poll(name))}
 
     def poll(self, name: str) -> Progress | None:
@@ -86,7 +90,7 @@ class ModelProgress:
         The first that applies counts: hashing, a starting pipeline, a download from Hugging Face, a
         pull at this node, and planning.
         """
-        if (hashed := _get_hashing_progress().get(name)) is not None:
+        if (hashed := self._hashing.get(name)) is not None:
             return _Phase(CHECKING, hashed)
         cluster = self._cluster
         model = cluster.get_model_plan(name)
@@ -142,8 +146,3 @@ class ModelProgress:
         if slowest.speed == 0:
             amount += ", waiting for Hugging Face"
         return _Phase("Downloading", done / slowest.total, amount)
-
-
-def _get_hashing_progress() -> dict[str, float]:
-    """Return the finished share of each file that is being hashed, by file name."""
-    return {path.name: done for path, done in file_digests.progress.copy().items()}

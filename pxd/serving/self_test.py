@@ -6,6 +6,7 @@ The requests are ordinary ones, so they also test all stages and the links betwe
 
 A pipeline takes over from another only after its test. But clients never wait for one: if nothing
 else serves them, they go first, and show by themselves whether the pipeline can answer at all.
+Only an update of a model's files is always tested first, since the old ones return if it fails.
 
 Each pipeline whose head is on this node has one task, `_keep_tested`. Results are stored, and
 published in the first stage's report. `passed` there means only that the pipeline takes requests: a
@@ -18,7 +19,6 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-import msgspec
 import trio
 
 from pxd.chat.probes import ProbePrompts
@@ -29,7 +29,7 @@ from pxd.models.errors import ModelError, RemoteCodeRefused
 from pxd.p2p.network import NetworkError
 from pxd.serving.cluster import Cluster
 from pxd.serving.data_plane import DataPlane
-from pxd.serving.model_manager.check_results import make_cache_key
+from pxd.serving.model_manager.check_results import SelfTestResult, make_cache_key
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.attempt import RequestAttempt
@@ -96,12 +96,6 @@ def _logprob_span(top: TopLogprobs) -> float:
     return highest - lowest
 
 
-class SelfTestResult(msgspec.Struct, frozen=True):
-    """The stored result of a test in which the pipeline answered, with or without a warning."""
-
-    warning: str
-
-
 class SelfTest:
     """Tests the pipelines that begin at this node. Creating it makes new ones wait for a test."""
 
@@ -111,6 +105,7 @@ class SelfTest:
         self._stages = plane.stages
         self._tokenizers = tokenizers
         self._dispatch = plane.ingress.dispatch
+        self._judge = plane.stages.models.judge_update
         self._results = plane.stages.models.check_results
         self._watched_pipeline_ids: set[str] = set()
         plane.stages.requires_self_test = True
@@ -139,7 +134,9 @@ class SelfTest:
         if not (planned := await self._wait_until(pipeline_id, self._is_reported)):
             return
         key = self._result_key(*planned)
-        if stored := await self._results.get(key, SelfTestResult):
+        stored = await self._results.get(key, SelfTestResult)
+        model, _ = planned
+        if stored and not self._is_update(model):
             self._stages.publish_test(pipeline_id, passed=True, warning=stored.warning)
             if not stored.warning:
                 return
@@ -198,9 +195,14 @@ class SelfTest:
         has_requests = self._get_usage(model).is_busy
         # A pipeline that has failed its test is `untested` too, but has a warning.
         awaits_test = report is not None and report.untested and not report.warning
-        if not (has_requests and awaits_test):
+        if not (has_requests and awaits_test) or self._is_update(model):
             return False
         return not any(pipeline_status(other, members).is_ready for other in model.all_pipelines)
+
+    def _is_update(self, model: ModelPlan) -> bool:
+        """Whether the test decides if these files replace others. Requests then wait for it."""
+        entry = self._cluster.model_settings.entry_of(model.name)
+        return entry is not None and entry.next == model.spec.revision
 
     def _get_usage(self, model: ModelPlan) -> ModelUse:
         return self._cluster.model_uses().get(model.name, ModelUse())
@@ -245,9 +247,13 @@ class SelfTest:
                 if num_failures > 1:
                     log.error("pipeline %s cannot serve %s: %s", pipeline_id, model.name, error)
                     reason = f"failed its self-test: {error}"
+                    if not await self._judge(model, reason, has_answered=False):
+                        return None
                     self._stages.publish_test(pipeline_id, passed=False, warning=reason)
                     await trio.sleep(RETRY_S)
                 continue
+            if not await self._judge(model, warning, has_answered=True):
+                return None
             if warning:
                 log.warning("%s is served, but %s", model.name, warning)
             self._stages.publish_test(pipeline_id, passed=True, warning=warning)

@@ -84,8 +84,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """How many times slower than usual plans assume it to be; 0 at normal speed."""
     files: list[str] = []
     """The models of which it has some or all files."""
-    free_disk: list[int] = []
-    """Free bytes for its data directory, and for the hub's cache if that is on another disk."""
+    free_disk: int | None = None
+    """The bytes that models may still take on its disk."""
     faults: list[str] = []
     """Corruption found in its memory or on its disk in the last hour. Also part of `problem`."""
     resumed_answers: int = 0
@@ -315,6 +315,10 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     whole: bool
     external: int = 0
+    layers: list[tuple[int, int]] = []
+    """The ranges [start, end) that it has."""
+    other_revisions: int = 0
+    """How much of `size` belongs to an update, or to the files that one replaces."""
 
 
 class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
@@ -331,7 +335,7 @@ class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
     is_outdated: bool = False
     """Whether all copies differ from the files that were last pulled or chosen."""
     copies: list[StoredCopy] = []
-    files_digest: str = ""
+    revision: str = ""
     """Changes whenever its files do."""
     details: ModelDetails = ModelDetails()
 
@@ -385,6 +389,8 @@ class RemovedModel(msgspec.Struct, frozen=True, kw_only=True):
 
     model: str
     copies: list[RemovedCopy] = []
+    is_kept: bool = False
+    """Whether only one machine has freed its copy."""
     offline: list[str] = []
 
 

@@ -6,6 +6,7 @@ from typing import Literal
 import msgspec
 
 from pxd.cluster.model_status import ModelState
+from pxd.units import format_layer_range
 from pxd.views.formats import (
     format_duration,
     format_list,
@@ -84,7 +85,7 @@ class ListedModel(msgspec.Struct, frozen=True):
             return ", ".join(filter(None, (progress, added.reason)))
         if self.state == "incomplete":
             return "files are missing; `pxd pull` downloads the rest, `pxd rm` frees the space"
-        return ""
+        return added.reason if added else ""
 
     @property
     def size(self) -> int:
@@ -127,11 +128,15 @@ def format_disk_size(size: float) -> str:
 
 
 def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
-    """Format a copy as "ben 7.1 GiB (part)". Files that pxd did not put there are "external"."""
+    """Format a copy as "ben 7.1 GiB (layers 1–16)". Files that pxd did not put there are
+    "external"."""
     machine = names.get(copy.node, "a machine")
     if not copy.size:
         return f"{machine} (built in)" if copy.whole else f"{machine} (no files yet)"
-    notes = [] if copy.whole else ["part"]
+    ranges = " and ".join(format_layer_range(*layers) for layers in copy.layers)
+    notes = [] if copy.whole else [f"layers {ranges}" if ranges else "part"]
+    if copy.other_revisions:
+        notes.append(f"{format_disk_size(copy.other_revisions)} of another revision")
     if copy.external == copy.size:
         notes.append("external")
     elif copy.external:
@@ -158,11 +163,7 @@ def disk_notes(status: ClusterStatus) -> list[str]:
 
 
 def format_free_disk(node: NodeView) -> str:
-    if len(node.free_disk) > 1:
-        return (
-            f"{format_size(node.free_disk[0])}, and {format_size(node.free_disk[1])} for downloads"
-        )
-    return format_size(node.free_disk[0]) if node.free_disk else "unknown"
+    return "unknown" if node.free_disk is None else format_size(node.free_disk)
 
 
 def format_download(download: DownloadView) -> str:
@@ -214,6 +215,8 @@ def describe_removal(removed: RemovedModel) -> list[str]:
     sentences = [
         f"{name} is removed." if is_complete else f"{name} has not been removed everywhere yet."
     ]
+    if removed.is_kept:
+        sentences = [f"{name} stays available; `pxd list` shows where."]
     sentences.append(f"Freed {format_list(freed, len(freed))}." if freed else "No space was freed.")
     for copy in copies:
         sentences += [

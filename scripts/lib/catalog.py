@@ -32,12 +32,14 @@ from pxd.executors.backends import Backend
 from pxd.executors.loading.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalog
-from pxd.models.gguf.hub_repository import GgufRepository
+from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.shards import INDEX_NAME
-from pxd.models.store.chunks import BOOKKEEPING_DIR
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
+from pxd.store.importers.file_names import all_part_paths
+from pxd.store.importers.hub_gguf import GgufRepository
+from pxd.store.importers.hub_repository import Repository
 from pxd.wire import DEFAULT_VARIANT
 
 Config = dict[str, Any]
@@ -234,8 +236,9 @@ def _fetch(entry: Config) -> None:
         repository.pop("checked", None)
     for gguf in entry.get("gguf", ()):
         name, _, tag = gguf["id"].partition(":")
-        files = GgufRepository(name)
-        gguf["size"] = sum(part.size for part in files.parts_of(files.find_model(tag)))
+        files = Repository(name)
+        parts = all_part_paths(Path(GgufRepository(files).find_model(tag)))
+        gguf["size"] = sum(files.look_up(str(part)).size for part in parts)
         gguf.pop("checked", None)
 
 

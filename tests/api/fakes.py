@@ -405,7 +405,7 @@ class FakeChoices:
         return ModelChoiceResult(name, names, outgoing, changed, options=options)
 
 
-class FakeDownloads:
+class FakePulls:
     """Has everything at once, but for `nonsense`."""
 
     def __init__(self) -> None:
@@ -413,7 +413,9 @@ class FakeDownloads:
         self.asked: list[tuple[str, bool]] = []
         self.until_complete = trio.lowlevel.checkpoint
 
-    async def add(self, name: str, wanted: str = "", *, hub_only: bool = False) -> PulledModelView:
+    async def pull(
+        self, name: str, wanted: str = "", *, hub_only: bool = False, replace: bool = False
+    ) -> PulledModelView:
         await trio.lowlevel.checkpoint()
         self.asked.append((name, hub_only))
         name = wanted or name
@@ -422,7 +424,7 @@ class FakeDownloads:
         self.names.append(name)
         return PulledModelView(name=name, state="fetching")
 
-    async def wait_until_complete(self, name: str) -> None:
+    async def wait_until_pulled(self, name: str) -> None:
         await self.until_complete()
 
 
@@ -445,10 +447,10 @@ class FakeModelFiles:
     """In place of a `ModelManager`: all models have one small configuration."""
 
     @property
-    def models(self) -> "FakeModelFiles":
+    def store(self) -> "FakeModelFiles":
         return self
 
-    specs = models
+    specs = store
 
     def tool_support(self, name: str) -> ToolSupport:
         return ToolSupport(summary="generic syntax")
@@ -479,7 +481,7 @@ class FakeDaemon:
         self.drains = FakeDrains()
         self.model_settings = SettingsManager(self.access.view, self.access, FakeModelFiles())
         self.served_models = FakeChoices(self.model_settings)
-        self.downloads = FakeDownloads()
+        self.models = FakePulls()
         self.remover = FakeRemover()
         self.operations = self
         self.control_token = TOKEN

@@ -10,7 +10,7 @@ from transformers import PreTrainedTokenizerFast
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, PromptTooLong
 from pxd.models.errors import ModelError
 from pxd.models.infill_templates import choose_infill_template
-from pxd.serving.model_manager.capabilities import read_capabilities
+from pxd.store.disk.capabilities import read_capabilities
 from tests.models.gguf_files import TOKENS, directory_of, write_gguf
 
 QWEN = "<|fim_prefix|> <|fim_suffix|> <|fim_middle|> <|file_sep|>"

@@ -208,7 +208,7 @@ def test_pull_waits_until_it_is_here(server: LiveServer) -> None:
     added(server, state="here", progress=1.0)
     done = pxd("pull", "acme/other")
     assert done.exit_code == 0, done.stderr
-    assert server.daemon.downloads.names == ["acme/other"]
+    assert server.daemon.models.names == ["acme/other"]
     assert "Pulled acme/other." in done.stdout
     assert "in the background" in pxd("pull", "--no-wait", "acme/other").stdout
 
@@ -247,7 +247,7 @@ def test_a_model_is_pulled_with_an_adapter(server: LiveServer, tmp_path: Path) -
     given = ("acme/other", "--adapter", str(tmp_path))
     assert pxd("pull", "--no-wait", *given).exit_code == 0
     assert "Pulling sql" in pxd("pull", "--no-wait", *given, "--name", "sql").stdout
-    assert server.daemon.downloads.names[0] == join_adapter("acme/other", str(tmp_path))
+    assert server.daemon.models.names[0] == join_adapter("acme/other", str(tmp_path))
     assert pxd("pull", "acme/other", "--name", "sql").exit_code == 2
     for missing in ("./nowhere", "nowhere"):
         assert pxd("pull", "acme/other", "--adapter", missing).exit_code == 2
@@ -285,7 +285,7 @@ def test_remove_says_what_is_freed_and_what_is_left(server: LiveServer) -> None:
 
 
 def test_the_list_says_what_each_machine_stores(server: LiveServer) -> None:
-    anna, ben = node("anna", free_disk=[50 << 30]), node("ben", free_disk=[9 << 30])
+    anna, ben = node("anna", free_disk=50 << 30), node("ben", free_disk=9 << 30)
     copies = [
         StoredCopy(node=anna.id, size=4 << 30, whole=True, external=4 << 30),
         StoredCopy(node=ben.id, size=1 << 30, whole=False),
@@ -320,10 +320,10 @@ def test_ollamas_commands(server: LiveServer) -> None:
     assert pxd("stop", "demo", "--now").exit_code == 0
     assert server.daemon.served_models.choice.names == ()
     assert pxd("run", "demo:latest", "Hi").exit_code == 0
-    assert server.daemon.downloads.names == []
+    assert server.daemon.models.names == []
     added(server, state="here")
     assert pxd("run", "hf.co/acme/other", "Hi").stderr
-    assert server.daemon.downloads.names == ["acme/other"]
+    assert server.daemon.models.names == ["acme/other"]
 
 
 def test_the_list_says_what_is_on_its_way_here(server: LiveServer) -> None:

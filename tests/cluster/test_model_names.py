@@ -27,7 +27,6 @@ HUB = "/home/ann/.cache/huggingface/hub/models--Qwen--Qwen3-8B/snapshots/0123abc
         ),
         ("/data/manifests/registry.ollama.ai/library/qwen3/8b", "qwen3:8b", "library/qwen3:8b"),
         ("/data/manifests/hf.co/Qwen/Qwen3-GGUF/latest", "Qwen3-GGUF", "Qwen/Qwen3-GGUF"),
-        ("/cache/pxd/models/tiny-4bit-0123456789abcdef", "tiny-4bit", "models/tiny-4bit"),
         ("/", "/", "/"),
     ],
 )

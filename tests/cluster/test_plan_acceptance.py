@@ -86,7 +86,7 @@ def line(*stages: tuple[str, int, int], model: str = "m") -> PipelinePlan:
 
 GOOD = ModelPlan(
     name="m",
-    spec=spec(fingerprint="f", layers=8),
+    spec=spec(revision="f", layers=8),
     pipelines=(line(("a", 0, 3), ("b", 3, 8)), line(("c", 0, 8))),
     spares=(StagePlan("d", 2, 5),),
 )
@@ -135,7 +135,7 @@ def test_every_layer_has_its_cost() -> None:
     assert "its cost" in find_plan_error(plan(costing(layer_flops=(1,) * 7)))
     assert "its cost" in find_plan_error(plan(costing(kv_bytes_per_token=())))
     short = msgspec.structs.replace(
-        costing(), spec=spec(9, fingerprint="f"), pipelines=(line(("a", 0, 9)),)
+        costing(), spec=spec(9, revision="f"), pipelines=(line(("a", 0, 9)),)
     )
     assert "costs 8" in find_plan_error(plan(short))
 

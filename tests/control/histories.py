@@ -17,13 +17,15 @@ from msgspec.structs import replace
 from pxd.cluster.causes import Support
 from pxd.cluster.demand import DemandTracker
 from pxd.cluster.membership.member_list import Member
+from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec, Revision
+from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.cluster.plan_memory import is_overcommitted, iter_kv_capacities, planned_context
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
+from pxd.cluster.replicated import next_stamp
 from pxd.control.reconcile import reconcile
 from pxd.control.snapshot import ReconcilerState, Snapshot, SpecQuery
 
@@ -155,8 +157,9 @@ class History:
 
     def pull(self) -> object:
         name = self.disturb([*SIZES])
-        files = f"{self.now}"
-        self.settings = self.settings.with_revision(self.now, name, Revision(files, "", files))
+        stamp = next_stamp(self.now, self.settings.names)
+        entry = ModelEntry(stamp=stamp, name=name, current=str(stamp))
+        self.settings = self.settings.with_entry(entry)
         return name
 
     def elect(self) -> object:

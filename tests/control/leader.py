@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.cluster.plan_memory import is_overcommitted
@@ -40,7 +40,6 @@ def description(layers: int = 6, layer_bytes: int = GIB) -> ModelDescription:
         tied=False,
         kv_bytes_per_token=(4,) * layers,
         splits=tuple(range(1, layers)),
-        fingerprint="f",
     )
 
 
@@ -68,7 +67,7 @@ class Models:
         context = options.variant(described.context).scaled_context or described.context
         cost = combine_costs(msgspec.structs.replace(described, context=context), None)
         spec = ModelSpec(
-            revision=Revision(described.fingerprint, "c0ffee" * ("/" in name), "m"),
+            revision="m",
             context=described.context,
             cost=cost,
             why_unsplit=described.unsupported,

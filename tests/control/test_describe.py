@@ -116,7 +116,7 @@ async def test_a_cut_that_a_node_has_rejected_is_planned_anew(clock: MockClock) 
     models = cutting(2, 3, 4)
     async with mixed(8, models, b=models) as leader:
         [cut] = leader.cuts
-        leader.record("b", rejected_cuts=(RejectedCut(leader.model().spec.files_digest, cut),))
+        leader.record("b", rejected_cuts=(RejectedCut(leader.model().spec.revision, cut),))
         await leader.run_for(5)
         [new_cut] = leader.cuts
         assert new_cut != cut

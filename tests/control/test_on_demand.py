@@ -11,7 +11,6 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.cluster.model_spec import Revision
 from pxd.cluster.plan_memory import planned_context
 from pxd.cluster.records import FormerMember, FormerModel, ModelOnDisk
 from pxd.control import plan_requests, residency
@@ -34,7 +33,7 @@ from pxd.views.progress import SHOW_AFTER_S
 from tests.control.household import IDLE_S, LOAD_S, Household
 from tests.control.leader import GIB
 from tests.markers import extended_except
-from tests.serving.views import set_revision
+from tests.serving.views import add_name
 
 
 async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockClock) -> None:
@@ -58,7 +57,7 @@ async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockC
                     house.record(stage.node, stages=(msgspec.structs.replace(report, **changes),))
                 assert str(progress.poll(name)) == shown
             await trio.sleep(LOAD_S)
-            assert progress.poll_all([]) == {}
+            assert progress.poll_all([], {}) == {}
 
 
 async def test_a_load_has_its_bar_from_the_first_notice(clock: MockClock) -> None:
@@ -190,10 +189,6 @@ async def test_names_keys_and_parts_that_load_nothing(clock: MockClock) -> None:
             await house.request("half")
         with pytest.raises(UnknownModel):
             await house.request("purple")
-        for node, owner in (("b", "acme"), ("c", "evil")):
-            house.record(node, models=(ModelOnDisk("one", owner, source=f"{owner}/one"),))
-        with pytest.raises(UnknownModel, match="acme/one and evil/one"):
-            await house.request("one")
         with pytest.raises(LoadForbidden):
             await house.request("red", may_load=False)
         await trio.sleep(5)
@@ -372,7 +367,7 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
     async with Household().running() as house:
         cluster = house.views["b"]
         began = trio.current_time()
-        models = (FormerModel(name, "", is_whole=True),)
+        models = (FormerModel(name, is_whole=True),)
         lost_at = cluster.now() - lost_s_ago
         desk = FormerMember("d", 0, "dead", lost_at, "desk", memory=64 * GIB, models=models)
         cluster.update(former_members=(desk,))
@@ -380,7 +375,7 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
             "a", models=(ModelOnDisk("huge", layers=6, layer_ranges=((0, 6),), size=60 * GIB),)
         )
         house.record("c", models=(ModelOnDisk("tiny", layers=6, layer_ranges=((0, 6),)),))
-        await set_revision(cluster, "half", Revision("weights", "", "files"))
+        add_name(cluster, "half")
         with pytest.raises(CannotLoad, match=f"^{name} {reason}, which is offline.* here: tiny$"):
             await house.request(name)
         waited = trio.current_time() - began

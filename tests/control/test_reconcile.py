@@ -63,14 +63,6 @@ async def test_a_model_is_looked_at_again_as_soon_as_somebody_has_it(clock: Mock
     assert leader.states() == {"sums": "planned"}
 
 
-async def test_the_plan_pins_the_revision_of_the_hub(clock: MockClock) -> None:
-    leader = Leader(Models(description), a=16)
-    leader.choose("acme/sums", "sums")
-    await leader.run_for(10)
-    revisions = {model.name: model.spec.revision.commit for model in leader.plan.models}
-    assert revisions == {"acme/sums": "c0ffee", "sums": ""}
-
-
 async def test_speeds_measured_while_serving_change_no_plan(clock: MockClock) -> None:
     leader = Leader(Models(description), a=8, b=8, c=8)
     await leader.run_for(60)
@@ -127,7 +119,7 @@ async def test_what_is_served_is_the_model_and_not_what_the_leader_has_by_that_n
 ) -> None:
     before = Leader(Models(description), a=8, b=8)
     await before.run_for(60)
-    other = msgspec.structs.replace(description(), fingerprint="another")
+    other = msgspec.structs.replace(description(), context=1234)
     leader = Leader(Models(lambda: other), a=8, b=8)
     leader.sync.offer(msgspec.structs.replace(before.plan, epoch=Epoch(2, "b", 1)))
     leader.obey()

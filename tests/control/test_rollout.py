@@ -183,7 +183,7 @@ async def test_other_weights_of_the_same_name_end_what_is_loaded(clock: MockCloc
     await serving(leader)
     model = leader.model()
     made = [
-        msgspec.structs.replace(model, spec=spec(6, fingerprint="g"), pipelines=(), state="waiting")
+        msgspec.structs.replace(model, spec=spec(6, revision="g"), pipelines=(), state="waiting")
     ]
     [after] = rolled_out(leader, made, Timers({}, 0))
     assert after.spares == ()
@@ -399,7 +399,7 @@ async def test_no_model_has_two_pipelines_while_another_one_has_none(clock: Mock
     leader.obey(b=0)
     await leader.run_for(5)
     assert [pipeline.id for pipeline in leader.model().pipelines] == [
-        pipeline_id("sums", "f", pipeline.stages) for pipeline in (kept, given)
+        pipeline_id("sums", "m", pipeline.stages) for pipeline in (kept, given)
     ]
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import Device, ModelDemand
 from pxd.control.inputs import inputs_from_members
@@ -35,7 +35,7 @@ def serving(*placements: Placement, spares: Placement = (), gib: float = 7) -> L
     ]
     model = ModelPlan(
         name="sums",
-        spec=ModelSpec(revision=Revision("f"), context=512, cost=COST),
+        spec=ModelSpec(revision="f", context=512, cost=COST),
         pipelines=tuple(PipelinePlan(pipeline_id("sums", "f", line), line) for line in lines),
         spares=tuple(StagePlan(*link) for link in spares),
         basis=ReplanInputs(inputs=inputs_from_members("sums", COST, leader.cluster.members)),

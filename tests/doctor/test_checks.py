@@ -23,6 +23,7 @@ from pxd.doctor.facts import Peer
 from pxd.executors.client import unusable_gpu
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.measure.clock_offset import ClockOffset
+from pxd.settings import DataFiles
 from pxd.views import formats
 from pxd.views.status_types import ModelView
 from tests.api.fakes import node
@@ -174,10 +175,10 @@ def test_a_release_is_newer_than_the_commits_before_it(version: str) -> None:
     assert only(versions_and_files.check_versions(facts(ben))).remedy == "update ben to pxd 0.1.0"
 
 
-def holding(who: Peer, files_digest: str) -> Peer:
+def holding(who: Peer, revision: str) -> Peer:
     return msgspec.structs.replace(
         who,
-        record=record(who.name, models=(ModelOnDisk("demo", files_digest), ModelOnDisk("other"))),
+        record=record(who.name, models=(ModelOnDisk("demo", revision), ModelOnDisk("other"))),
     )
 
 
@@ -194,18 +195,21 @@ def test_revisions_of_a_model() -> None:
         )
     )
     assert differ.level == "warning"
-    assert "`pxd pin demo`" in differ.remedy
+    assert "`pxd pull demo`" in differ.remedy
     assert differ.details == ("aaa: this node and carl", "bbb: ben")
     assert versions_and_files.check_models(facts(BEN)) == []
 
 
 def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert versions_and_files.check_files(facts(), {"demo": "demo"}) == []
     gone = str(tmp_path / "gone")
     assert only(versions_and_files.check_files(facts(), {"gone": gone})).level == "problem"
-    made_here = facts(own_record=record("me", models=(ModelOnDisk("gone"),)))
+    made_here = facts(
+        own_record=record("me", models=(ModelOnDisk("gone", layers=1, layer_ranges=((0, 1),)),))
+    )
     assert versions_and_files.check_files(made_here, {"gone": gone}) == []
-    holder = msgspec.structs.replace(BEN, record=record("ben", models=(ModelOnDisk("gone"),)))
+    holder = msgspec.structs.replace(
+        BEN, record=record("ben", models=(ModelOnDisk("gone", layers=1, layer_ranges=((0, 1),)),))
+    )
     both = facts(holder, own_record=made_here.own_record)
     assert versions_and_files.check_files(both, {"gone": gone}) == []
     coming = only(versions_and_files.check_files(facts(holder, CARL), {"gone": gone}))
@@ -335,7 +339,7 @@ def test_no_measurements_in_time() -> None:
 
 
 def test_this_machine(tmp_path: Path) -> None:
-    here = disk_and_memory.measure(tmp_path / "not" / "made" / "yet")
+    here = disk_and_memory.measure(DataFiles(tmp_path / "not" / "made" / "yet"))
     assert here.data_free
     assert 0 < here.pxd_resident < here.total
 

@@ -8,14 +8,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from pxd.cluster.model_entry import ModelEntry
+from pxd.cluster.model_settings import SettingsTable
 from pxd.doctor.findings import Finding
 from pxd.doctor.full.engine_alone import TOP_K, Completion, compare
 from pxd.doctor.full.model_check import GREEDY, ModelCheck
 from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny_model
 from pxd.doctor.full.report import examine_fully
-from pxd.identity import NodeState, write_state
 from pxd.models.errors import ModelError
 from pxd.scheduler.sampling import gumbel_noise
+from pxd.serving.operations.access_files import write_model_settings
 from pxd.settings import DataFiles
 
 
@@ -33,7 +35,8 @@ def test_a_token_is_judged_by_how_much_the_engine_prefers_another() -> None:
 
 def test_a_model_is_found_by_its_name_without_a_node(tmp_path: Path) -> None:
     files, path = DataFiles(tmp_path), write_tiny_model(HYBRID, 2, "llama.cpp", tmp_path).path
-    write_state(files.state, NodeState(local_sources={"Mine": str(path)}))
+    entry = ModelEntry(stamp=2, name="Mine", source=str(path), current="files")
+    write_model_settings(files.model_settings, SettingsTable(names=(entry,)))
     assert find_on_disk("mine", files).path == path
     with pytest.raises(ModelError, match="pxd pull"):
         find_on_disk("nobody/nothing", files)

@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from tests.e2e.reference_answers import MAX_TOKENS, QUESTIONS, reference
 
 from .daemons import DEADLINE_S, cluster, pipelines, serving_on

@@ -8,17 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models.describe import describe_files
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.models.gguf_files import split_gguf
 
-from .daemons import Daemon, pipelines, serving_on, wait_for
+from .daemons import Daemon, serving_on, wait_for
 
 pytest.importorskip("llama_cpp")
 pytestmark = pytest.mark.slow
 
 
-def test_files_are_used_in_place_and_others_store_only_their_layers(
+def test_files_are_used_in_place_and_others_fetch_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Daemon, "_hardware", b"")
@@ -42,12 +41,9 @@ def test_files_are_used_in_place_and_others_store_only_their_layers(
         *_, status = (each.wait_status(serving_on(3), "served by three nodes") for each in daemons)
         [answer] = {each.answer("Hello", max_tokens=12) for each in daemons}
         assert answer
-        layers = {each["node"]: ((each["start"], each["end"]),) for each in pipelines(status)[0]}
-        for daemon in daemons:
-            stored = [describe_files(each) for each in daemon.data_dir.glob("cache/models/*")]
-            expected = [] if daemon is ben else [layers[daemon.id]]
-            assert [each.present_layer_ranges() for each in stored] == expected
+        [stored] = [model for model in status["stored"] if model["name"] != "demo"]
+        assert [copy["node"] for copy in stored["copies"] if copy["external"]] == [ben.id]
 
 
 def _links(daemon: Daemon) -> Iterator[Path]:
-    return daemon.data_dir.glob("cache/gguf/[0-9a-f]*/*.gguf")
+    return daemon.data_dir.glob("pxd-models/views/[0-9a-f]*/*.gguf")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from tests.e2e.reference_answers import MAX_TOKENS, QUESTIONS, reference
 from tests.tiny_models import make_tiny_model
 

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import mlx.core as mx
 
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from tests.checks.bench.float32 import copy_in_float32
 
 

@@ -230,7 +230,7 @@ def _files() -> Iterator[Target]:
     )
     bans = [["a", 1, True, "b", "ann"], ["c", 2, False, "b", ""]]
     yield Target("bans file", in_file(read_bans), (IdentityError,), [json.dumps(bans).encode()])
-    state = NodeState(incarnation=3, term=2, added=("demo",))
+    state = NodeState(incarnation=3, term=2, trusted=("demo",))
     yield Target(
         "state file",
         in_file(identity.read_state),

@@ -49,8 +49,10 @@ def _example(info: inspect.Type, depth: int) -> Any:
             return [_example(item, depth + 1)]
         case inspect.LiteralType(values=values):
             return values[0]
+        case inspect.EnumType(cls=members):
+            return next(iter(members)).value
         case inspect.StrType():
-            examples = ("a" * max(info.min_length or 0, 1), "a.json", "model.safetensors")
+            examples = ("a" * max(info.min_length or 0, 1), "a" * 64, "a/b", "/a")
             return next(text for text in examples if re.search(info.pattern or "", text))
         case inspect.BytesType():
             return b"\x01" * max(info.min_length or 0, 1)

@@ -11,11 +11,11 @@ from typing import Any
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.gguf.linked_directory import generate_metadata_files
+from pxd.models.gguf.metadata_files import generate_metadata_files
 from pxd.models.read_cost import read_cost, read_cost_with_vision
 from pxd.models.shards import INDEX_NAME
-from pxd.serving.model_manager.capabilities import read_capabilities
-from pxd.serving.model_manager.details import read_details
+from pxd.store.disk.capabilities import read_capabilities
+from pxd.store.disk.details import read_details
 from pxd.weights import gguf
 from tests.fuzz.target import InvalidCase, Target, decode_case
 
@@ -79,7 +79,6 @@ _FILE_NAMES = set(_FILES).union(*_VARIANTS)
 
 def _read_model(directory: Path) -> None:
     model_files = describe_files(directory, allow_partial=True)
-    model_files.present_layer_ranges()
     model_files.files_for(0, 1)
     # Each by itself, so that one refusal does not spare the others.
     with suppress(ModelError):
@@ -95,7 +94,7 @@ def _read_gguf(data: bytes) -> None:
     with TemporaryDirectory() as directory:
         path = Path(directory, "model.gguf")
         path.write_bytes(data)
-        for name, text in generate_metadata_files(path, gguf.read_header(path)).items():
+        for name, text in generate_metadata_files(path, gguf.read_header(path), {}).items():
             Path(directory, name).parent.mkdir(exist_ok=True)
             Path(directory, name).write_text(text)
         _read_model(path.parent)

@@ -31,15 +31,13 @@ class Hub(ThreadingHTTPServer):
     def __init__(self, repositories: dict[str, Path], host: str = "127.0.0.1") -> None:
         super().__init__((host, 0), HubHandler)
         self.repositories = repositories
-        self.fetched: list[str] = []
         self.paths: list[str] = []
-        self.revisions: list[str] = []
         self.sent = 0
         """Bytes of weights."""
-        self.breaks_at: int | None = None
-        """The byte of weights at which the connection breaks; the file is refused from then on."""
+        self.damaged_offset: int | None = None
+        """This byte is wrong in the next response of weights that has it."""
         self.fails_after: int | None = None
-        """Once `sent` reaches this, GGUF files break off and then get status 503."""
+        """Once `sent` reaches this, weights break off and then get status 503."""
         self.supports_ranges = True
         self.commit = COMMIT
 
@@ -85,44 +83,23 @@ class HubHandler(BaseHTTPRequestHandler):
             self._fail(403, "GatedRepo")
         elif name not in self.server.repositories:
             self._fail(401 if name == "acme/private" else 404, "RepoNotFound")
-        elif path == f"/api/models/{name}/tree/{COMMIT}":
-            self._send(json.dumps(self._tree(name)).encode())
         elif path == f"/api/models/{name}/commits/main":
             commit = {"id": COMMIT, "authors": [], "date": "2026-01-01T00:00:00.000Z"}
             self._send(json.dumps([commit | {"title": "", "message": ""}]).encode())
         elif path.startswith("/api/models/"):
-            revision = re.search("/revision/([^/]+)", path)
-            self.server.revisions.append(revision[1] if revision else "")
             self._send(json.dumps(self._info(name)).encode())
         else:
             match = re.fullmatch(rf"/{name}/resolve/([^/]+)/(.+)", path)
-            self.server.revisions.append(match[1] if match else "")
             file = self.server.repositories[name] / (match[2] if match else "nothing")
-            if not file.is_file():
+            if not file.is_file() or (match and match[1] not in ("main", self.server.commit)):
                 self._fail(404, "EntryNotFound")
-                return
-            if with_body:
-                self.server.fetched.append(file.name)
-            if with_body and file.suffix == ".safetensors":
-                self._send_weights(file.read_bytes())
                 return
             if not with_body:
                 self._send_headers(file.stat().st_size, _digest(file))
-            elif file.suffix == ".gguf":
+            elif file.suffix in (".gguf", ".safetensors"):
                 self._send_range(file)
             else:
                 self._send(file.read_bytes())
-
-    def _send_weights(self, data: bytes) -> None:
-        start, end = int(self.headers.get("Range", "bytes=0-")[6:-1]), self.server.breaks_at
-        if end is not None and self.server.sent >= end:
-            self._fail(403, "Broken")
-            return
-        self.send_response(206 if start else 200)
-        self.send_header("Content-Length", str(len(data) - start))
-        self.end_headers()
-        self.server.sent += self.wfile.write(data[start:end])
-        self.close_connection = end is not None
 
     def _send_range(self, file: Path) -> None:
         hub = self.server
@@ -140,7 +117,10 @@ class HubHandler(BaseHTTPRequestHandler):
             self.send_header("Content-Range", f"bytes {first}-{last}/{size}")
         with file.open("rb") as stream:
             stream.seek(first)
-            data = stream.read(last + 1 - first)
+            data = bytearray(stream.read(last + 1 - first))
+        if hub.damaged_offset is not None and first <= hub.damaged_offset <= last:
+            data[hub.damaged_offset - first] ^= 1
+            hub.damaged_offset = None
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         hub.sent += min(allowed, len(data))
@@ -157,17 +137,6 @@ class HubHandler(BaseHTTPRequestHandler):
         gguf = {"architecture": "llama"}
         return {"id": name, "sha": self.server.commit, "siblings": files, "gguf": gguf}
 
-    def _tree(self, name: str) -> list[dict[str, object]]:
-        return [
-            {
-                "type": "file",
-                "path": path.name,
-                "size": path.stat().st_size,
-                "oid": hashlib.sha1(path.read_bytes()).hexdigest(),
-            }
-            for path in sorted(self.server.repositories[name].iterdir())
-        ]
-
     def _send(self, data: bytes) -> None:
         self._send_headers(len(data), hashlib.sha256(data).hexdigest())
         self.wfile.write(data)
@@ -176,7 +145,7 @@ class HubHandler(BaseHTTPRequestHandler):
         self.send_response(200)
         self.send_header("Content-Length", str(size))
         self.send_header("ETag", f'"{digest}"')
-        self.send_header("X-Repo-Commit", COMMIT)
+        self.send_header("X-Repo-Commit", self.server.commit)
         self.end_headers()
 
     def _fail(self, status: int, code: str) -> None:

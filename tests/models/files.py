@@ -4,14 +4,13 @@ import json
 import math
 import os
 import random
-import subprocess
+import shutil
 from pathlib import Path
 from typing import Any
 
-from pxd.models.store.files_to_send import SharedFiles
-from pxd.models.store.library import ModelLibrary
-from pxd.models.store.manifest import ModelLabel
-from pxd.models.store.model_store import make_directory, open_weights, write_header, write_label
+from pxd.models.describe import INCOMPLETE_TENSORS
+from pxd.models.gguf.directory import weight_files
+from pxd.models.shards import read_tensor_spans
 
 CONFIG: dict[str, Any] = {
     "model_type": "llama",
@@ -116,25 +115,16 @@ def flip(path: Path, directory_of: int, *, secretly: bool = False) -> None:
         os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns))
 
 
-def keep_part(name: str, source: Path, root: Path, tensors: frozenset[str]) -> Path:
-    """A directory as one is after `tensors` of `source` have come from another node; `root` is that
-    of a `ModelLibrary`."""
-    library = ModelLibrary(root)
-    files = SharedFiles(source, library.digests_dir)
-    manifest = files.manifest
-    directory = library.store.directory_of(name, manifest)
-    make_directory(directory)
-    for file in manifest.all_files:
-        write_header(directory, file, files.read(file.name, 0, file.header_size))
-    write_label(directory, ModelLabel(name, *manifest.identity))
-    for weights in open_weights(directory):
-        for file_name, number in weights.chunks_of(tensors):
-            data = memoryview(files.read(file_name, *weights.span(number, 1)))
-            weights.write(number, data, files.digests(file_name, number, 1))
+def keep_part(source: Path, directory: Path, tensors: frozenset[str]) -> Path:
+    """Make a directory like a view in which only `tensors` of `source` have arrived."""
+    shutil.copytree(source, directory)
+    incomplete = []
+    for path in weight_files(directory):
+        with path.open("r+b") as file:
+            for name, (begin, end) in read_tensor_spans(path).items():
+                if name not in tensors:
+                    os.pwrite(file.fileno(), bytes(end - begin), begin)
+                    incomplete.append(name)
+    (directory / INCOMPLETE_TENSORS).parent.mkdir(exist_ok=True)
+    (directory / INCOMPLETE_TENSORS).write_text(json.dumps(incomplete))
     return directory
-
-
-def du(*files: Path) -> int:
-    """The bytes that files take on their disk, by the system's own tool."""
-    lines = subprocess.run(["du", "-ck", *files], capture_output=True, check=True).stdout
-    return int(lines.splitlines()[-1].split()[0]) << 10

@@ -13,7 +13,7 @@ from gguf import (
 )
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from pxd.models.gguf.linked_directory import write_directory
+from pxd.store.importers.local import write_directory
 from pxd.weights.gguf import GgufHeader, Metadata, encode_header, encode_value, read_header
 
 HIDDEN, HEADS, KV_HEADS, WIDE = 64, 4, 2, 32

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from pxd.models.catalog import find_catalog_entry
-from pxd.models.gguf.linked_directory import temporary_model_directory
 from pxd.serving.model_manager.planned_cost import read_planned_cost
+from pxd.store.importers.preview import preview
 from tests.markers import extended_except
 from tests.simulated_card.shapes import catalog_shape, write_sparse_gguf
 
@@ -22,7 +22,7 @@ def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path:
     entry = find_catalog_entry(name)
     estimate = entry.cost(entry.gguf[0])
     file = write_sparse_gguf(catalog_shape(name), tmp_path / "model.gguf")
-    with temporary_model_directory(file) as directory:
+    with preview(file) as directory:
         actual = read_planned_cost(directory)
     assert estimate.splits == actual.splits
     assert sum(estimate.kv_bytes_per_token) == pytest.approx(sum(actual.kv_bytes_per_token), 0.06)

@@ -6,7 +6,6 @@ import pytest
 
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import MTP_HEAD
 from pxd.models.shards import INDEX_NAME
 from tests.models.files import (
     CONFIG,
@@ -68,41 +67,19 @@ def test_what_a_configuration_leaves_out_is_none_or_comes_from_the_names(tmp_pat
         describe_files(write_model(tmp_path, {"weight": ("F32", (1,))}, absent))
 
 
-def test_the_fingerprint_tells_models_apart_but_not_paths(tmp_path: Path) -> None:
-    def fingerprint(name: str, **changes: Any) -> str:
-        return describe_files(write_model(tmp_path / name, **changes)).fingerprint
-
-    first = fingerprint("a")
-    assert fingerprint("b", config={"_name_or_path": "/somewhere/else"}) == first
-    assert fingerprint("c", config={"rope_theta": 5.0}) != first
-    assert fingerprint("e", shapes=model_shapes(tied=True)) != first
-
-
-def test_a_separate_mtp_head_does_not_change_the_fingerprint(tmp_path: Path) -> None:
-    plain, with_head = write_model(tmp_path / "plain"), write_model(tmp_path / "with_head")
-    write_safetensors(with_head / MTP_HEAD, {"mtp.fc.weight": ("BF16", (8, 16))})
-    assert MTP_HEAD in describe_files(with_head).present_files
-    assert describe_files(with_head).fingerprint == describe_files(plain).fingerprint
-
-
-@pytest.mark.usefixtures("hub_cache")
-def test_parts_of_a_sharded_model_have_one_fingerprint(tmp_path: Path) -> None:
-    """Of one commit of the hub, each node has the files with its own layers."""
+def test_sizes_are_estimated_from_the_index(tmp_path: Path) -> None:
     shapes = model_shapes()
-    whole = describe_files(write_sharded(tmp_path / "whole" / "snapshots" / "c0ffee", shapes))
-    part = write_sharded(tmp_path / "part" / "snapshots" / "c0ffee", shapes)
+    whole = describe_files(write_sharded(tmp_path / "whole", shapes))
+    part = write_sharded(tmp_path / "part", shapes)
     for file in part.glob("*.safetensors"):
         file.unlink()
-    estimated = describe_files(part)
-    assert estimated.fingerprint == whole.fingerprint
+    estimated = describe_files(part, allow_partial=True)
     assert not estimated.has_exact_sizes
     assert len(estimated.missing) == 3
     total = sum(whole.layer_bytes) + whole.embedding_bytes + whole.lm_head_bytes
     estimate = sum(estimated.layer_bytes) + estimated.embedding_bytes + estimated.lm_head_bytes
     assert 0.9 * total < estimate < 1.1 * total
     assert estimated.embedding_bytes == 160
-    other = part.rename(part.with_name("beef"))
-    assert describe_files(other).fingerprint != whole.fingerprint
 
 
 def test_what_a_directory_lacks_is_named(tmp_path: Path) -> None:

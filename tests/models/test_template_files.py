@@ -9,8 +9,8 @@ import pytest
 
 from pxd.chat.conversation import Message, Tool
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.template_files import read_templates, write_templates
 
 SETTINGS = json.loads((DEMO_DIRECTORY / "tokenizer_config.json").read_text())

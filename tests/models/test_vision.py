@@ -11,7 +11,7 @@ from pxd.models.describe import describe_files
 from pxd.models.read_cost import read_cost, read_cost_with_vision
 from pxd.models.vision import read_vision
 from pxd.planning.model import ModelCost
-from pxd.serving.model_manager.capabilities import read_capabilities
+from pxd.store.disk.capabilities import read_capabilities
 from tests.cli.tools import pxd
 from tests.models.files import CONFIG, Shapes, layer_shapes, write_model, write_sharded
 

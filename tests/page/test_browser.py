@@ -23,7 +23,7 @@ from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Page, expect, sync_playwright
 
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.views.status_types import Event, LocalModelView
 from tests.api.access.key_requests import make
 from tests.api.fakes import TOKEN, FakeDaemon, live_server

@@ -324,3 +324,14 @@ def test_stages_keep_their_order_when_the_boundaries_move(order: str) -> None:
     previous = (((first, 0, 3), (middle, 3, 7), (last, 7, 9)),)
     moved = replanned(previous, inputs, rebalance=True)
     assert placements_of(moved) == (((first, 0, 3), (middle, 3, 6), (last, 6, 9)),)
+
+
+@pytest.mark.parametrize("first", ["a", "b"])
+@pytest.mark.parametrize("cut", [14, 16, 17])
+def test_a_restart_leaves_layers_on_their_disks(first: str, cut: int) -> None:
+    offers = [msgspec.structs.replace(offer(name, "a100-80g"), max_layers=20) for name in "abc"]
+    inputs = inputs_of(model_of(32), offers)
+    placement = (first, 0, cut), ("c", cut, 32)
+    stored = tuple(Spare(*stage) for stage in placement)
+    basis = ReplanInputs(inputs=inputs, rebalance=True, max_pipelines=1, stored=stored)
+    assert [*placements_of(replan(basis))] == [placement]

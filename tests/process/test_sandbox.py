@@ -12,7 +12,7 @@ import trio
 from pxd.doctor.sandbox_check import check_sandbox
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorError
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.process import scratch
 from pxd.process.child_process import worker_environment
 from pxd.process.sandbox import ENV_VAR, landlock_version

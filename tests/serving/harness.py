@@ -42,12 +42,12 @@ from pxd.models.config import RequestDefaults
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageArray, ImageInputs
 from pxd.models.pooling import EmbeddingConfig
-from pxd.models.store.integrity import WeightStamps
 from pxd.scheduler.blocks import blocks_for
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.requests.generation import Constraint, Message, Tool
 from pxd.settings import Settings
+from pxd.store.disk.stage_files import StageFiles
 from pxd.wire import (
     Buffer,
     CopyDone,
@@ -240,15 +240,17 @@ class FakeModels:
     async def tokenizer(self, name: str) -> FakeTokenizer:
         return FakeTokenizer()
 
-    async def fetch_layers(
-        self, name: str, fingerprint: str, start: int, end: int, progress: object, **_: bool
-    ) -> Path:
+    async def fetch_layers(self, name: str, revision: str, progress: object) -> Path:
         return Path("/models") / name
 
-    fetch_verified = fetch_layers
+    @contextlib.asynccontextmanager
+    async def open_stage(
+        self, model: ModelPlan, start: int, end: int, progress: object, *, reread: bool
+    ) -> AsyncIterator[StageFiles]:
+        yield StageFiles(await self.fetch_layers(model.name, model.spec.revision, progress))
 
-    async def weight_stamps(self, directory: Path) -> WeightStamps:
-        return WeightStamps(directory)
+    async def judge_update(self, model: ModelPlan, warning: str, *, has_answered: bool) -> bool:
+        return True
 
 
 _Submitted = tuple[Step, Buffer, Callable[[StepResult], None]]

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 import trio
 
-from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, ModelChoice
 from pxd.executors.backends import Backend
@@ -79,7 +79,7 @@ class RealExecutor(ArithmeticExecutor):
 
 
 class Models:
-    """A `ModelSource` for the models in `directory`, as one kind of executor sees them."""
+    """A `ModelSpecs` for the models in `directory`, as one kind of executor sees them."""
 
     def __init__(self, directory: Path, kind: str) -> None:
         self.directory, self.kind = directory, kind
@@ -96,7 +96,7 @@ class Models:
     async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
         own = await self.describe(name)
         cost = combine_costs(await self.describe(name, options.variant(own.context)), None)
-        return ModelSpec(revision=Revision(own.fingerprint), context=own.context, cost=cost)
+        return ModelSpec(revision="f", context=own.context, cost=cost)
 
     def holders(self, name: str) -> list[str]:
         return []

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ from trio.testing import MockClock
 
 from pxd.chat.probes import ProbePrompt, ProbePrompts
 from pxd.cluster.demand import ModelUse
+from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.self_test import (
@@ -23,7 +25,7 @@ from pxd.serving.self_test import (
 )
 from pxd.serving.status.view import model_views
 from pxd.wire import Buffer, Logprobs, Nack, NackCode, Sampled, SampledToken, Step
-from tests.serving.harness import ArithmeticExecutor, FakeTokenizer, ServingCluster
+from tests.serving.harness import ArithmeticExecutor, FakeModels, FakeTokenizer, ServingCluster
 from tests.serving.pipeline.frail_executor import Frail
 from tests.serving.prompts import ask, expected
 
@@ -188,3 +190,20 @@ async def test_scores_that_are_scaled_are_noticed(times: int, warning: str) -> N
         return [((before[-1] + 1, -0.5 * times), (90, -4.0 * times)) for before in prompts]
 
     assert await find_warning(likeliest, PROBES) == warning
+
+
+async def test_an_update_takes_no_request_before_its_verdict(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(FakeModels, "judge_update", judge := AsyncMock(return_value=False))
+    async with with_selftest(Babbler) as cluster:
+        node = cluster.nodes["a"]
+        monkeypatch.setattr(node.view, "model_uses", lambda: {"sums": ModelUse(waiting_since=0.0)})
+        [model] = cluster.publish("a").models
+        entry = ModelEntry(
+            stamp=2, phase=Phase.TESTING, name="sums", current="old", next=model.spec.revision
+        )
+        node.view.model_settings = node.view.model_settings.with_entry(entry)
+        await trio.sleep(60)
+        assert "noise" in judge.call_args.args[1]
+        assert told(cluster)[0] == "loading"

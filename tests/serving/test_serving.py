@@ -214,13 +214,13 @@ async def test_a_stage_with_damaged_files_loads_again_without_its_offloaded_kv(
 async def test_a_stage_says_why_it_restarts_while_it_checks_its_weights(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def fetch_verified(*arguments: Any, **_: bool) -> None:
-        arguments[-1](0.5, "checking the weights")
+    async def fetch_layers(*arguments: Any, **_: bool) -> None:
+        arguments[-1]("verify", 0.5, "checking the weights")
         await trio.sleep_forever()
 
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
-        monkeypatch.setattr(FakeModels, "fetch_verified", fetch_verified)
+        monkeypatch.setattr(FakeModels, "fetch_layers", fetch_layers)
         cluster.nodes["b"].executors[-1].die("killed by signal 9")
         await cluster.until(lambda: 0 < cluster.members["b"].record.stages[0].progress < 0.5)
         assert cluster.members["b"].record.stages[0].load_step == "verify"

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import trio
 
-from pxd.cluster.model_spec import Revision
+from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.records import NodeRecord
 from pxd.identity import NodeState
 from pxd.serving.cluster import Cluster
@@ -85,9 +85,7 @@ def configure(cluster: Cluster, model: str, values: Mapping[str, Any]) -> None:
     cluster.model_settings = cluster.model_settings.with_changes(NOW, model, values, {})
 
 
-async def set_revision(
-    cluster: Cluster, model: str, revision: Revision, offline: tuple[str, ...] = ()
-) -> None:
-    """In place of `AccessControl.set_revision`."""
-    cluster.model_settings = cluster.model_settings.with_revision(NOW, model, revision, offline)
-    cluster.changed.notify()
+def add_name(cluster: Cluster, model: str, revision: str = "files", source: str = "") -> None:
+    """Point a name to a revision in one node's view, as a pull does."""
+    entry = ModelEntry(stamp=2, name=model, source=source, current=revision)
+    cluster.model_settings = cluster.model_settings.with_entry(entry)

@@ -11,7 +11,7 @@ from pxd.chat.conversation import Message, Tool, ToolCall
 from pxd.chat.output_parser import OutputParser
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from tests.checks.clients import __main__ as clients
 from tests.checks.clients import try_client as trial
 from tests.checks.clients.scripted_completions import FILE, PERSON, completion_for

@@ -48,7 +48,7 @@ class _ListedModel(msgspec.Struct, frozen=True):
     """The part of `size` that is on GPUs."""
     alias_of: str | None = None
     """The model, if this entry is one of its aliases."""
-    files_digest: str = ""
+    revision: str = ""
     details: ModelDetails = ModelDetails()
 
 
@@ -87,7 +87,7 @@ class ModelRoutes:
         for model in status.stored:
             listed = by_name.get(model.name) or self._describe_stored_model(model)
             by_name[model.name] = msgspec.structs.replace(
-                listed, files_digest=model.files_digest, details=model.details
+                listed, revision=model.revision, details=model.details
             )
         usable = usable_models(request, status)
         # The order is: the default, pinned models, those loaded on demand, stored ones, the demo.
@@ -190,7 +190,7 @@ class ModelRoutes:
         return model.details.modified or self._created
 
     def _format_for_ollama(self, model: _ListedModel) -> dict[str, Any]:
-        identity = model.files_digest or model.alias_of or model.name
+        identity = model.revision or model.alias_of or model.name
         return {
             "name": model.name,
             "model": model.name,

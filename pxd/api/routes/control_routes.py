@@ -85,6 +85,13 @@ class ModelBody(msgspec.Struct, forbid_unknown_fields=True):
 class NamedBody(ModelBody):
     name: Annotated[str, Meta(pattern=r"\A([A-Za-z0-9][\w.-]{0,95})?\Z")] = ""
     """What a new model with an adapter is to be called; empty for the adapter's own name."""
+    replace: bool = False
+    """Whether an update may delete the old files before it has passed its self-test."""
+
+
+class RemoveBody(ModelBody):
+    node: Identifier | None = None
+    """Free only this machine's copy."""
 
 
 class UseBody(ModelBody):
@@ -177,7 +184,8 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post(
             "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
         ),
-        _post("models/remove", ModelBody, handlers.remove_model),
+        _post("models/cancel", ModelBody, handlers.cancel_update),
+        _post("models/remove", RemoveBody, handlers.remove_model),
     ]
 
 
@@ -246,7 +254,13 @@ class _Handlers:
         )
 
     async def add_model(self, body: NamedBody) -> object:
-        return await self._daemon.downloads.add(self._resolve_alias(body.model), body.name)
+        return await self._daemon.models.pull(
+            self._resolve_alias(body.model), body.name, replace=body.replace
+        )
+
+    async def cancel_update(self, body: ModelBody) -> object:
+        models = self._daemon.models
+        return models.view_pull(await models.pulls.cancel_update(self._resolve_alias(body.model)))
 
     async def _remove_pin(self, name: str) -> ModelChoiceResult:
         if self._daemon.operations.served_models.is_pinned(name):
@@ -279,8 +293,12 @@ class _Handlers:
             body.node, Drain(True, body.force, body.seconds)
         )
 
-    async def remove_model(self, body: ModelBody) -> object:
-        removed = await self._daemon.operations.remover.remove(body.model)
+    async def remove_model(self, body: RemoveBody) -> object:
+        remover = self._daemon.operations.remover
+        if body.node is None:
+            removed = await remover.remove(body.model)
+        else:
+            removed = await remover.free_copy(body.model, body.node)
         return msgspec.structs.asdict(removed) | {"message": " ".join(describe_removal(removed))}
 
     async def stop_node(self, body: StopBody) -> object:

@@ -25,7 +25,8 @@ from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import candidate_repositories, match_model_name, unknown_model_advice
-from pxd.models.hub.hugging_face import DEMO, is_hub_id
+from pxd.settings import DEMO_MODEL
+from pxd.store.core.manifest import is_hub_id
 from pxd.views.status_types import ClusterStatus
 from pxd.views.stored import collect_models, describe_removal
 from pxd.wire import Name
@@ -86,7 +87,7 @@ class PullAndDelete:
 
     def _resolve_public_name(self, name: str) -> str:
         """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
-        if name == DEMO or _is_hub_model(name):
+        if name == DEMO_MODEL or _is_hub_model(name):
             return name
         status = self._daemon.status()
         names = [model.name for model in collect_models(status)]
@@ -117,17 +118,17 @@ class _Pull:
         self._requested_name = requested_name
         self._hub_only = hub_only
         self._resolved_name = ""
-        """The model's name; empty until it is described, which may take its whole download."""
+        """The model's name; empty until it is described."""
         self.total_bytes = 0
         """The download's size in bytes; 0 until a transfer has been reported."""
 
     async def run(self) -> None:
         """Return when all files are here. Raises `ChoiceError`."""
-        downloads = self._daemon.downloads
+        models = self._daemon.models
         self._resolved_name = (
-            await downloads.add(self._requested_name, hub_only=self._hub_only)
+            await models.pull(self._requested_name, hub_only=self._hub_only)
         ).name
-        await downloads.wait_until_complete(self._resolved_name)
+        await models.wait_until_pulled(self._resolved_name)
 
     def poll_progress(self, status: ClusterStatus) -> Line:
         """Return a line about the download from the hub, or else about the copy from peers."""

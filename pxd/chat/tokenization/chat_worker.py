@@ -32,10 +32,10 @@ from pxd.chat.schemas import find_schema_violation
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
 from pxd.models.config import ModelConfig
+from pxd.models.containment import model_paths
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import MMPROJ
 from pxd.models.image_inputs import ImageInputs
-from pxd.models.store.containment import model_paths
 from pxd.patches import cache_transformers_index, hide_torch
 from pxd.process import memory
 from pxd.process.fork_server import serve_forks, set_cpu_time_alarm

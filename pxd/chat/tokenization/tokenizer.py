@@ -41,10 +41,10 @@ from pxd.chat.tokenization.token_pieces import build_piece_table, decode_batch
 from pxd.chat.tokenization.tokenizer_settings import build_safe_load_options
 from pxd.models.config import MAX_TOKEN_BYTES, ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
+from pxd.models.file_patterns import TOKENIZER_PATTERNS
 from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import choose_infill_template
 from pxd.models.pooling import EmbeddingConfig, read_embedding_config
-from pxd.models.store.manifest import TOKENIZER_PATTERNS
 from pxd.models.template_files import DEFAULT_TEMPLATE, read_templates
 from pxd.patches import accept_llama_cpp_templates, cache_transformers_index
 from pxd.weights.safetensors import reject_lfs_pointer

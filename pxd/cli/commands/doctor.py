@@ -12,6 +12,7 @@ import typer
 from pxd.cli import progress
 from pxd.cli.commands import doctor_view
 from pxd.cli.commands.models.options import resolve_model_source
+from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, find_daemon_with_token
 from pxd.cli.http_client import Client, DaemonUnreachable
 from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, build_help, print_json
@@ -84,7 +85,8 @@ def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> D
     local_model = None
     if model and model != DEMO_MODEL:
         try:
-            local_model = find_on_disk(resolve_model_source(model), DataFiles(directory))
+            files = DataFiles(directory, read_config(directory).get("models_dir"))
+            local_model = find_on_disk(resolve_model_source(model), files)
         except (ModelError, IdentityError) as error:
             raise CommandError(str(error)) from error
     # Treat these signals like Ctrl-C, so that the test nodes stop and the report is written.

@@ -16,7 +16,6 @@ import os
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -166,15 +165,15 @@ def _query_for_loaded_model(live: Planning, names: dict[str, str]) -> PlanQuery:
 
 def _resolve_local_model(name: str) -> str:
     """Return the source of another program's usable model of this name, or else the name."""
-    from pxd.models.gguf.linked_directory import why_unusable
-    from pxd.models.store.local_models import find_local_model
+    from pxd.store.importers.local import why_unusable
+    from pxd.store.importers.local_models import find_local_model
 
     if os.path.exists(name):
         return name
     model = find_local_model(name)
-    if model is None or why_unusable(model.source):
+    if model is None or why_unusable(model.path):
         return name
-    return model.source
+    return model.path
 
 
 def _with_8_bit_kv(query: PlanQuery) -> PlanQuery:
@@ -263,12 +262,9 @@ def _read_model_costs(name: str, *, all_mlx: bool) -> _ModelCosts:
 
 def _read_costs_from_metadata(name: str) -> _ModelCosts:
     """Read a GGUF file, a directory or a Hugging Face model, without downloading weights."""
-    from pxd.models.gguf.hub_copy import read_headers, store_headers
-    from pxd.models.gguf.linked_directory import temporary_model_directory
-    from pxd.models.hub.hugging_face import fetch_metadata, hub_gguf_source
     from pxd.models.read_cost import read_cost_with_vision
-    from pxd.models.store.model_store import ModelStore
     from pxd.serving.model_manager.planned_cost import read_planned_cost
+    from pxd.store.importers.preview import preview
 
     try:
         with ExitStack() as stack:
@@ -276,13 +272,7 @@ def _read_costs_from_metadata(name: str) -> _ModelCosts:
                 progress.open_spinner(quiet=not sys.stderr.isatty())
             )
             show_progress("reading the model's sizes")
-            if os.path.isfile(name):
-                directory = stack.enter_context(temporary_model_directory(Path(name).absolute()))
-            elif hub_gguf_source(name):
-                store = ModelStore(Path(stack.enter_context(TemporaryDirectory(prefix="pxd-"))))
-                directory = store_headers(store, name, read_headers(name))
-            else:
-                directory = fetch_metadata(os.path.abspath(name) if os.path.isdir(name) else name)
+            directory = stack.enter_context(preview(name))
             cost = read_planned_cost(directory)
             cost_or_reason = read_cost_with_vision(directory, cost)
             if isinstance(cost_or_reason, str):

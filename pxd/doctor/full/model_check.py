@@ -38,7 +38,7 @@ from pxd.doctor.full.private_cluster import (
 from pxd.doctor.full.requests import CheckClient, tokens_per_s
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.protocol import ExecutorError
-from pxd.models.gguf.file_names import resolve_gguf_path
+from pxd.store.importers.file_names import resolve_gguf_path
 from pxd.units import format_layer_range
 from pxd.views.formats import format_duration, format_rate
 from pxd.views.status_types import ClusterStatus

@@ -16,15 +16,14 @@ import numpy as np
 
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
-from pxd.identity import read_state
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.catalog import candidate_repositories, match_model_name
-from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import is_gguf, weight_files
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY, find_cached_directory, is_hub_id
-from pxd.models.store.local_models import find_local_model
-from pxd.models.store.model_store import ModelStore
+from pxd.serving.operations.access_files import read_model_settings
 from pxd.settings import DEMO_MODEL, GGUF, DataFiles
+from pxd.store.disk.disk import Disk
+from pxd.store.importers.local_models import find_local_model
 from pxd.weights.dtypes import to_bfloat16, to_float32
 from pxd.weights.mapped_file import map_tensors
 
@@ -179,21 +178,21 @@ def _gguf_tokenizer() -> dict[str, Any]:
 def find_on_disk(asked: str, files: DataFiles) -> CheckedModel:
     """Find a model by its absolute path, or by a name that this machine's node would know. Changes
     nothing. Raises `ModelError` and `IdentityError`."""
-    state = read_state(files.state)
-    sources = {**dict(state.sources), **state.local_sources}
-    name = match_model_name(asked, sources) or asked
-    candidates = (
-        (asked,) if asked.startswith("/") else candidate_repositories(sources.get(name, name))
-    )
-    for source in candidates:
-        if local := find_local_model(source):
-            source = local.source
-        path = find_cached_directory(source) if is_hub_id(source) else Path(source)
-        if path and path.is_absolute() and path.exists():
+    table = read_model_settings(files.model_settings)
+    name = match_model_name(asked, table.sources) or asked
+    disk = Disk(files.store)
+    disk.load()
+    revision = table.revision_of(name)
+    blobs = disk.blobs_of(revision)
+    if blobs and all(
+        blob.present == blob.file.all_chunks and not blob.is_borrowed for blob in blobs
+    ):
+        view = disk.view_directory(revision)
+        return CheckedModel(name, weight_files(view)[0] if is_gguf(view) else view)
+    sources = candidate_repositories(table.sources.get(name, name))
+    for source in (asked,) if asked.startswith("/") else sources:
+        local = find_local_model(source)
+        path = Path(local.path if local else source)
+        if path.is_absolute() and path.exists():
             return CheckedModel(name, path)
-    if copy := ModelStore(files.cache / "models").find(name):
-        if not is_gguf(copy):
-            return CheckedModel(name, copy)
-        if not describe_files(copy).incomplete_tensors:
-            return CheckedModel(name, weight_files(copy)[0])
     raise ModelError(f"{asked} is not on this machine; `pxd pull {asked}` downloads it")

@@ -28,9 +28,9 @@ from pxd.executors.client.merge_descriptions import merge_descriptions
 from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused
+from pxd.models.containment import model_paths
+from pxd.models.file_patterns import metadata_files
 from pxd.models.gguf.directory import is_gguf
-from pxd.models.store.containment import model_paths
-from pxd.models.store.files_digest import digest_files
 from pxd.views.causes import NO_EXECUTOR
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
@@ -51,6 +51,15 @@ def _read_inodes(model: Path) -> Inodes:
     """Identify a model's files by inode, as the sandbox does. Replaced files count as new."""
     stats = (path.stat() for path in model_paths(model) if os.path.exists(path))
     return [(stat.st_dev, stat.st_ino) for stat in stats]
+
+
+def _digest_files(model: Path) -> str:
+    """Identify a view by its path, which has the revision, and by the JSON that pxd generates."""
+    digest = sha256(os.fsencode(model))
+    for path in metadata_files(model):
+        if not path.is_symlink():
+            digest.update(path.read_bytes())
+    return digest.hexdigest()
 
 
 class ReadyExecutors:
@@ -192,7 +201,7 @@ class ReadyExecutors:
         device, kinds = self._find_device_for_format(gguf)
         if not kinds:
             raise ExecutorError(NO_LLAMA_CPP if gguf else ONLY_GGUF)
-        files_digest = await trio.to_thread.run_sync(digest_files, path, abandon_on_cancel=True)
+        files_digest = await trio.to_thread.run_sync(_digest_files, path, abandon_on_cancel=True)
         by_executor: dict[str, ModelDescription | ExecutorError] = {}
         fallback_kind = kinds[-1]  # The preferred kind comes first.
         for kind in kinds:

@@ -53,7 +53,7 @@ def open_offloader(
     try:
         block_format = cache.block_format()
         model_name, device = spec.offload_owner
-        variant_id = spec.variant.make_id(spec.fingerprint)
+        variant_id = spec.variant.make_id(spec.revision)
         # Stored bytes are reused only by a stage with the same key, so the key names all that they
         # depend on. `start` and `end` are the stage's layers.
         key = f"{pxd.__version__} {variant_id} {spec.start} {spec.end} {spec.shard} {device}"

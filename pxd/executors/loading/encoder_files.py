@@ -64,7 +64,6 @@ def describe_encoder(
         tied=cost.tied,
         kv_bytes_per_token=cost.kv_bytes_per_token,
         splits=(),
-        fingerprint=model_files.fingerprint,
         unsupported="an encoder cannot be split across machines",
     )
 

@@ -38,7 +38,7 @@ def as_executor_error() -> Iterator[None]:
 def open_files(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelFiles:
     """Describe the files in `path`, for that variant of the model. Raises `ExecutorError`."""
     # The daemon compares the weights with their digests, before and after a load.
-    model_files = describe_files(path, layout_only=True)
+    model_files = describe_files(path)
     scaled = variant.scaled_context
     if scaled and (yarn := choose_yarn_scaling(ModelConfig.read(path), scaled)):
         return msgspec.structs.replace(model_files, context=scaled, yarn=yarn)
@@ -77,23 +77,10 @@ def check_kv_dims(head_dims: Collection[int], *, whole_model: bool) -> None:
 def open_stage_files(spec: LoadSpec) -> ModelFiles:
     """Describe the files to be loaded. Raises `ExecutorError` if they do not match `spec`."""
     model_files = open_files(Path(spec.path), spec.variant)
-    # A fingerprint begins with the digest of the layout, which is all that is compared here.
-    if spec.fingerprint and not spec.fingerprint.startswith(model_files.layout):
-        raise ExecutorError(
-            f"{spec.path} holds a different model from the plan's "
-            f"(fingerprint {model_files.fingerprint[:12]}, not {spec.fingerprint[:12]}); "
-            "put the same model on every node"
-        )
     if not 0 <= spec.start < spec.end <= model_files.layers:
         raise ExecutorError(
             f"no layers {format_layer_range(spec.start, spec.end)}: "
             f"the model has {model_files.layers}"
-        )
-    absent = set(model_files.files_for(spec.start, spec.end)) & set(model_files.missing)
-    if absent:
-        raise ExecutorError(
-            f"{spec.path} lacks {', '.join(sorted(absent))}, which its index lists; pull the "
-            "model again"
         )
     return model_files
 
@@ -127,7 +114,6 @@ def build_description(
         kv_bytes_per_token=kv_bytes_per_token,
         state_bytes=state_bytes if any(state_bytes) else (),
         splits=splits,
-        fingerprint=model_files.fingerprint,
         unsupported=unsupported,
     )
 

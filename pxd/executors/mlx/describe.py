@@ -45,7 +45,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     model = make_skeleton(path, tied=model_files.tied, yarn=model_files.yarn)
     why_whole = ""  # why the model cannot be split into stages; empty if it can
     try:
-        is_downloaded = not model_files.missing and not model_files.incomplete_tensors
+        is_downloaded = not model_files.incomplete_tensors
         if is_downloaded:
             check_weights(path, model_files)
         try:

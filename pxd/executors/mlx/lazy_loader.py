@@ -32,8 +32,9 @@ from pxd.executors.mlx.stage import MlxStage, infer_vocab_size
 from pxd.executors.mlx.tensors import upcast
 from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import ModelFiles
+from pxd.models.shards import read_named_header
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
-from pxd.weights.safetensors import TensorInfo, read_header
+from pxd.weights.safetensors import TensorInfo
 
 Weights = dict[str, mx.array]
 
@@ -148,20 +149,19 @@ class _LazyLoader:
 
     def _read_headers(self) -> dict[str, TensorInfo]:
         """Read the tensors' headers, because MLX cannot tell one-byte types apart."""
-        names = {*self.model_files.shards.values()} - {*self.model_files.missing}
-        headers = [read_header(self.directory / name) for name in names]
+        names = {*self.model_files.shards.values()}
+        headers = [read_named_header(self.directory / name) for name in names]
         return {name: info for header in headers for name, info in header.items()}
 
     def _is_incomplete(self, name: str) -> bool:
-        """Whether to leave out a tensor before sanitizing, because it or its layer is incomplete.
+        """Whether to leave out a tensor before sanitizing, because it is incomplete.
 
-        Sanitizing needs whole layers, so other stages' layers are left out if any file is missing.
-        Otherwise they stay until it has run, because it looks at some layers to see how all are
-        stored. Their data is never read.
+        Other stages' layers stay until `sanitize` has run, because it looks at some layers to see
+        how all are stored. Their data is never read.
         """
         layer = self.model_files.layer_of(name)
         if layer is not None and layer not in self.layer_range:
-            return bool(self.model_files.missing)
+            return False
         return name in self.model_files.incomplete_tensors
 
     def _load_weights(

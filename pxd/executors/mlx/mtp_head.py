@@ -32,6 +32,8 @@ from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
+from pxd.models.gguf.directory import MTP_HEAD
+from pxd.models.shards import tensor_name
 from pxd.weights.safetensors import read_header
 from pxd.wire import MTP_CONTEXT
 
@@ -146,7 +148,7 @@ def estimate_mtp_bytes(
 
 @wrap_library_errors()
 def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: mx.Dtype) -> Any:
-    """Return mlx-vlm's drafter with lazy weights, which are random if their files are missing.
+    """Return mlx-vlm's drafter with lazy weights.
 
     Raises:
         ExecutorError: The weights do not fit the model.
@@ -165,8 +167,6 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
     )
     drafter.set_dtype(dtype)
     files = {model_files.shards[name] for name in model_files.mtp_tensors}
-    if not files.isdisjoint(model_files.missing):
-        return drafter.eval()
     stored, is_mlx_format = _open_mtp_tensors(path, files, model_files)
     sanitize = partial(_sanitize, splitter, text_config, is_mlx_format=is_mlx_format)
     quantizable = {
@@ -189,8 +189,9 @@ def _open_mtp_tensors(path: Path, files: set[str], model_files: ModelFiles) -> t
     for file in files:
         loaded: Any = mx.load(str(path / file), "safetensors", return_metadata=True)
         arrays, metadata = loaded
+        arrays = {tensor_name(file, name): array for name, array in arrays.items()}
         stored |= {name: arrays[name] for name in model_files.mtp_tensors & arrays.keys()}
-        formats.add(metadata.get("format"))
+        formats.add("mlx" if file == MTP_HEAD else metadata.get("format"))
     return stored, formats == {"mlx"}
 
 

@@ -22,9 +22,9 @@ from pxd.executors.torch.repack import (
     LazyTensors,
     wrap_quantized_weights,
 )
+from pxd.models.containment import is_view
 from pxd.models.describe import ModelFiles
 from pxd.models.gguf.directory import MTP_HEAD
-from pxd.models.store.chunks import journal_path
 from pxd.models.vision import is_vision_tensor
 from pxd.weights.quant_config import QuantConfig
 from pxd.weights.safetensors import data_offset, read_header
@@ -71,8 +71,8 @@ class StageTensors:
         self._total_bytes = sum(model_files.layer_bytes[start:end]) or 1
         stored: dict[str, LazyTensor] = {}
         dtype_counts: Counter[str] = Counter()
-        # Skip files that are not downloaded, and the separate file of the multi-token predictor.
-        for file_name in sorted({*model_files.shards.values()} - {*model_files.missing, MTP_HEAD}):
+        # Skip the separate file of the multi-token predictor.
+        for file_name in sorted({*model_files.shards.values()} - {MTP_HEAD}):
             file = _SafetensorsFile(directory / file_name)
             for tensor_name in sorted(file.header):
                 if is_vision_tensor(tensor_name) and not vision:
@@ -152,9 +152,8 @@ class _SafetensorsFile:
             now = self._path.stat()
             before = self._stat_at_open
             changed = now.st_ino == before.st_ino and now.st_mtime_ns != before.st_mtime_ns
-            # A file with a download journal is pxd's own copy, into which pxd itself writes other
-            # layers and repaired chunks.
-            if changed and not journal_path(self._path).exists():
+            # pxd itself writes other layers into the files of a view, and the daemon watches them.
+            if changed and not is_view(self._path.parent):
                 raise self._changed_error()
 
     def _changed_error(self) -> ExecutorError:

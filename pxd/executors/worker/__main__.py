@@ -76,8 +76,8 @@ from pxd.executors.worker.messages import (
 )
 from pxd.executors.worker.step_checks import sample_positions
 from pxd.executors.worker.step_errors import is_out_of_memory
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.models.store.containment import model_paths
+from pxd.models import DEMO_DIRECTORY
+from pxd.models.containment import model_paths
 from pxd.patches import cache_transformers_index, hide_torch
 from pxd.process import memory
 from pxd.process.sandbox import confine

@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from pxd.executors.protocol import ExecutorError
+from pxd.models.containment import model_paths
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
 from pxd.models.lora.merge_protocol import (
@@ -27,11 +28,10 @@ from pxd.models.lora.merge_protocol import (
     ResourceRequest,
     daemon_message_decoder,
 )
-from pxd.models.store.containment import model_paths
-from pxd.models.store.disk_space import disk_error
 from pxd.patches import cache_transformers_index, hide_torch
 from pxd.process.sandbox import confine
 from pxd.process.worker_socket import FrameSocket, limit_cpu_time
+from pxd.store.disk.space import disk_error
 
 # The limit on CPU time grows with the size of the model.
 BASE_CPU_LIMIT_S = 300

@@ -1,2 +1,1 @@
-"""Presents a GGUF file as a model directory: either with links to a local file, or as a sparse copy
-of a file on the hub. Also reads costs, tokens and settings from GGUF headers."""
+"""Reads GGUF models, and translates their headers into the files of a Hugging Face directory."""

@@ -13,8 +13,7 @@ MMPROJ = "mmproj.gguf"
 """The vision encoder."""
 MTP_HEAD = "mtp.head"
 """A multi-token prediction (MTP) head, which drafts tokens for speculative decoding. It is in
-safetensors format, but other programs would take a *.safetensors file for the model's weights. It
-changes no output, so a model has the same fingerprint without it."""
+safetensors format, but other programs would take a *.safetensors file for the model's weights."""
 
 _AUXILIARY_TYPES = {
     "adapter": "an adapter",

@@ -14,7 +14,6 @@ import msgspec
 from pxd.models.config import Config, Modelfile, ModelfileMessage, read_json_bytes
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import read_metadata_value
-from pxd.models.gguf.file_names import read_ollama_layers
 from pxd.weights.gguf import GgufHeader
 
 _LLAMA_CPP_DEFAULTS = {
@@ -45,15 +44,13 @@ _PXD_NAMES = {
     "stop": "stop_strings",
 }
 _PARSED_LAYERS = {"params", "messages", "template", "prompt", "system"}
-_SKIPPED_LAYERS = {"model", "license", "projector", "draft", "embed"}
-"""Layers that do not change what the model says, or that are read elsewhere."""
 
 
-def build_generation_config(file: Path, header: GgufHeader) -> Config:
+def build_generation_config(layers: Mapping[str, Path], header: GgufHeader) -> Config:
     """Return the contents of generation_config.json. Raises `ModelError`.
 
     Args:
-        file: A GGUF file, or an Ollama manifest that points to one.
+        layers: The files that Ollama keeps with a GGUF file, by their kinds.
         header: That GGUF file's header.
     """
     sampling = {
@@ -61,7 +58,6 @@ def build_generation_config(file: Path, header: GgufHeader) -> Config:
         for name, kind in _SAMPLING_TYPES.items()
         if (key := f"general.sampling.{name}") in header.metadata
     }
-    layers = read_ollama_layers(file)
     if not layers:  # a plain GGUF file
         return _LLAMA_CPP_DEFAULTS | _translate_keys(sampling)
     if "adapter" in layers:
@@ -96,7 +92,7 @@ def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
     ignored += [
         f"the Modelfile's layer {kind[:40]}"
         for kind in layers
-        if kind not in _PARSED_LAYERS | _SKIPPED_LAYERS
+        if kind not in {*_PARSED_LAYERS, "manifest"}
     ]
     modelfile = {
         "system": texts.get("system", ""),

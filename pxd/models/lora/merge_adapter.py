@@ -21,9 +21,11 @@ from typing import Any
 import numpy as np
 
 from pxd.models.config import Config, ModelConfig, read_json
+from pxd.models.containment import check_directory
 from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
-from pxd.models.hub.adapter_files import (
+from pxd.models.file_patterns import TOKENIZER_PATTERNS, metadata_files
+from pxd.models.lora.adapter_files import (
     ADAPTER_CONFIG,
     MLX_WEIGHTS,
     PEFT_WEIGHTS,
@@ -45,9 +47,6 @@ from pxd.models.lora.write_tasks import (
     run_tasks,
     write_rows,
 )
-from pxd.models.store.containment import check_directory
-from pxd.models.store.manifest import TOKENIZER_PATTERNS, metadata_files
-from pxd.models.store.model_store import make_empty_directory
 from pxd.models.template_files import read_templates, write_templates
 from pxd.planning.cost.tensors import EMBEDDING
 from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
@@ -79,7 +78,7 @@ def merge(
     Raises `ModelError`, and whatever a damaged adapter leads to."""
     check_directory(adapter)
     config = read_json(adapter / ADAPTER_CONFIG)
-    model_files = describe_files(model, layout_only=True)
+    model_files = describe_files(model)
     if ModelConfig.read(model).quantization is not None:
         raise ModelError(
             "the model's weights are quantized, which would degrade the adapter: use the "
@@ -101,7 +100,7 @@ def merge(
         _check_tied(model_deltas, model_files)
     else:
         _check_mlx_loads_unchanged(model, adapter_deltas, model_deltas, model_files, load_with_mlx)
-    make_empty_directory(target)
+    target.mkdir(parents=True, exist_ok=True)
     _copy_metadata(model, adapter, target)
     tasks = (
         task

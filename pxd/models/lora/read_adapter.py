@@ -14,7 +14,7 @@ import numpy as np
 
 from pxd.models.config import Config
 from pxd.models.errors import ModelError
-from pxd.models.hub.adapter_files import (
+from pxd.models.lora.adapter_files import (
     ADAPTER_CONFIG,
     MLX_WEIGHTS,
     PEFT_WEIGHTS,

@@ -1,2 +1,2 @@
-"""A node's services for models: they resolve names, fetch and verify files, and publish what is on
-disk. The blocking work on files is in `pxd.models`."""
+"""A node's services that run processes on a model's files: they describe it, merge adapters, and
+keep its tokenizer. The files come from `pxd.store`."""

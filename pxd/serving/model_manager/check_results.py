@@ -17,6 +17,12 @@ ResultT = TypeVar("ResultT", bound=msgspec.Struct)
 MAX_RESULTS = 512
 
 
+class SelfTestResult(msgspec.Struct, frozen=True):
+    """The stored result of a test in which the pipeline answered, with or without a warning."""
+
+    warning: str
+
+
 def make_cache_key(*conditions: object) -> str:
     """Return a cache key for the `conditions` on which a result depends."""
     return sha256(msgspec.msgpack.encode(conditions)).hexdigest()[:32]

@@ -1,48 +1,52 @@
-"""Builds the services that manage a node's models, and runs the checks that need several.
+"""Joins the model store with the services that check whether a model can run.
 
-- `models` finds and fetches a model's files.
+- `store` has the files, and `pulls` decides which of them a name means.
 - `specs` asks an executor whether it runs a model, and at what cost.
 - `tokenizers` keeps the tokenizer processes.
-- `downloads` keeps the models that users have pulled.
-
-A `Revision` identifies one version of a model's files. Across the cluster, a name refers to one
-revision at a time; to choose a model is to decide which.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+import math
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 
+import msgspec
 import trio
 
-from pxd.cluster.model_spec import Revision
-from pxd.executors.protocol import ExecutorError, ModelDescription
-from pxd.models.errors import ModelError
+from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_entry import ModelEntry, Phase
+from pxd.cluster.model_names import shortest_unique_name
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import NodeRecord
+from pxd.control.inputs import inputs_from_records
+from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
+from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.rope_scaling import choose_yarn_scaling
-from pxd.models.store.library import ModelLibrary
-from pxd.models.store.weight_digests import file_digests
 from pxd.p2p.network import Network
+from pxd.planning.context import MIN_CONTEXT, can_hold_model
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.download_progress import publish_downloads
-from pxd.serving.model_manager.downloads import Downloads, SetRevision
-from pxd.serving.model_manager.inventory import Inventory
+from pxd.serving.model_manager.check_results import CheckResults, SelfTestResult, make_cache_key
 from pxd.serving.model_manager.merge_runner import MergeRunner
-from pxd.serving.model_manager.peers.fetch_model import PeerFetcher
-from pxd.serving.model_manager.peers.serve_files import FileServer
-from pxd.serving.model_manager.scrubber import Scrubber
-from pxd.serving.model_manager.source import ModelSource
-from pxd.serving.model_manager.specs import ModelSpecs
-from pxd.serving.model_manager.standby import prefetch_standby_layers
+from pxd.serving.model_manager.offline import find_missing_machines
+from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
-from pxd.settings import DEMO_MODEL
+from pxd.settings import DEMO_MODEL, DataFiles
+from pxd.store.cluster_view import SetEntry
+from pxd.store.pull_status import pull_view
+from pxd.store.pulls import Pulls, Request
+from pxd.store.store import Store
+from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
+from pxd.views.status_types import PulledModelView
 from pxd.wire import ModelOptions, ModelVariant
 
 log = logging.getLogger("pxd.serving.models")
 
-FIRST_SCAN_S = 20.0
-"""How long the start of a node waits for a slow disk."""
+MAX_UPDATE_CRASHES = 2
+"""Fewer than would quarantine the model, and with it the old files."""
+UNPLANNED_UPDATE_S = 30.0
+"""The update of a pinned model has failed if it cannot be planned for so long."""
 REPLACED_WITHIN_S = 30.0
 """How long a command waits for the leader to plan with replaced files."""
 
@@ -51,9 +55,8 @@ class ModelManager:
     """Manages this node's models.
 
     Args:
-        cache: The directory for files from other nodes, and for merged adapters.
         describe: Asks this node's executor about the model in a directory.
-        set_revision: Points a model's name to a revision, on all nodes.
+        set_entry: Points a model's name to a revision, on all nodes.
         store_settings: Changes a model's settings on all nodes, as `pxd set` does.
     """
 
@@ -61,51 +64,29 @@ class ModelManager:
         self,
         network: Network,
         cluster: Cluster,
-        cache: Path,
+        files: DataFiles,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
         merge_runner: MergeRunner,
-        set_revision: SetRevision,
+        set_entry: SetEntry,
         store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
         nursery: trio.Nursery,
     ) -> None:
         self._cluster = cluster
-        self._set_revision = set_revision
         self._store_settings = store_settings
-        library = ModelLibrary(
-            cache, cluster.sources_of, lambda name, why: cluster.faults.add(name, "model-file", why)
-        )
-        self._library = library
-        library.clean_up()
-        # `file_digests` is a process-wide cache. With a directory, it survives restarts.
-        file_digests.directory = library.digests_dir
-        self._inventory = Inventory(cluster, library)
-        self._fetcher = PeerFetcher(network, cluster, library.store, self._inventory)
-        self._server = FileServer(network, cluster, library)
-        self.receiver = self._fetcher.receiver
-        self.models = ModelSource(cluster, library, self._fetcher, merge_runner, self._check)
-        self.specs = ModelSpecs(cluster, self.models, describe, self._inventory.withdraw_tools)
-        self.tokenizers = Tokenizers(cluster, self.models, library, nursery)
-        self.downloads = Downloads(
-            cluster,
-            self.models,
-            self.specs,
-            library,
-            self._inventory,
-            self._switch_revision,
-        )
+        self.store = Store(network, cluster, files.store, set_entry)
+        self.open_stage = self.store.open_stage
+        self.pulls = Pulls(cluster, self.store, merge_runner.run, self._check)
+        self.check_results = CheckResults(files.checks)
+        self.specs = ModelSpecs(cluster, self.store, describe)
+        self.tokenizers = Tokenizers(cluster, self.store, nursery)
 
-    async def _switch_revision(self, name: str, revision: Revision) -> None:
-        """Point `name` to `revision` on all nodes, with the KV cache setting that it needs."""
-        await self._apply_pending_8_bit_kv(name, revision)
-        await self._set_revision(name, revision)
-
-    async def _apply_pending_8_bit_kv(self, name: str, revision: Revision) -> None:
+    async def _apply_pending_8_bit_kv(self, name: str, revision: str) -> None:
         """Set `kv_bits` to 8 if the resolver picked the model's quantization on that assumption.
 
         The resolver only notes the name, since the executor cannot be asked before there are
         files. This takes the name off its list again.
         """
-        pending_names = self.models.resolver.wants_8_bit_kv
+        pending_names = self.pulls.resolver.wants_8_bit_kv
         if name not in pending_names:
             return
         pending_names.remove(name)
@@ -116,36 +97,82 @@ class ModelManager:
         else:
             await self._store_settings(name, {"kv_bits": 8})
 
-    async def _check(self, name: str, revision: Revision) -> None:
-        """Forward to `specs`, which does not exist yet when `models` is given this callback."""
-        await self.specs.check(name, revision)
+    async def _check(self, name: str, revision: str) -> None:
+        try:
+            await self.specs.check(name, revision)
+        except (ExecutorError, ExecutorDied) as error:
+            raise ModelError(str(error)) from error
 
-    @property
-    def is_transferring(self) -> bool:
-        """Whether this node is receiving or sending model files now."""
-        return self._server.is_sending or self.receiver.is_receiving
-
-    async def run(self, *, task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the services until cancelled. Report the start once the node's record lists the
-        models on disk, or after `FIRST_SCAN_S`."""
-        async with trio.open_nursery() as nursery:
-            with trio.move_on_after(FIRST_SCAN_S):
-                # The first refresh scans all models, whichever name it is given.
-                await self._inventory.refresh(DEMO_MODEL)
-            task_status.started()
-            nursery.start_soon(self._inventory.run)
-            nursery.start_soon(self.downloads.run)
-            nursery.start_soon(self.tokenizers.run)
-            nursery.start_soon(prefetch_standby_layers, self._cluster, self.models)
-            nursery.start_soon(publish_downloads, self._cluster)
-
-    async def scrub(self, on_damage: Callable[[str], Awaitable[None]]) -> None:
-        """Periodically verify and repair the weights on disk, until cancelled."""
-        await Scrubber(self._cluster, self._library, self.models, on_damage).run()
-
-    async def check_options(
-        self, name: str, options: ModelOptions, revision: Revision | None = None
+    async def run(
+        self,
+        reload_stages: Callable[[str], Awaitable[None]],
+        *,
+        task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
+        """Run the services until cancelled. Report the start once the node's record lists the
+        models on disk. `reload_stages` gets the name of a model whose files were damaged."""
+
+        async def on_damage(name: str, reason: str) -> None:
+            self._cluster.faults.add(name, "model-file", reason)
+            await reload_stages(name)
+
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.store.run, on_damage)
+            task_status.started()
+            nursery.start_soon(self.tokenizers.run)
+            nursery.start_soon(self._give_up_unloadable_updates)
+
+    async def _give_up_unloadable_updates(self) -> None:
+        """Go back to the old files if an update does not even get to its self-test."""
+        cluster = self._cluster
+        deadlines: dict[ModelEntry, float] = {}
+        while True:
+            changed = cluster.changed.event
+            now = trio.current_time()
+            deadlines = {
+                entry: min(deadlines.get(entry, math.inf), now + patience)
+                for entry in cluster.model_settings.names
+                if (patience := self._patience_with(entry)) is not None
+            }
+            for entry, deadline in deadlines.items():
+                if deadline <= now:
+                    cause = cluster.status(entry.name).cause
+                    reason = explain_cause(cause, entry.name, cluster.members) or "it does not load"
+                    await self.store.end_test(entry.name, entry.next, reason)
+            with trio.move_on_at(min(deadlines.values(), default=math.inf)):
+                await changed.wait()
+
+    def _patience_with(self, entry: ModelEntry) -> float | None:
+        """Return the seconds that an update may stay in its present trouble; None without any."""
+        cluster = self._cluster
+        if entry.phase != Phase.TESTING or not (model := cluster.get_model_plan(entry.name)):
+            return None
+        # While a machine is away, the old files would do no better.
+        if find_missing_machines(cluster, entry.name):
+            return None
+        status = cluster.status(entry.name)
+        stages = (stage for record in cluster.live_records() for stage in record.stages)
+        num_crashes = sum(stage.restarts for stage in stages if stage.pipeline in status.pipelines)
+        if status.state not in ("failed", "no_memory") and num_crashes <= MAX_UPDATE_CRASHES:
+            return None
+        return 0.0 if model.pipelines and self.store.replaced_by(model) else UNPLANNED_UPDATE_S
+
+    async def judge_update(self, model: ModelPlan, warning: str, *, has_answered: bool) -> bool:
+        """Take the result of a self-test. Return False if it has ended an update in failure.
+
+        A warning counts against an update, unless the old files got one on this node too.
+        """
+        if has_answered:
+            key = make_cache_key("warning", model.spec.revision)
+            await self.check_results.put(key, SelfTestResult(warning))
+        if not (old_revision := self.store.replaced_by(model)):
+            return True
+        old = await self.check_results.get(make_cache_key("warning", old_revision), SelfTestResult)
+        failure = "" if has_answered and old and old.warning else warning
+        await self.store.end_test(model.name, model.spec.revision, failure)
+        return not failure
+
+    async def check_options(self, name: str, options: ModelOptions, revision: str = "") -> None:
         """Check that a model can be served with `options`.
 
         Raises:
@@ -162,7 +189,7 @@ class ModelManager:
                     f"--context {options.context} is too long: it reads {native_context:,} tokens"
                 )
             # Raises unless RoPE scaling can reach that context.
-            choose_yarn_scaling(await self.models.config(name, revision), options.context)
+            choose_yarn_scaling(await self.store.config(name, revision), options.context)
         if model is None:
             return
         try:
@@ -178,35 +205,88 @@ class ModelManager:
             if not self.specs.has_other_executors:
                 raise
 
-    async def choose(self, name: str, options: ModelOptions) -> None:
-        """Check that a model can be served with `options` and the user's current files, and point
-        its name to that revision. Raises `ModelError`, and what `ModelSpecs.check` raises."""
-        async with self._inventory.protect_revisions(name):
-            revision = await self.models.choose(name)
-            await self.check_options(name, options, revision)
+    async def pull(
+        self,
+        requested: str,
+        merged_name: str = "",
+        *,
+        hub_only: bool = False,
+        replace: bool = False,
+    ) -> PulledModelView:
+        """Check a model, and start to fetch or update it; see `Request`. Raises `ChoiceError`."""
+
+        async def check(name: str, revision: str) -> None:
+            if model := await self.specs.check(name, revision):
+                records = self._cluster.live_records()
+                request.notes += await in_thread(_memory_notes, name, model, records)
+            await self._apply_pending_8_bit_kv(name, revision)
+
+        request = Request("pull", check, hub_only, merged_name, replace)
+        try:
+            name = await self.pulls.pull(requested, request)
+        except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+            message = str(error)
+            if not isinstance(error, NoSuchModel):
+                message = f"{shortest_unique_name(requested)} is not available: {error}"
+            raise ChoiceError("bad_model", " ".join((*request.notes, message))) from error
+        return msgspec.structs.replace(self.view_pull(name), notes=tuple(request.notes))
+
+    def view_pull(self, name: str) -> PulledModelView:
+        if name == DEMO_MODEL:
+            return PulledModelView(name=name, state="here", progress=1.0)
+        entry = self._cluster.model_settings.entry_of(name)
+        if entry is None or not entry.current:
+            return PulledModelView(name=name, state="failed", reason="it has since been removed")
+        return pull_view(self._cluster, self.store, entry)
+
+    async def wait_until_pulled(self, name: str) -> None:
+        """Wait until a pull has ended. Raises `ChoiceError` if it has failed."""
+        while (view := self.view_pull(name)).state == "fetching":
+            await self.store.sync.scanned.wait()
+        if view.state == "failed":
+            raise ChoiceError("bad_model", f"{name} is not available: {view.reason}")
+
+    async def choose(self, requested: str, notes: list[str], *, hub_only: bool = False) -> str:
+        """Check that a model can be pinned, and return its name. A path is pulled again.
+
+        Raises what `Pulls` and `ModelSpecs.check` raise.
+        """
+
+        async def check(name: str, revision: str) -> None:
+            revision = revision or self.store.revision(name)
+            await self.check_options(name, self._cluster.options_of(name), revision)
             await self.tokenizers.check_code(name, revision)
-            await self._switch_revision_and_wait(name, revision)
+            await self._apply_pending_8_bit_kv(name, revision)
 
-    async def choose_at_start(self, name: str) -> None:
-        """Like `choose`, for `--model`, but leave the checks to the leader. Raises `ModelError`."""
-        if self._is_original_on_another_node(name):
-            return  # This node may have restarted with an old copy, which must not replace it.
-        async with self._inventory.protect_revisions(name):
-            await self._switch_revision_and_wait(name, await self.models.choose(name))
+        name = await self.pulls.pull(requested, Request("pin", check, hub_only, notes=notes))
+        await self._wait_until_replaced(name)
+        return name
 
-    def _is_original_on_another_node(self, name: str) -> bool:
-        """Whether the model's current revision is in a user's own directory on another node."""
-        files_digest = self._cluster.model_settings.revision_of(name).files_digest
-        originals = self._fetcher.user_directories(name).values()
-        # Despite its name, `ModelOnDisk.fingerprint` holds the files digest.
-        return any(original.fingerprint == files_digest for original in originals)
+    async def choose_at_start(self, requested: str) -> str:
+        """Like `choose`, for `--model`, but leave the checks to the leader."""
+        name = await self.pulls.pull(requested, Request("start", self._apply_pending_8_bit_kv))
+        await self._wait_until_replaced(name)
+        return name
 
-    async def _switch_revision_and_wait(self, name: str, revision: Revision) -> None:
-        """Adopt a revision, and wait a while for the plan to stop serving any other."""
-        await self._inventory.refresh(name)
-        await self._switch_revision(name, revision)
+    async def _wait_until_replaced(self, name: str) -> None:
+        """Wait a while for the plan to stop serving other files by that name."""
+        cluster = self._cluster
         with trio.move_on_after(REPLACED_WITHIN_S):
-            while (served := self._cluster.get_model_plan(name)) and served.all_pipelines:
-                if revision.matches(served.spec.revision):
+            while (served := cluster.get_model_plan(name)) and served.all_pipelines:
+                if cluster.model_settings.is_current(name, served.spec.revision):
                     return
-                await self._cluster.changed.event.wait()
+                await cluster.changed.event.wait()
+
+
+def _memory_notes(name: str, model: DescribedModel, nodes: Iterable[NodeRecord]) -> list[str]:
+    """Warn of a model that cannot be loaded now. It is pulled anyway: more machines may join."""
+    cost = model.cost
+    context = 0 if cost.encoder else min(MIN_CONTEXT, cost.context)
+    inputs = inputs_from_records(name, cost, nodes, context)
+    if not inputs.offers or can_hold_model(inputs):
+        return []
+    unsplit = f", and {model.description.unsupported}" if model.description.unsupported else ""
+    return [
+        f"Warning: {name} does not fit on the machines that are online{unsplit}. "
+        f"`pxd rm {name}` cancels the pull."
+    ]

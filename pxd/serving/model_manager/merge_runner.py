@@ -11,7 +11,7 @@ import math
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -28,9 +28,9 @@ from pxd.models.lora.merge_protocol import (
     ResourceRequest,
     worker_message_decoder,
 )
-from pxd.models.store.disk_space import reserve_disk
 from pxd.process.child_process import REAP_TIMEOUT_S, ChildProcess, worker_environment
 from pxd.serving.cluster import Cluster
+from pxd.store.disk import space
 from pxd.wire import WireError, encode, read_frame
 
 STALL_TIMEOUT_S = 1800.0
@@ -137,20 +137,19 @@ class MergeRunner:
         """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
         it ends."""
         await child.stream.send_all(encode(job, 0))
-        # Set once the child has sent `ResourceRequest`, and the disk space is reserved.
-        report_written = None
-        with ExitStack() as stack, trio.move_on_after(STALL_TIMEOUT_S) as scope:
+        is_granted = False
+        with trio.move_on_after(STALL_TIMEOUT_S) as scope:
             while True:
                 message, _ = await read_frame(child.read_exactly, worker_message_decoder)
                 match message:
-                    case ResourceRequest(disk, memory) if not report_written:
-                        reserve = reserve_disk("the copy", Path(job.output_dir).parent, disk)
-                        report_written = stack.enter_context(reserve)
+                    case ResourceRequest(disk, memory) if not is_granted:
+                        if disk > (room := space.room(Path(job.output_dir))):
+                            raise space.no_room_error("the copy", disk, room)
+                        is_granted = True
                         num_threads = await self._choose_num_threads(child.resident_bytes, memory)
                         await child.stream.send_all(encode(ResourceGrant(num_threads), 0))
-                    case MergeProgress(done) if report_written:
+                    case MergeProgress(done) if is_granted:
                         scope.deadline = trio.current_time() + STALL_TIMEOUT_S
-                        report_written(done)
                         progress(done)
                     case MergeFailed(reason):
                         raise MergeError(reason)

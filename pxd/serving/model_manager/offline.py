@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from pxd.cluster.records import FormerMember
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.stored import stored_models
 from pxd.settings import DEMO_MODEL
+from pxd.store.stored import stored_models
 from pxd.views.causes import explain_offline
 
 
@@ -22,17 +22,14 @@ class MissingMachines(NamedTuple):
 
 def offline_models(cluster: Cluster) -> dict[str, str]:
     """Return the sources, by name, of the models whose files are on offline machines."""
-    sources = {
-        model.name: model.source or model.name
-        for member in cluster.record.former_members
-        for model in member.models
-        # A model that was removed in the meantime has no revision.
-        if cluster.model_settings.revision_of(model.name).files_digest
-    }
+    known = cluster.model_settings.sources
+    names = (model.name for member in cluster.record.former_members for model in member.models)
+    # A model that was removed in the meantime has no source.
+    sources = {name: known[name] for name in names if name in known and name != DEMO_MODEL}
     if not sources:
         return {}
     stored = stored_models(cluster.live_records(), cluster.model_settings)
-    available = {DEMO_MODEL, *(model.name for model in stored if model.complete)}
+    available = {model.name for model in stored if model.complete}
     return {name: source for name, source in sources.items() if name not in available}
 
 

@@ -15,7 +15,7 @@ import trio
 
 from pxd.chat.tokenization.tokenizer import check_tokenizer
 from pxd.cluster.causes import Cause
-from pxd.cluster.model_spec import ModelSpec, Revision
+from pxd.cluster.model_spec import ModelSpec
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.config import ModelConfig
 from pxd.models.errors import (
@@ -25,8 +25,8 @@ from pxd.models.read_cost import read_cost
 from pxd.models.vision import Vision, read_vision, read_vision_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.source import ModelSource, StatusLine
-from pxd.serving.model_manager.threads import in_thread
+from pxd.store.store import Store
+from pxd.store.threads import in_thread
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
 
 log = logging.getLogger("pxd.serving.models")
@@ -36,7 +36,7 @@ class DescribedModel(NamedTuple):
     """A model's files, and what this node's executor says of them."""
 
     path: Path
-    revision: Revision
+    revision: str
     description: ModelDescription
     cost: ModelCost
     vision: Vision | None
@@ -49,31 +49,29 @@ class ModelSpecs:
     def __init__(
         self,
         cluster: Cluster,
-        source: ModelSource,
+        store: Store,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
-        on_tools_refused: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """`on_tools_refused` gets the digest of a model whose tool calls cannot be read."""
-        self._on_tools_refused = on_tools_refused
         self._cluster = cluster
-        self._source = source
+        self._store = store
         self._describe = describe
         self._described: dict[str, DescribedModel] = {}
         self._describe_lock = trio.Lock()
 
-    async def describe(self, name: str, revision: Revision | None = None) -> DescribedModel:
+    async def describe(self, name: str, revision: str = "") -> DescribedModel:
         """Describe a `revision` of a model, or the cluster's. Check that its tokenizer and template
         can handle chats; otherwise it cannot be served. Raises `ExecutorError`, too."""
-        path, actual_revision = await self._source.prepare_metadata(name, revision)
+        revision = revision or self._store.revision(name)
+        path = await self._store.metadata(name, revision)
         async with self._describe_lock:
             model = self._described.get(name)
-            if model is None or (model.path, model.revision) != (path, actual_revision):
-                with self._source.show_status(name) as status:
-                    model = await self._describe_files(name, path, actual_revision, status)
+            if model is None or model.revision != revision:
+                with self._store.show_status(name, "testing whether it runs here"):
+                    model = await self._describe_files(name, path, revision)
                     self._described[name] = model
             return model
 
-    async def check(self, name: str, revision: Revision | None = None) -> DescribedModel | None:
+    async def check(self, name: str, revision: str = "") -> DescribedModel | None:
         """Like `describe`, but None for a model that only other nodes may run."""
         try:
             return await self.describe(name, revision)
@@ -88,9 +86,7 @@ class ModelSpecs:
         kinds = {record.software for record in self._cluster.live_records() if record.software}
         return bool(kinds - {self._cluster.record.software})
 
-    async def spec(
-        self, name: str, options: ModelOptions, revision: Revision | None = None
-    ) -> ModelSpec:
+    async def spec(self, name: str, options: ModelOptions, revision: str = "") -> ModelSpec:
         """Describe a model with `options`: sizes as the executor sees them, arithmetic from the
         files. Raises `ExecutorError` if the executor refuses it, but not for its vision encoder."""
         model = await self.describe(name, revision)
@@ -118,24 +114,21 @@ class ModelSpecs:
         if (planned := self._cluster.get_model_plan(name)) and planned.spec.is_known:
             return planned.spec.tools
         known = self._described.get(name)
-        if known and self._source.revision(name).matches(known.revision):
+        if known and self._store.revision(name) == known.revision:
             return known.description.tools
         return ToolSupport()
 
     def holders(self, name: str) -> list[str]:
         """Return the members that have files of a model, and so can describe it without a
         download."""
-        return self._source.holders(name)
+        return [record.id for record in self._cluster.live_records() if record.can_send_model(name)]
 
-    async def _describe_files(
-        self, name: str, path: Path, revision: Revision, status: StatusLine
-    ) -> DescribedModel:
+    async def _describe_files(self, name: str, path: Path, revision: str) -> DescribedModel:
         await in_thread(check_tokenizer, path)
-        status.update("testing whether it runs here")
         vision = await in_thread(read_vision, path)
         description = await self._describe(path, _disable_vision(DEFAULT_VARIANT, vision))
         if description.tools.is_refused:
-            self._on_tools_refused(revision.files_digest)
+            self._store.withdraw_tools(revision)
         if left_out := (await in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd ignores: %s", name, ", ".join(left_out))
         cost = combine_costs(description, await in_thread(_read_cost, path))
@@ -145,8 +138,7 @@ class ModelSpecs:
         self, name: str, model: DescribedModel, variant: ModelVariant, activity: str
     ) -> ModelDescription:
         async with self._describe_lock:
-            with self._source.show_status(name) as status:
-                status.update(activity)
+            with self._store.show_status(name, activity):
                 return await self._describe(model.path, variant)
 
     async def _cost_with_vision(

@@ -6,25 +6,23 @@ this node's user has trusted the model's source.
 
 import logging
 from collections import defaultdict
-from functools import partial
 from pathlib import Path
 
 import trio
 
 from pxd.chat.tokenization.tokenizer import has_remote_code
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, start_process
-from pxd.cluster.model_spec import Revision
+from pxd.cluster.model_names import is_same_source
 from pxd.cluster.records import ModelDemand
 from pxd.models.errors import (
     ModelError,
     RemoteCodeRefused,
 )
-from pxd.models.hub import hugging_face
-from pxd.models.store.library import ModelLibrary
 from pxd.process.child_process import ChildProcess
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.source import ModelSource
-from pxd.serving.model_manager.threads import in_thread
+from pxd.store.importers.remote_code import find_remote_code
+from pxd.store.store import Store
+from pxd.store.threads import in_thread
 
 log = logging.getLogger("pxd.serving.models")
 
@@ -32,14 +30,11 @@ log = logging.getLogger("pxd.serving.models")
 class Tokenizers:
     """Starts and stops tokenizer processes, which run in `nursery`. Methods raise `ModelError`."""
 
-    def __init__(
-        self, cluster: Cluster, source: ModelSource, library: ModelLibrary, nursery: trio.Nursery
-    ) -> None:
+    def __init__(self, cluster: Cluster, store: Store, nursery: trio.Nursery) -> None:
         self._cluster = cluster
-        self._source = source
-        self._library = library
+        self._store = store
         self._nursery = nursery
-        self._tokenizers: dict[tuple[str, Revision], TokenizerProcess] = {}
+        self._tokenizers: dict[tuple[str, str], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
         self._start_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._spare: ChildProcess | None = None
@@ -72,10 +67,7 @@ class Tokenizers:
 
     def _stop_unused(self) -> None:
         for name, revision in list(self._tokenizers):
-            if (
-                self._source.revision(name) != revision
-                or self._cluster.get_model_plan(name) is None
-            ):
+            if self._store.revision(name) != revision or self._cluster.get_model_plan(name) is None:
                 self._tokenizers.pop((name, revision)).stop()
 
     def _is_loading(self, demand: ModelDemand) -> bool:
@@ -115,15 +107,15 @@ class Tokenizers:
     async def tokenizer(self, name: str) -> TokenizerProcess:
         """Return the process for a model's current revision, and start it if necessary."""
         async with self._start_locks[name]:
-            revision = self._source.revision(name)
+            revision = self._store.revision(name)
             if (name, revision) not in self._tokenizers:
-                path = await self._source.fetch_metadata(name, revision)
+                path = await self._store.metadata(name, revision)
                 self._tokenizers[name, revision] = await self._start_tokenizer(name, path, revision)
             return self._tokenizers[name, revision]
 
-    async def check_code(self, name: str, revision: Revision | None = None) -> None:
+    async def check_code(self, name: str, revision: str) -> None:
         """Try out a model's tokenizer if it is remote code: no other process runs it."""
-        path, revision = await self._source.prepare_metadata(name, revision)
+        path = await self._store.metadata(name, revision)
         if await in_thread(has_remote_code, path):
             # Its user may have just withdrawn their trust.
             for model, old_revision in list(self._tokenizers):
@@ -135,13 +127,11 @@ class Tokenizers:
             finally:
                 process.stop()
 
-    async def _start_tokenizer(self, name: str, path: Path, revision: Revision) -> TokenizerProcess:
+    async def _start_tokenizer(self, name: str, path: Path, revision: str) -> TokenizerProcess:
         """Start a tokenizer process. A tokenizer with untrusted code is tried without that code,
         and `RemoteCodeRefused` is raised only if that fails."""
         is_remote_code = await in_thread(has_remote_code, path)
-        code_directory = (
-            await self._trusted_code_directory(name, path, revision) if is_remote_code else None
-        )
+        code_directory = await self._trusted_code_directory(revision) if is_remote_code else None
         process = TokenizerProcess(
             name,
             code_directory or path,
@@ -156,29 +146,14 @@ class Tokenizers:
             raise RemoteCodeRefused(
                 f"the tokenizer of {name} runs custom code, which can do anything on this "
                 "machine; if you trust it, allow it on this node: `pxd pin "
-                f"{self._cluster.sources_of(name)[0]} --trust-remote-code`"
+                f"{self._store.origin(revision) or name} --trust-remote-code`"
             ) from error
         return process
 
-    async def _trusted_code_directory(
-        self, name: str, path: Path, revision: Revision
-    ) -> Path | None:
-        """Return a directory with the files of `path` and its remote code, if this node's user
+    async def _trusted_code_directory(self, revision: str) -> Path | None:
+        """Return a directory with a model's small files and its remote code, if this node's user
         trusts its source. Other nodes' code is never used."""
-        trusted = self._cluster.state.trusted
-        for source in self._cluster.sources_of(name):
-            if source not in trusted:
-                continue
-            # Known files without a commit cannot be looked up on the hub.
-            is_revision_on_hub = bool(revision.commit) or not revision.files_digest
-            if hugging_face.is_hub_id(source) and is_revision_on_hub:
-                fetch = partial(
-                    hugging_face.fetch_metadata, source, revision=revision.commit, code=True
-                )
-                return await in_thread(fetch)
-            # Another node may have named another directory here for the same model.
-            user_directory = await in_thread(self._library.find_user_directory, name)
-            trusted_path = Path(source)
-            if user_directory == path == await in_thread(trusted_path.resolve):
-                return path
-        return None
+        source = self._store.origin(revision)
+        if not any(is_same_source(source, trusted) for trusted in self._cluster.state.trusted):
+            return None
+        return await in_thread(find_remote_code, self._store.disk, source, revision)

@@ -31,8 +31,8 @@ from pxd.cluster import replicated
 from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
 from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.model_spec import Revision
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster import Cluster
@@ -242,16 +242,11 @@ class AccessControl:
         self._raise_if_not_stored("the model's settings were changed")
         return confirmations
 
-    async def set_revision(
-        self, model: str, revision: Revision, offline: tuple[str, ...] = ()
-    ) -> None:
-        """Publish a model's revision (see `SettingsTable.with_revision`), even if storing fails."""
-        if offline or self._cluster.model_settings.revision_of(model) != revision:
-            async with self._state_lock:
-                table = self._cluster.model_settings
-                now = self._cluster.now()
-                await self._adopt_settings(table.with_revision(now, model, revision, offline))
-            await self._publish()
+    async def set_entry(self, entry: ModelEntry) -> None:
+        """Publish what a model's name points to, even if storing fails."""
+        async with self._state_lock:
+            await self._adopt_settings(self._cluster.model_settings.with_entry(entry))
+        await self._publish()
 
     def on_change(self) -> None:
         """Check whether a member's record shows different keys or bans."""

@@ -19,10 +19,10 @@ from pxd.models.catalog import catalog, match_model_name, unknown_model_advice
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.model_manager.name_resolution import active_aliases, known_sources, resolve_alias
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.status.layouts import describe_loaded_layouts
+from pxd.store.core.names import active_aliases, resolve_alias
 from pxd.views.operation_types import Confirmations, SettingsChange, SettingsView
 
 FILES_TIMEOUT_S = 10.0
@@ -45,11 +45,11 @@ class SettingsManager:
 
     def resolve(self, requested_name: str) -> str:
         """Resolve an alias to its model. Any other name is returned unchanged."""
-        return resolve_alias(self._cluster, requested_name)
+        return resolve_alias(self.table, requested_name)
 
     def aliases(self) -> dict[str, str]:
         """Return the model of each alias that is in force."""
-        return active_aliases(self._cluster)
+        return active_aliases(self.table)
 
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.aliases().items() if target == model]
@@ -61,7 +61,7 @@ class SettingsManager:
         problem = "the machines that have them are slow"  # Stays if the timeout expires.
         with trio.move_on_after(FILES_TIMEOUT_S):
             try:
-                config = await self._model_manager.models.config(name)
+                config = await self._model_manager.store.config(name)
                 file_settings = msgspec.to_builtins(config.settings)
                 problem = ""
             except (ModelError, OSError) as error:
@@ -163,7 +163,7 @@ class SettingsManager:
     def _resolve_model(self, requested_name: str) -> str:
         """Return a model's exact name. A removed model keeps its settings, so it is found too."""
         table = self.table
-        known = known_sources(self._cluster)
+        known = self.table.sources
         with_settings = {name: name for name in (*table.models, *table.alias_targets.values())}
         name = match_model_name(self.resolve(requested_name), with_settings | known)
         if name is None:
@@ -187,7 +187,7 @@ class SettingsManager:
                 f"{alias[:100]!r} cannot be an alias: use up to 96 letters, digits and _.:+@-, "
                 "and begin with a letter or digit",
             )
-        known = known_sources(self._cluster) | {entry.name: entry.name for entry in catalog()}
+        known = self.table.sources | {entry.name: entry.name for entry in catalog()}
         if model := match_model_name(alias, known):
             raise ChoiceError(
                 "bad_alias", f"{alias} already refers to the model {model}; choose another"

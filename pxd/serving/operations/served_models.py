@@ -20,24 +20,16 @@ import trio
 from pxd import identity
 from pxd.cluster.model_choice import (
     ChoiceError,
-    forget_model,
     pin_model,
-    served_models,
     unpin_model,
 )
-from pxd.cluster.model_names import looks_like_gguf, shortest_unique_name, split_adapter
+from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalog import find_catalog_entry, match_model_name
+from pxd.models.catalog import match_model_name
 from pxd.models.errors import ModelError
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.model_manager.name_resolution import (
-    assign_name,
-    known_sources,
-    lookup_name,
-    remember_source,
-)
 from pxd.serving.operations.access_control import AccessError
 from pxd.settings import DEMO_MODEL
 from pxd.views.operation_types import (
@@ -45,12 +37,12 @@ from pxd.views.operation_types import (
     explain_rejected_change,
     explain_unsaved_change,
 )
-from pxd.wire import ModelOptions
 
 log = logging.getLogger("pxd.serving.choice")
 
 SETTLE_S = 20.0
 """How long a command waits for this node to find its cluster. Clients must wait longer."""
+NAMES_TIMEOUT_S = 10.0
 SAVE_AGAIN_S = 10.0
 """How soon to retry storing a choice, however often it changes meanwhile."""
 # The first and the longest pause before the startup model is tried again.
@@ -86,8 +78,8 @@ class ServedModels:
     def on_change(self) -> None:
         """Take over the latest choice, and the model last used, from the members' records.
 
-        When this node has just found its cluster, also pin a startup model that is given by a known
-        name. `_pin_startup_model` pins any other. Both end with `_forget_startup_model`.
+        When this node has just found its cluster, also pin the built-in model if that is the
+        startup model. `_pin_startup_model` pins any other. Both end with `_forget_startup_model`.
         """
         record = self._cluster.record
         choice = self._cluster.choice
@@ -96,10 +88,8 @@ class ServedModels:
         if requested is not None and has_found_cluster and not self._found_cluster.is_set():
             self._found_cluster.set()
             self._publish_preparing()
-            name = lookup_name(self._cluster, requested)
-            # Other models are left to `_pin_startup_model`, which first determines their revision.
-            if name is not None and _is_plain_name(requested):
-                self._cluster.update(choice=self._choice_with_startup_model(name, requested))
+            if requested == DEMO_MODEL:
+                self._cluster.update(choice=self._choice_with_startup_model(requested))
                 self._forget_startup_model()
                 return
         # `by` is the node that made the choice. It is empty if nobody has chosen yet.
@@ -136,17 +126,13 @@ class ServedModels:
                 self._num_replacing -= 1
             self._publish_preparing()
 
-    def _choice_with_startup_model(self, name: str, requested: str) -> ModelChoice:
+    def _choice_with_startup_model(self, name: str) -> ModelChoice:
         """Return the choice with the startup model pinned."""
-        remember_source(self._cluster, name, requested)
         choice = self._cluster.choice
         # Restarting with the same option must not stop models chosen since.
         if name in choice.names and choice.by:
             return choice
-        return pin_model(choice, self._cluster.me, name, self._source(name), only=True)
-
-    def _source(self, name: str) -> str:
-        return known_sources(self._cluster).get(name, "")
+        return pin_model(choice, self._cluster.me, name, only=True)
 
     async def pin(
         self,
@@ -161,7 +147,7 @@ class ServedModels:
         Args:
             only: Unpin all other models.
             trust_code: Whether the model's remote code may run here. None changes nothing.
-            hub_only: Passed to `locate`, which finds the model's source.
+            hub_only: Ignore the models that other programs keep on this machine.
 
         Raises:
             ChoiceError: The model cannot be found or loaded, or the choice cannot be stored.
@@ -174,12 +160,10 @@ class ServedModels:
         with self._hold_default_requests(enabled=only and not is_local):
             notes: list[str] = []
             try:
-                source = await manager.models.locate(requested, hub_only=hub_only, notes=notes)
                 if trust_code is not None:
-                    await self._set_code_trust(source, trust=trust_code)
-                async with assign_name(cluster, source, typed=requested) as name:
-                    await manager.choose(name, cluster.options_of(name))
-                    left_out = (await manager.models.config(name)).left_out
+                    await self._set_code_trust(requested, trust=trust_code)
+                name = await manager.choose(requested, notes, hub_only=hub_only)
+                left_out = (await manager.store.config(name)).left_out
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 message = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
@@ -188,7 +172,7 @@ class ServedModels:
                 # The choice must apply even if the disk is full. `_apply_choice` reports that.
                 with suppress(AccessError):
                     await self._store_settings(name, {})
-            choice = pin_model(cluster.choice, cluster.me, name, self._source(name), only=only)
+            choice = pin_model(cluster.choice, cluster.me, name, only=only)
             if only:
                 self._forget_startup_model()
             result = await self._apply_choice(name, choice, left_out)
@@ -213,8 +197,9 @@ class ServedModels:
         """Stop serving a model. Raises `ChoiceError`."""
         await self._wait_until_settled()
         current = self._cluster.choice
-        name = lookup_name(self._cluster, name) or name
-        name = match_model_name(name, served_models(current)) or name
+        name = self._model_manager.pulls.find(name) or name
+        served = self._cluster.model_settings.sources_of((*current.names, *current.outgoing))
+        name = match_model_name(name, served) or name
         chosen = unpin_model(current, self._cluster.record.id, name)
         return await self._apply_choice(name, chosen)
 
@@ -223,20 +208,6 @@ class ServedModels:
         model = self._cluster.get_model_plan(name)
         is_outgoing = model is not None and model.state == "outgoing"
         return name in self._cluster.choice.names or is_outgoing
-
-    def stop_preparing(self, name: str) -> None:
-        """Give up the startup model, if it is `name`."""
-        if (
-            self._startup_model is not None
-            and lookup_name(self._cluster, self._startup_model) == name
-        ):
-            self._forget_startup_model()
-
-    def forget_source(self, name: str) -> None:
-        """Free the name of a model that is removed, so that no node looks for its files."""
-        choice = self._cluster.choice
-        if name in dict(choice.sources) and name not in choice.names:
-            self._cluster.update(choice=forget_model(choice, self._cluster.me, name))
 
     async def _wait_until_settled(self) -> None:
         """Wait until this node knows its cluster, whose choice it would miss otherwise."""
@@ -281,13 +252,12 @@ class ServedModels:
         pause = RETRY_S
         with self._startup_scope:
             await self._found_cluster.wait()
+            await self._wait_for_names()
             while (requested := self._startup_model) is not None:
                 before = self._cluster.choice
                 try:
-                    source = await self._model_manager.models.locate(requested)
-                    async with assign_name(self._cluster, source, typed=requested) as name:
-                        await self._prepare(name, source)
-                        self._cluster.update(choice=self._choice_with_startup_model(name, source))
+                    name = await self._model_manager.choose_at_start(requested)
+                    self._cluster.update(choice=self._choice_with_startup_model(name))
                     break
                 except (ModelError, ExecutorError, ExecutorDied, OSError, ChoiceError) as error:
                     problem = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
@@ -298,21 +268,19 @@ class ServedModels:
                 pause = min(2 * pause, MAX_RETRY_S)
         self._forget_startup_model()
 
+    async def _wait_for_names(self) -> None:
+        """Wait briefly for the cluster's table of names, or a known model would be pulled anew."""
+        cluster = self._cluster
+        with trio.move_on_after(NAMES_TIMEOUT_S):
+            while len({record.access_digest for record in cluster.live_records()}) > 1:
+                await cluster.changed.event.wait()
+
     async def _wait_for_new_choice(self, before: ModelChoice, *, timeout_s: float) -> bool:
         """Wait until the cluster's choice differs from `before`. Return False on a timeout."""
         with trio.move_on_after(timeout_s) as scope:
             while self._cluster.choice == before:
                 await self._cluster.changed.event.wait()
         return not scope.cancelled_caught
-
-    async def _prepare(self, name: str, source: str) -> None:
-        """Prepare the files that must exist before the cluster plans the startup model."""
-        if _is_built_locally(source):
-            await self._model_manager.choose(name, ModelOptions())
-        elif "/" in source:
-            # The plan says why a model cannot be loaded, and the leader tries again.
-            with suppress(ModelError):
-                await self._model_manager.choose_at_start(name)
 
     async def _save(self) -> None:
         last = self._cluster.record.last_used
@@ -322,8 +290,6 @@ class ServedModels:
         }
         if choice := self._cluster.record.choice:
             changes["models"] = choice_to_state(choice)
-            changes["sources"] = choice.sources
-            changes["local_sources"] = dict(self._cluster.local_sources)
         await self._cluster.save(**changes)
 
     async def run(self) -> None:
@@ -343,21 +309,6 @@ class ServedModels:
                 await event.wait()
 
 
-def _is_plain_name(requested: str) -> bool:
-    """Whether this is just a name, rather than a path, a Hugging Face id or a catalog entry."""
-    if "/" in requested or _is_built_locally(requested):
-        return False
-    return not looks_like_gguf(requested) and not find_catalog_entry(requested)
-
-
-def _is_built_locally(requested: str) -> bool:
-    """Whether this node builds the model's directory, from a GGUF file or with an adapter."""
-    if os.path.isfile(requested):
-        return True
-    _, adapter = split_adapter(requested)
-    return bool(adapter)
-
-
 def choice_to_state(choice: ModelChoice) -> identity.StoredModelChoice:
     """Convert a choice for the state file. `choice_from_state` relies on the order of the
     fields."""
@@ -367,4 +318,4 @@ def choice_to_state(choice: ModelChoice) -> identity.StoredModelChoice:
 def choice_from_state(state: identity.NodeState) -> ModelChoice | None:
     if not state.models:
         return None
-    return ModelChoice(*state.models, state.sources)
+    return ModelChoice(*state.models)

@@ -31,7 +31,7 @@ class _History:
         """When the quarantine ends."""
         self.reason = ""
         self.advice = ""
-        self.rejected_files_digest: str | None = None
+        self.rejected_revision: str | None = None
         """The digest of the files that the executor has refused."""
         self.lacks_files = False
         """Whether the latest failure was to get the model's files."""
@@ -78,7 +78,7 @@ class CrashLoopBackoff:
         """Note that the executor refuses a model's files, which gets the longest pause at once."""
         history = self._histories[model.name] = _History()
         history.quarantined_until = now + QUARANTINE_DURATIONS_S[-1]
-        history.rejected_files_digest = model.spec.files_digest
+        history.rejected_revision = model.spec.revision
         history.reason = f"its engine rejects it: {reason[:200]}"
 
     def set_advice(self, model: str, advice: str) -> None:
@@ -88,7 +88,7 @@ class CrashLoopBackoff:
     def on_model_planned(self, model: ModelPlan) -> None:
         """Forget that a model's files were refused, if the plan now has other files for it."""
         history = self._histories.get(model.name)
-        if history and history.rejected_files_digest not in (None, model.spec.files_digest):
+        if history and history.rejected_revision not in (None, model.spec.revision):
             del self._histories[model.name]
 
     def on_member_joined(self) -> None:

@@ -132,7 +132,7 @@ class FailureHandler:
         # A cut is a layer boundary between two stages. Blame the stage's end or, for the last
         # stage, its start. That is 0 only if the stage has the whole model.
         layer = stage.end if stage.end < model.layers else stage.start
-        cut = RejectedCut(model.spec.files_digest, layer)
+        cut = RejectedCut(model.spec.revision, layer)
         rejected = {*self._host.cluster.record.rejected_cuts, cut}
         if cut.layer == 0 or len(rejected) > MAX_REJECTED_CUTS:
             return False

@@ -22,7 +22,7 @@ from pxd.executors.protocol import (
 )
 from pxd.p2p.network import Network, NetworkError
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
 from pxd.settings import Settings, parse_fast_paths
@@ -104,7 +104,7 @@ class StageContext(ABC):
         self,
         network: Network,
         cluster: Cluster,
-        models: ModelSource,
+        models: ModelManager,
         tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,

@@ -14,7 +14,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster import ChangeSignal, Cluster
-from pxd.serving.model_manager.source import ModelSource
+from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls
 from pxd.serving.pipeline.slow_node import Slowdown
@@ -46,7 +46,7 @@ class StageHost(StageContext):
         self,
         network: Network,
         cluster: Cluster,
-        models: ModelSource,
+        models: ModelManager,
         tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,

@@ -47,18 +47,17 @@ from pxd.executors.protocol import (
     ValidationResults,
 )
 from pxd.executors.worker.messages import Checked
-from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
-from pxd.models.store.integrity import WeightStamps
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.lost_gpus import mark_gpu_working
 from pxd.serving.model_manager.check_results import make_cache_key
-from pxd.serving.model_manager.threads import in_thread
 from pxd.serving.pipeline.failure_handler import FailureHandler, LoadAttempt
 from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer
 from pxd.serving.pipeline.memory_budget import MemoryLimits, get_kv_cache_target, get_memory_limits
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter
+from pxd.store.disk.stage_files import StageFiles
+from pxd.store.threads import in_thread
 from pxd.wire import (
     MAX_REASON,
     NackCode,
@@ -301,17 +300,20 @@ class Supervisor:
             reason=reason[:MAX_REASON],
         )
 
-    @property
-    def _model_source_args(self) -> tuple[str, str, int, int]:
-        """The arguments that name the stage's files for `ModelSource`. Variants share files."""
-        model = self.assignment.model
-        stage = self.assignment.stage
-        return model.name, model.spec.fingerprint, stage.start, stage.end
-
     async def _load_and_serve(self, workload: Workload) -> None:
         """Run one cycle. Return if the stage is to be reloaded, and raise if it has failed."""
-        model_dir = await self._fetch_files()
-        weights = await self._host.models.weight_stamps(model_dir)
+
+        def progress(step: LoadStep, done: float, activity: str) -> None:
+            self._report_progress(step, done * FETCH_SHARE, activity)
+
+        stage = self.assignment.stage
+        async with self._host.models.open_stage(
+            self.assignment.model, stage.start, stage.end, progress, reread=self._may_be_corrupt
+        ) as weights:
+            await self._run_executor(workload, weights)
+
+    async def _run_executor(self, workload: Workload, weights: StageFiles) -> None:
+        model_dir = weights.directory
         selection = self._select_executor()
         attempt = self._attempt = LoadAttempt(selection)
         if selection.executor != self._reporter.report.executor:
@@ -340,21 +342,6 @@ class Supervisor:
         if self._may_be_corrupt:
             await self._host.delete_offloaded_kv(self.assignment.model.name)
 
-    async def _fetch_files(self) -> Path:
-        """Return a directory with the stage's files, which match their digests."""
-
-        def progress(step: LoadStep, done: float, activity: str = "") -> None:
-            self._report_progress(step, done * FETCH_SHARE, activity)
-
-        models = self._host.models
-        # Requests start no downloads, so a model that is loaded on demand does not use the hub.
-        hub = not self._host.cluster.is_on_demand(self.assignment.model.name)
-        await models.fetch_layers(*self._model_source_args, partial(progress, "fetch"), hub=hub)
-        verifying = partial(progress, "verify")
-        return await models.fetch_verified(
-            *self._model_source_args, verifying, hub=hub, force=self._may_be_corrupt
-        )
-
     def _report_progress(self, step: LoadStep, done: float, activity: str = "") -> None:
         reason = f"again, {self._reload_reason}" if self._reload_reason else activity
         self._reporter.report_load_progress(step, done, reason)
@@ -367,7 +354,7 @@ class Supervisor:
         return self._host.fallbacks.select(self.assignment.model, device)
 
     def _make_validation_key(
-        self, selection: Selection, weights: WeightStamps, working_bytes: int
+        self, selection: Selection, weights: StageFiles, working_bytes: int
     ) -> str:
         """Return the cache key of the stage's `ValidationResults`. It covers all that they depend
         on."""
@@ -380,7 +367,7 @@ class Supervisor:
         )
 
     async def _load(
-        self, executor: WorkerExecutor, selection: Selection, model_dir: Path, weights: WeightStamps
+        self, executor: WorkerExecutor, selection: Selection, model_dir: Path, weights: StageFiles
     ) -> StageInfo | None:
         """Load and validate the layers, and set `executor`.
 
@@ -401,7 +388,9 @@ class Supervisor:
             spec, lambda done: self._report_progress("load", FETCH_SHARE + done * (1 - FETCH_SHARE))
         )
 
-        await self._check_files_unchanged(model, model_dir)
+        if await in_thread(partial(weights.have_changed, is_loaded=False)):
+            self.reload("because its files were changed", corrupt=True)
+            return None
         self._check_fault_is_gone(selection, info)
         if not matches_baseline(info.findings.baseline, stored_results.baseline):
             # Something has changed that the key does not cover: a driver, or data on a bad disk.
@@ -448,7 +437,7 @@ class Supervisor:
             path=str(model_dir),
             start=stage.start,
             end=stage.end,
-            fingerprint=model.spec.fingerprint,
+            revision=model.spec.revision,
             variant=model.variant,
             kv_bytes=stage.cache_bytes,
             layout=stage.layout,
@@ -469,16 +458,6 @@ class Supervisor:
             is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
         )
 
-    async def _check_files_unchanged(self, model: ModelPlan, model_dir: Path) -> None:
-        """Raise `ModelError` if the files were replaced during the load, which may mix layers."""
-        # This raises if no directory has the planned files any more.
-        directory = await self._host.models.fetch_layers(
-            *self._model_source_args, lambda _done, _doing="": None, hub=False
-        )
-        # Another directory may also just be a second copy of the same weights.
-        if directory != model_dir and await _read_fingerprint(model_dir) != model.spec.fingerprint:
-            raise ModelError(f"the files of {model.name} were replaced while they were loaded")
-
     def _check_fault_is_gone(self, selection: Selection, info: StageInfo) -> None:
         """After a failed health check, raise `ExecutorDied` if the new process is wrong too."""
         expected = self._host.baselines.get((self.assignment.load_key, selection.code_path_key))
@@ -494,7 +473,7 @@ class Supervisor:
         selection: Selection,
         info: StageInfo,
         workload: Workload,
-        weights: WeightStamps,
+        weights: StageFiles,
     ) -> None:
         """Serve until `reload`. Raises `ExecutorDied` after a death or a failed health check."""
         exit_reason = "it was stopped"
@@ -515,12 +494,12 @@ class Supervisor:
         if not self._reload_reason:
             raise ExecutorDied(exit_reason)
 
-    async def _watch_files(self, weights: WeightStamps) -> None:
+    async def _watch_files(self, weights: StageFiles) -> None:
         """Reload if memory-mapped weights are overwritten. Polls only while steps arrive."""
         while True:
             self._step_arrived = trio.Event()
             await self._step_arrived.wait()
-            if await in_thread(weights.were_overwritten):
+            if await in_thread(partial(weights.have_changed, is_loaded=True)):
                 log.warning("the files of stage %s were changed while it ran", self.assignment)
                 self.reload("because its files were changed", corrupt=True)
             await trio.sleep(WATCH_FILES_S)
@@ -535,11 +514,3 @@ class Supervisor:
             self.kv_resizer.is_usage_stale = True
             with contextlib.suppress(ExecutorDied):
                 self.executor.submit(step, b"", lambda _: None)
-
-
-async def _read_fingerprint(directory: Path) -> str | None:
-    """Return the fingerprint of the model in a directory; None if its files cannot be read."""
-    try:
-        return (await trio.to_thread.run_sync(describe_files, directory)).fingerprint
-    except ModelError:
-        return None

@@ -18,9 +18,9 @@ from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.catalog import match_model_name, unknown_model_advice
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.offline import offline_models
-from pxd.serving.model_manager.stored import find_conflicting_sources, stored_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
+from pxd.store.stored import stored_models
 
 
 def find_model(
@@ -55,7 +55,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     # Each dict below maps model names to their sources.
     choice = cluster.choice
     records = cluster.live_records()
-    pinned_or_planned = {name: choice.source_of(name) for name in choice.names}
+    pinned_or_planned = cluster.model_settings.sources_of(choice.names)
     pinned_or_planned |= {model.name: model.source or model.name for model in plan.models}
     if requested_name in pinned_or_planned:
         return requested_name
@@ -63,20 +63,12 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     at_least_partial = {model.name: model.source or model.name for model in stored}
     fully_stored = {model.name: at_least_partial[model.name] for model in stored if model.complete}
     fully_stored.setdefault(DEMO_MODEL, DEMO_MODEL)  # It is built in.
-    # Match unusable models too, so that the errors below can say what they lack. `choice.sources`
-    # includes models that were once pinned. Where the dicts disagree on a source, the later wins.
+    # Match unusable models too, so that the errors below can say what they lack.
     name = match_model_name(
-        requested_name, dict(choice.sources) | at_least_partial | fully_stored | pinned_or_planned
+        requested_name,
+        cluster.model_settings.sources | at_least_partial | fully_stored | pinned_or_planned,
     )
-    if name is not None and name in pinned_or_planned:
-        return name
-    if name is not None and name in fully_stored:
-        if sources := find_conflicting_sources(name, records):
-            raise UnknownModel(
-                f"{name} refers to different models on different machines: "
-                f"{' and '.join(sources)}. `pxd rm {name}` frees the name; then pull the one you "
-                "want"
-            )
+    if name is not None and (name in pinned_or_planned or name in fully_stored):
         return name
 
     # The model cannot be used now. Find out why.
@@ -85,7 +77,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     if name is not None and any(model.name == name and model.is_outdated for model in stored):
         raise CannotLoad(
             f"no online machine has the version of {name} that was last pulled or pinned. Start "
-            "the machine that has it, or switch to the available files: `pxd pull "
+            "the machine that has it, or pull it again: `pxd pull "
             f"{at_least_partial[name]}`"
         )
     if offline := match_model_name(requested_name, offline_models(cluster)):
@@ -118,8 +110,6 @@ def default_model(
     # `encoder` is the one task of an encoder model, and empty for other models.
     capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}
     pinned = _list_pinned_models(cluster, planned)
-    # `usable` models are taken as they are. One that is only `fully_stored` must also mean the same
-    # model on all machines.
     usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
     fully_stored: set[str] = set()
     if may_load:
@@ -138,7 +128,7 @@ def default_model(
         # A model with unknown capabilities is taken for a chat model.
         if capability not in (capabilities.get(name) or ["completion"]):
             continue
-        if name in usable or (name in fully_stored and not find_conflicting_sources(name, records)):
+        if name in usable or name in fully_stored:
             return name
     if capability == "embedding":
         return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.

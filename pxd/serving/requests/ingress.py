@@ -36,7 +36,6 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.context import context_limits, explain_context
 from pxd.serving.metrics import Metrics
-from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
@@ -81,6 +80,7 @@ from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.requests.routing.unresponsive_nodes import Failover
 from pxd.serving.vision_support import explain_no_images, format_no_images_error
 from pxd.settings import Settings
+from pxd.store.stored import stored_models
 from pxd.views.causes import explain_cause
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,

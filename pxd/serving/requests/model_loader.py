@@ -25,7 +25,6 @@ import trio
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.records import MAX_DEMANDS, ModelDemand
 from pxd.serving.cluster import ChangeSignal, Cluster
-from pxd.serving.model_manager.stored import stored_models
 from pxd.serving.model_progress import ModelProgress
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
@@ -40,6 +39,7 @@ from pxd.serving.requests.model_hold import ModelHold, ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
+from pxd.store.stored import stored_models
 from pxd.views.progress import Progress
 from pxd.wire import MAX_TIMEOUT_S
 

@@ -110,9 +110,8 @@ class Obstacles:
         cluster = self._cluster
         model = cluster.get_model_plan(name)
         status = cluster.status(name)
-        revision = cluster.model_settings.revision_of(name)
         if model and status.ready_pipeline_ids:
-            if not is_running and not revision.matches(model.spec.revision):
+            if not is_running and not cluster.model_settings.is_current(name, model.spec.revision):
                 return _make_wait_obstacle(f"{name} is being updated", awaits_turn=False)
             if status.state == "serving" or is_running:
                 return self._check_kv_capacity(model, tokens)

@@ -158,9 +158,7 @@ class RequestStream:
         self._logprob_bytes = 0
         """How much of the quota `Dispatch.buffer_quota` the prompt's log probabilities use."""
         salt = request.tenant.cache_salt
-        self._block_hashes = BlockHashes(
-            model.spec.fingerprint.encode(), BLOCK_TOKENS, salt, images
-        )
+        self._block_hashes = BlockHashes(model.spec.revision.encode(), BLOCK_TOKENS, salt, images)
         self._timer = RequestTimer(dispatch.metrics, model.name, len(prompt), request.started_at)
         stops = (*(generation.stop or ()), *vocabulary.stops)
         self._output_text = OutputText(
@@ -304,7 +302,7 @@ class RequestStream:
         cluster = self._dispatch.cluster
         model = cluster.get_model_plan(self.model)
         assert model is not None, "a model with a ready pipeline is in the plan"
-        if model.spec.fingerprint != self._prepared.model.spec.fingerprint:
+        if model.spec.revision != self._prepared.model.spec.revision:
             raise GenerationFailed(
                 f"{self.model} was replaced by different weights with the same name"
             )

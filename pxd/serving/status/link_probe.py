@@ -18,8 +18,8 @@ from pxd.p2p.measure.bandwidth import BandwidthProber, Interrupted
 from pxd.p2p.network import NetworkError
 from pxd.planning.links import GroupPath
 from pxd.serving.cluster import Cluster
-from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.status.all_reduce_probe import AllReduceProber
+from pxd.store.store import Store
 
 log = logging.getLogger("pxd.serving.prober")
 
@@ -48,7 +48,7 @@ class _Measurement(NamedTuple):
 class LinkProber:
     """Measures links to other nodes while `run` runs."""
 
-    def __init__(self, network: Libp2pNetwork, cluster: Cluster, models: ModelManager) -> None:
+    def __init__(self, network: Libp2pNetwork, cluster: Cluster, models: Store) -> None:
         self._network = network
         self._cluster = cluster
         self._models = models

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from pxd.cluster.model_names import is_same_source
-from pxd.models.store.local_models import local_models
+from pxd.store.importers.local_models import HUB, local_models
 from pxd.views.status_types import LocalModelView, StoredModel
 
 
@@ -16,5 +16,8 @@ def list_unused_local_models(stored: Sequence[StoredModel]) -> list[LocalModelVi
     return [
         LocalModelView(name=model.name, program=model.program, format=model.format, size=model.size)
         for model in local_models()
-        if not any(is_same_source(model.source, source) for source in used_sources)
+        if model.path not in used_sources
+        and not (
+            model.program == HUB and any(is_same_source(model.name, used) for used in used_sources)
+        )
     ]

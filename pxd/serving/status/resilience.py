@@ -65,6 +65,5 @@ def _find_stored_copies(model: ModelPlan, members: Members) -> dict[str, ModelOn
         node: stored
         for node, member in members.items()
         for stored in member.record.models
-        if member.is_live
-        and (stored.name, stored.fingerprint) == (model.name, model.spec.files_digest)
+        if member.is_live and (stored.name, stored.revision) == (model.name, model.spec.revision)
     }

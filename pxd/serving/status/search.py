@@ -14,12 +14,12 @@ from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import usable_bytes
 from pxd.control.inputs import inputs_from_members, nodes_by_software
 from pxd.models.errors import ModelError
-from pxd.models.hub.hub_search import HubModel, search_hub
 from pxd.models.read_cost import scale_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.forecast import forecast
 from pxd.serving.status.recommendations import recommend
+from pxd.store.importers.hub_search import HubModel, search_hub
 from pxd.views.status_types import FoundModel, Recommendation, SearchResult
 
 

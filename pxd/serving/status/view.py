@@ -147,7 +147,7 @@ def node_views(
             quarantined=[quarantine.model for quarantine in record.quarantined],
             slow=record.slow,
             files=[] if is_offline else [held.name for held in record.models],
-            free_disk=list(record.free_disk),
+            free_disk=record.free_disk,
             faults=_format_faults(record),
             resumed_answers=record.resumed_answers,
             devices=_device_views(record, {} if is_offline else used_bytes),
@@ -314,9 +314,9 @@ def _capabilities(model: ModelPlan, members: Members, extra: list[str]) -> list[
     # Only its files tell that a decoder is made for embeddings.
     for member in members.values():
         for stored in member.record.models:
-            is_same_model = (stored.name, stored.fingerprint) == (
+            is_same_model = (stored.name, stored.revision) == (
                 model.name,
-                model.spec.files_digest,
+                model.spec.revision,
             )
             if is_same_model and (task := encoder_task_from_capabilities(stored.capabilities)):
                 return [task]

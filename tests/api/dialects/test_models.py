@@ -12,9 +12,9 @@ import openai
 import pytest
 from msgspec.structs import replace
 
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.serving.model_manager.details import read_details
+from pxd.store.disk.details import read_details
 from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer
 

@@ -13,6 +13,7 @@ from pxd.api.dialects import completions
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer
+from tests.serving.views import add_name
 
 
 @pytest.mark.parametrize(
@@ -55,7 +56,7 @@ def stocked(server: LiveServer) -> LiveServer:
         StoredModel(name=name, size=5, max_context=4096, complete=name != "half")
         for name in ("demo", "red", "blue", "half")
     ]
-    server.daemon.access.view.local_sources["red"] = "red"
+    add_name(server.daemon.access.view, "red")
     loaded = replace(status.models[0], on_demand=True, expires_in=100.0)
     server.daemon.cluster = replace(status, models=[loaded], stored=stored)
     return server

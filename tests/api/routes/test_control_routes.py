@@ -57,7 +57,7 @@ def test_files(server: LiveServer) -> None:
         "reason": "",
         "notes": [],
     }
-    assert server.daemon.downloads.names == ["other"]
+    assert server.daemon.models.names == ["other"]
     removed = post(server, "models/remove", {"model": "other"}).json()
     assert removed["message"].startswith("other is removed. Freed 3.0 GiB on ben.")
 

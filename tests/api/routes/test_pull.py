@@ -22,7 +22,7 @@ def test_a_download_is_reported_in_bytes(monkeypatch: pytest.MonkeyPatch) -> Non
     me = daemon.cluster.self_id
     download = DownloadView(node=me, model="b:Q8_0", repository="a/b", done=30, total=100)
     daemon.cluster = msgspec.structs.replace(daemon.cluster, downloads=[download])
-    daemon.downloads.until_complete = partial(trio.to_thread.run_sync, seen.wait, 60)
+    daemon.models.until_complete = partial(trio.to_thread.run_sync, seen.wait, 60)
     with live_server(daemon) as server:
         client, told = ollama.Client(server.url), []
         for part in client.pull("hf.co/a/b:Q8_0", stream=True):
@@ -36,7 +36,7 @@ def test_a_download_is_reported_in_bytes(monkeypatch: pytest.MonkeyPatch) -> Non
         ("pulling", 100, 100),
         ("success", None, None),
     ]
-    assert daemon.downloads.names == ["a/b:Q8_0", "demo"]
+    assert daemon.models.names == ["a/b:Q8_0", "demo"]
 
 
 def test_who_may_pull_and_delete(tmp_path: Path) -> None:
@@ -101,4 +101,4 @@ def test_only_the_owner_chooses_files_on_this_machine() -> None:
             client.post("/api/pull", json={"model": name})
         owner = {CONTROL_HEADER: daemon.control_token}
         client.post("/api/pull", json={"model": "/nonsense"}, headers=owner)
-    assert daemon.downloads.asked == [*((name, True) for name in hub), ("/nonsense", False)]
+    assert daemon.models.asked == [*((name, True) for name in hub), ("/nonsense", False)]

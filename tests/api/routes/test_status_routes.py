@@ -176,6 +176,7 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/models/stop"),
     ("POST", "/cluster/models/unpin"),
     ("POST", "/cluster/models/add"),
+    ("POST", "/cluster/models/cancel"),
     ("POST", "/cluster/models/remove"),
     ("POST", "/cluster/models/search"),
 ]

@@ -9,8 +9,8 @@ import pytest
 from transformers import AutoTokenizer
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 
 SECRET = "second-line-7731"
 SETTINGS = "tokenizer_config.json"

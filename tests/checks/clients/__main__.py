@@ -14,8 +14,8 @@ import msgspec
 import typer
 from platformdirs import user_cache_path
 
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.views.agents import AGENTS
 from tests.checks.bench.bench import say
 from tests.checks.bench.errors import BenchError

@@ -16,9 +16,8 @@ import psutil
 import trio
 from safetensors.numpy import save_file
 
-from pxd.models.hub import adapter_files
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
-from pxd.models.store.chunks import DIGEST_BYTES, ChunkedFile
+from pxd.models import DEMO_DIRECTORY
+from pxd.models.lora import adapter_files
 from pxd.weights.safetensors import read_header
 from tests.checks.bench.bench import say
 from tests.checks.bench.errors import BenchError
@@ -134,7 +133,7 @@ class _Flips:
         await self._healthy.command("pull", BUNDLED, "--adapter", str(adapter))
         await self._healthy.command("pin", "--only", COPY)
         await self._serve(COPY)
-        for name in (WEIGHTS, "tokenizer.json", f".pxd/{WEIGHTS}.chunks"):
+        for name in (WEIGHTS, "tokenizer.json"):
             flips.append(await self._try(name, "model-file", partial(self._model_file, name)))
         return flips
 
@@ -217,13 +216,10 @@ class _Flips:
         return lambda: not file.exists() or file.read_bytes() != damaged
 
     async def _model_file(self, name: str) -> Repaired:
-        [file] = self._victim.env.data_dir.glob(f"cache/models/*/{name}")
+        [file] = self._victim.env.data_dir.glob(f"pxd-models/views/*/{name}")
         right = file.read_bytes()
         if name == WEIGHTS:
             offset, _ = tensor_in(file, await self._tensor())
-        elif file.suffix == ".chunks":
-            chunks = ChunkedFile(file.parents[1] / WEIGHTS).chunks_of({await self._tensor()})
-            offset = next(chunks).number * DIGEST_BYTES
         else:
             offset = len(right) // 2
         _flip_in_file(file, offset)

@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.weights.safetensors import read_header
 
 WEIGHTS = "model.safetensors"

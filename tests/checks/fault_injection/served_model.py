@@ -11,13 +11,13 @@ from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.control.inputs import stage_overhead
 from pxd.doctor.full.models import write_tiny_model
 from pxd.memory_budget import DAEMON_BYTES
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
-from pxd.models.gguf.linked_directory import temporary_model_directory
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import make_plan_settings
 from pxd.planning.model import ModelCost
+from pxd.store.importers.preview import preview
 from tests.checks.bench.float32 import copy_in_float32
 
 BUNDLED = "demo"
@@ -54,7 +54,7 @@ class ServedModel(msgspec.Struct, frozen=True):
 def _read_cost(path: Path) -> ModelCost:
     if path.is_dir():
         return read_cost(path)
-    with temporary_model_directory(path) as directory:
+    with preview(path) as directory:
         return read_cost(directory)
 
 

@@ -17,10 +17,10 @@ import msgspec
 
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import with_kv_bits
-from pxd.models.gguf.linked_directory import temporary_model_directory
 from pxd.models.read_cost import read_cost_with_vision
 from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.serving.model_manager.planned_cost import read_planned_cost
+from pxd.store.importers.preview import preview
 from pxd.views.status_types import Recommendation
 from tests.checks import netns
 from tests.checks.households import people
@@ -350,7 +350,7 @@ def _read_costs(
     [repository] = (files for files in entry.gguf if files.id == model.repository)
     real = entry.cost_with_vision(repository) if has_vision else entry.cost(repository)
     assert real is not None
-    with temporary_model_directory(file) as directory:
+    with preview(file) as directory:
         small = read_planned_cost(directory)
         with_vision = read_cost_with_vision(directory, small)
     if isinstance(with_vision, ModelCost):

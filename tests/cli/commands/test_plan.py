@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from pxd.cluster import plans
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.planner_inputs import Planning, export_planner_inputs

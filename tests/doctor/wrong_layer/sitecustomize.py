@@ -37,7 +37,7 @@ if "pxd.executors.worker" in sys.orig_argv:
             copy = Path(tempfile.mkdtemp(dir=ensure_directory()), "model")
             shutil.copytree(spec.path, copy)
             spoil(next(copy.glob("model*")))
-            return function(msgspec.structs.replace(spec, path=str(copy), fingerprint=""), progress)
+            return function(msgspec.structs.replace(spec, path=str(copy)), progress)
 
         return load_runner if name == "load_runner" else function
 

@@ -131,7 +131,6 @@ class FakeBackend(Backend):
             tied=True,
             kv_bytes_per_token=(1,),
             splits=(),
-            fingerprint="",
         )
 
     def measure(self) -> Device:

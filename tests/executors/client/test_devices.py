@@ -26,7 +26,7 @@ from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
 from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
 from pxd.memory_budget import GPU_MARGIN, assign_memory_offers
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.settings import Settings, StartupError, parse_devices
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.simulated_card.card import SimulatedCard

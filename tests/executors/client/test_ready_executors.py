@@ -14,8 +14,8 @@ from pxd.executors.client import ready_executors
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorError
-from pxd.models.gguf.linked_directory import temporary_model_directory
 from pxd.planning.model import ExecutorRefusal
+from pxd.store.importers.preview import preview
 from tests.executors.client.fake_executor import fake_executor
 from tests.models.files import write_model
 from tests.models.gguf_files import write_gguf
@@ -87,7 +87,7 @@ async def test_only_llama_cpp_gets_gguf_and_no_other_process_is_kept_then(
     write_gguf(tmp_path / "a.gguf")
     devices = [Device(executors=("torch",)), Device(executors=("llama.cpp", "torch"))]
     both = ReadyExecutors(devices, open_new, tmp_path / "known", nursery)
-    with trio.fail_after(DEADLINE_S), temporary_model_directory(tmp_path / "a.gguf") as gguf:
+    with trio.fail_after(DEADLINE_S), preview(tmp_path / "a.gguf") as gguf:
         with pytest.raises(ExecutorError, match=r"scripts/install llama\.cpp"):
             await executors.describe(gguf)
         assert not (await both.describe(model)).gguf

@@ -2,7 +2,6 @@
 
 import gc
 import json
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -36,6 +35,7 @@ from tests.executors.contract.loading import (
 )
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine, torch_weight_bytes
 from tests.executors.toy.runner import ToyRunner
+from tests.models.files import keep_part
 from tests.tiny_models import VOCABULARY, make_tiny_model
 
 PROMPT = list(range(30, 50))
@@ -419,27 +419,14 @@ def test_progress_grows_to_one(kind: str, model: Path) -> None:
     assert seen[-1] == 1.0
 
 
-@pytest.mark.usefixtures("hub_cache")
-def test_a_stage_loads_with_only_its_own_files(kind: str, sharded: Path, tmp_path: Path) -> None:
-    """As in the hub's cache on each node."""
+def test_a_stage_loads_with_only_its_own_tensors(kind: str, sharded: Path, tmp_path: Path) -> None:
     needs_safetensors(kind)
     wanted = Pipeline.load(sharded, LAYERS, kinds=[kind]).generate(PROMPT, 4)
-    whole = tmp_path / "whole" / "snapshots" / "c0ffee"
-    checkpoint = describe_files(shutil.copytree(sharded, whole))
     engines = []
     for start, end in ((0, 2), (2, 4), (4, 6)):
-        part = tmp_path / f"{start}" / "snapshots" / "c0ffee"
-        part.mkdir(parents=True)
-        needed = {*checkpoint.files_for(start, end)}
-        for file in sharded.iterdir():
-            if file.suffix != ".safetensors" or file.name in needed:
-                shutil.copy(file, part)
-        assert len(list(part.glob("*.safetensors"))) < 8
-        assert describe_files(part).fingerprint == checkpoint.fingerprint
-        engines.append(load(kind, part, start, end, fingerprint=checkpoint.fingerprint))
+        tensors = describe_files(sharded).tensors_for(start, end)
+        engines.append(load(kind, keep_part(sharded, tmp_path / f"{start}", tensors), start, end))
     assert Pipeline(engines).generate(PROMPT, 4) == wanted
-    with pytest.raises(ExecutorError, match=r"lacks model-0000.*pull the model again"):
-        load(kind, tmp_path / "0" / "snapshots" / "c0ffee", 2, 4)
 
 
 def test_refused_loads_say_why_and_may_be_followed_by_a_right_one(
@@ -447,13 +434,12 @@ def test_refused_loads_say_why_and_may_be_followed_by_a_right_one(
 ) -> None:
     engine = new_engine(kind)
 
-    def refused(path: Path, start: int = 0, end: int = LAYERS, fingerprint: str = "") -> str:
-        spec = LoadSpec(path=str(path), start=start, end=end, fingerprint=fingerprint)
+    def refused(path: Path, start: int = 0, end: int = LAYERS) -> str:
+        spec = LoadSpec(path=str(path), start=start, end=end)
         with pytest.raises(ExecutorError) as caught:
             engine.load(spec, lambda _: None)
         return str(caught.value)
 
-    assert "a different model" in refused(model, fingerprint="0" * 64)
     assert "no layers 4–9" in refused(model, 3, 9)
     assert "no layers 4–3" in refused(model, 3, 3)
     assert "no directory" in refused(tmp_path / "nowhere")

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from pxd.executors.protocol import StepRejected
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import Step
 from tests.executors.pipeline import Pipeline

@@ -10,10 +10,10 @@ from tempfile import TemporaryDirectory
 from pxd.executors import llama_cpp
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
-from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.weights.errors import ModelError
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.plain import batch_logits
+from tests.models.views import make_view
 from tests.simulated_card.build import installed_libraries
 
 TABLE = Path(llama_cpp.__file__).with_name("ARCHITECTURES.md")
@@ -53,9 +53,7 @@ def generate(generator: Path, architecture: str, file: Path) -> bool:
 def check_model(file: Path) -> tuple[object, ...]:
     """Compare a model's logits in one, two and three stages. Return the table's cells."""
     try:
-        description = Backend("llama.cpp").describe(
-            ensure_linked_directory(file, file.parent / "linked")
-        )
+        description = Backend("llama.cpp").describe(make_view(file, file.parent / "linked"))
     except (ExecutorError, ModelError) as error:
         return "", "", f"refused: {error}"
     layers = description.layers

@@ -12,9 +12,9 @@ import numpy as np
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.loading.threads import ThreadCount
 from pxd.executors.runner import ForwardBatch, ForwardOutput
-from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 from tests.executors.pipeline import Pipeline
+from tests.models.views import make_view
 
 
 class PlainLlama:
@@ -54,7 +54,7 @@ def load_stages(
     # Earlier stages are in reference cycles, and the collector does not see llama.cpp's memory.
     # Gigabytes of them would slow down every fork of the split proofs.
     gc.collect()
-    directory = ensure_linked_directory(file, file.parent / "linked")
+    directory = make_view(file, file.parent / "linked")
     pipeline, logits = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant), []
     for engine in pipeline.engines:
         runner: Any = engine.runner

@@ -21,12 +21,12 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, stage_header
 from pxd.executors.protocol import LoadSpec, StageRejected
-from pxd.models.gguf.linked_directory import ensure_linked_directory
 from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, batch_logits, load_stages
 from tests.executors.llama_cpp.tiny import FAMILIES, SHORT_WINDOW, short_window, tiny_gguf
+from tests.models.views import make_view
 
 MIN_STAGES = {
     "deepseek-v3": 55, "deepseek4": 20, "gemma3": 22, "gemma4": 24, "gemma4-experts": 15,
@@ -179,7 +179,7 @@ def test_the_proof_finds_what_llama_cpp_derives(
 
 
 def test_proofs_are_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    directory = ensure_linked_directory(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
+    directory = make_view(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
     backend = Backend("llama.cpp")
     spec = LoadSpec(path=str(directory), start=1, end=2)
     with findings.cache_trial_results({}) as outcomes:

@@ -79,17 +79,6 @@ def test_neither_described_nor_loaded(
             attempt(directory)
 
 
-@pytest.mark.usefixtures("hub_cache")
-def test_a_missing_shard_matters_to_the_stages_that_need_it(sound: Path, tmp_path: Path) -> None:
-    """In the hub's cache it may come later, or lie on another node: so the model can be described
-    all the same."""
-    directory = Path(shutil.copytree(sound, tmp_path / "tiny" / "snapshots" / "c0ffee"))
-    first_shard(directory).unlink()
-    assert describe(directory).splits == (1, 2, 3, 4, 5)
-    with pytest.raises(ExecutorError, match=r"lacks model-00001-of-00003.*pull the model again"):
-        load(directory)
-
-
 @pytest.mark.parametrize(
     ("spoil", "message"),
     [

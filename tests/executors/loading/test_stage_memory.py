@@ -14,8 +14,8 @@ from pxd.executors.loading.stage_memory import (
 )
 from pxd.executors.mlx import loader
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from tests.models.files import model_shapes, write_model
 
 GIB = 1 << 30

@@ -13,6 +13,7 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
+from pxd.models.gguf.directory import MTP_HEAD
 from tests.markers import extended_except
 
 pytest.importorskip("torch")
@@ -24,14 +25,12 @@ from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.models.describe import describe_files
-from pxd.models.hub import hugging_face
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, SamplingParams
 from tests.executors.families import FAMILIES, LAYERS, Family, Reference
 from tests.executors.mlx.mlx_mtp import HEAD_FILE, OUTPUT_TOKENS, PROMPT, PROMPTS
 from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline
-from tests.models.fake_hub import local_hub
 from tests.models.files import keep_part
 
 WHOLE, SPLIT = (0, LAYERS), (0, 2, 4, LAYERS)
@@ -155,17 +154,14 @@ def test_a_head_in_8_bits_computes_nearly_the_same(
     assert 0 < np.linalg.norm(outputs[1] - outputs[0]) < 0.1 * np.linalg.norm(outputs[0])
 
 
-@pytest.mark.usefixtures("hub_cache")
 def test_a_head_from_its_own_repository_reaches_a_last_stage_on_another_node(
-    models: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    models: Models, tmp_path: Path
 ) -> None:
     model, ignored = models("moe"), shutil.ignore_patterns(HEAD_FILE, "head")
     plain = shutil.copytree(model, tmp_path / "plain", ignore=ignored)
-    with local_hub({"acme/Tiny-8bit": plain, "acme/Tiny-MTP-4bit": model / "head"}, monkeypatch):
-        snapshot = hugging_face.fetch_metadata("acme/Tiny-8bit")
-        hugging_face.fetch_mtp_head("acme/Tiny-8bit", snapshot)
-    pipeline = ScheduledPipeline.load(snapshot, (0, 3))
-    copy = keep_part("tiny", snapshot, tmp_path, describe_files(snapshot).tensors_for(3, None))
+    shutil.copy(model / "head" / "model.safetensors", plain / MTP_HEAD)
+    pipeline = ScheduledPipeline.load(plain, (0, 3))
+    copy = keep_part(plain, tmp_path / "part", describe_files(plain).tensors_for(3, None))
     last = ScheduledPipeline.load(copy, (3, LAYERS))
     pipeline = ScheduledPipeline([*pipeline.engines, *last.engines], [*pipeline.infos, *last.infos])
     pipeline.start(lambda: Guesser([]))

@@ -17,7 +17,7 @@ from pxd.executors.client.watchdog import StepWatchdog
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec, ModelRefused
 from pxd.executors.worker.messages import Checked
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.requests.generation import Message
 from pxd.wire import (

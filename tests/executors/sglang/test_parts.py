@@ -23,9 +23,9 @@ from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_view import TIED_LM_HEAD_FILE, populate_stage_directory
 from pxd.models.catalog import catalog
 from pxd.models.config import read_json
+from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.describe import describe_files
 from pxd.models.shards import INDEX_NAME
-from pxd.models.store.chunks import BOOKKEEPING_DIR
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.weights.safetensors import read_header
 from pxd.wire import ImageSpan, Row

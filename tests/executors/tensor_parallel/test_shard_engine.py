@@ -10,7 +10,7 @@ from pxd.executors.tensor_parallel.collective import GroupBroken
 from pxd.executors.tensor_parallel.rank_messages import Discard, StepEmbeddings, receive_message
 from pxd.executors.tensor_parallel.shard_engine import ShardEngine
 from pxd.executors.tensor_parallel.socket_collective import SocketCollective
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.wire import (
     ImageSpan,
     LinkSpec,

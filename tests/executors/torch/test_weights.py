@@ -8,8 +8,8 @@ import pytest
 
 from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.weights.quant_config import parse_quant_config
 from pxd.wire import Shard
 

@@ -1,4 +1,4 @@
-"""GGUF files as models: their directories, their parts on other nodes, and bad files."""
+"""GGUF files as models: their directories, and bad files."""
 
 import hashlib
 import struct
@@ -14,33 +14,24 @@ from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.gguf.directory import read_model_header
-from pxd.models.gguf.linked_directory import why_unusable
-from pxd.models.hub.hugging_face import find_local_directory
 from pxd.models.pooling import read_embedding_config
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import choose_yarn_scaling
-from pxd.models.store.containment import model_paths
-from pxd.models.store.disk_usage import used_bytes
-from pxd.models.store.integrity import verify_weights
-from pxd.models.store.library import ModelLibrary
 from pxd.models.template_files import read_templates
-from pxd.serving.model_manager.capabilities import read_capabilities
+from pxd.store.disk.capabilities import read_capabilities
+from pxd.store.disk.hashing import FileHasher
+from pxd.store.importers.local import import_path, list_files, why_unusable
 from tests.executors.llama_cpp import tiny
-from tests.models.files import keep_part
 from tests.models.gguf_files import HIDDEN, directory_of, split_gguf, write_gguf, write_ollama
-
-
-def library_of(file: Path, root: Path) -> ModelLibrary:
-    return ModelLibrary(root / "cache", lambda _: (str(file),))
 
 
 @pytest.mark.parametrize("family", tiny.FAMILIES)
 def test_every_family_is_described_and_has_a_cost(tmp_path: Path, family: str) -> None:
     directory = directory_of(tiny.tiny_gguf(family, 8, tmp_path), tmp_path)
     files, cost = describe_files(directory), read_cost(directory)
-    assert (files.format, files.present_layer_ranges(), cost.is_consistent) == (
+    assert (files.format, files.layers, cost.is_consistent) == (
         "gguf",
-        ((0, 8),),
+        8,
         True,
     )
     assert files.tensors_for(0, 4) | files.tensors_for(4, 8) == files.shards.keys()
@@ -67,49 +58,13 @@ def test_a_longer_context_is_scaled_as_for_the_family(tmp_path: Path) -> None:
     assert (yarn.original, yarn.factor) == (32768, 2)
 
 
-def test_another_node_holds_only_its_layers_of_several_parts(tmp_path: Path) -> None:
-    first = split_gguf(tiny.tiny_gguf("qwen3", 6, tmp_path), 3)
-    source = directory_of(first, tmp_path)
-    whole = describe_files(source)
-    copy = keep_part("a", source, tmp_path / "other", whole.tensors_for(2, 4))
-    part = describe_files(copy)
-    assert (part.fingerprint, part.present_layer_ranges()) == (whole.fingerprint, ((2, 4),))
-    assert not verify_weights(copy, 2, 4, tmp_path / "digests", lambda _: None)
-    for name, tensor in read_model_header(copy).tensors.items():
-        assert tensor.path is not None
-        here, there = (
-            (each / tensor.path.name).read_bytes()[tensor.offset :][: tensor.nbytes]
-            for each in (copy, source)
-        )
-        assert here == (there if name in whole.tensors_for(2, 4) else bytes(len(there)))
-
-
-def test_the_users_file_is_used_in_place_and_followed(tmp_path: Path) -> None:
-    file = write_gguf(tmp_path / "a.gguf")
-    library = library_of(file, tmp_path)
-    directory = library.find("a")
-    assert directory is not None
-    assert model_paths(directory) == [directory, file]
-    assert library.list_files("a") == (set(), {file})
-    assert used_bytes(directory.iterdir()) < 20_000
-    assert library.remove("a") == (0, [str(file)])
-    before = library.identify("a", directory)
-    file.write_bytes(file.read_bytes()[:-64] + bytes(64))
-    assert library.find("a")
-    assert not library.find("a", before.fingerprint)
-    file.unlink()
-    assert library.find("a") is None
-    with pytest.raises(ModelError, match="there is no file"):
-        find_local_directory(str(file))
-
-
 def test_a_users_directory_cannot_have_such_links(tmp_path: Path) -> None:
     directory = directory_of(write_gguf(tmp_path / "a.gguf"), tmp_path)
     with pytest.raises(ModelError, match=r"has \.pxd"):
-        find_local_directory(str(directory))
+        list_files(directory)
     (directory / ".pxd").rmdir()
     with pytest.raises(ModelError, match="points outside"):
-        find_local_directory(str(directory))
+        list_files(directory)
 
 
 def test_a_file_of_the_hub_is_compared_with_its_digest(tmp_path: Path) -> None:
@@ -118,16 +73,15 @@ def test_a_file_of_the_hub_is_compared_with_its_digest(tmp_path: Path) -> None:
     blob.parent.mkdir()
     blob.write_bytes(data[:-64] + bytes(64))
     (tmp_path / "b.gguf").symlink_to(blob)
-    directory = directory_of(tmp_path / "b.gguf", tmp_path)
     with pytest.raises(ChecksumError, match=blob.name):
-        verify_weights(directory, 0, None, tmp_path / "digests", lambda _: None)
+        import_path(tmp_path / "b.gguf", FileHasher())
 
 
 def test_the_same_weights_with_another_modelfile_are_another_model(tmp_path: Path) -> None:
     file, digests = write_gguf(tmp_path / "a.gguf"), []
     for system in "aba":
-        library = library_of(write_ollama(tmp_path, file, system=system), tmp_path)
-        digests.append(library.identify("a", library.find("a") or Path()).files_digest)
+        imported = import_path(write_ollama(tmp_path, file, system=system), FileHasher())
+        digests.append(imported.manifest.revision)
     assert digests[0] == digests[2] != digests[1]
 
 

@@ -13,8 +13,8 @@ import pytest
 from mlx.utils import tree_flatten, tree_unflatten
 
 from pxd.executors.worker.merge_worker import sample_mlx_weights
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.lora.merge_adapter import merge
 from pxd.models.template_files import read_templates
 from tests.models.adapters import RANK, write_mlx, write_peft

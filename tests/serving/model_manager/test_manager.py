@@ -10,7 +10,11 @@ from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import find_machine
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.merge_runner import MergeRunner
+from pxd.settings import DataFiles
+from pxd.store.disk.hashing import FileHasher
+from pxd.store.importers.local import import_path
 from tests.memory_network import MemoryHub
+from tests.models.files import write_model
 from tests.serving.views import configure, view
 
 NAME = "qwen3.8:27b"
@@ -29,10 +33,11 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        "pxd.serving.model_manager.source_resolver.find_local_model", lambda _, **__: None
+        "pxd.store.importers.source_resolver.find_local_model", lambda _, **__: None
     )
+    imported = import_path(write_model(tmp_path / "model"), FileHasher())
     monkeypatch.setattr(
-        "pxd.serving.model_manager.source_resolver.resolve_hub_source", lambda name: name
+        "pxd.store.importers.source_resolver.import_hub", lambda name: (name, imported)
     )
     cluster = view("a")
     cluster.update(devices=make_hypothetical_node("a", find_machine(card)).devices)
@@ -41,19 +46,18 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
     manager = ModelManager(
         MemoryHub().network("a"),
         cluster,
-        tmp_path,
+        DataFiles(tmp_path),
         describe=AsyncMock(),
         merge_runner=MergeRunner(cluster),
-        set_revision=AsyncMock(),
+        set_entry=AsyncMock(),
         store_settings=store_settings,
         nursery=nursery,
     )
-    monkeypatch.setattr(manager.models, "choose", AsyncMock())
     monkeypatch.setattr(manager, "check_options", AsyncMock())
 
     notes: list[str] = []
-    assert (await manager.models.locate(NAME, notes=notes)).endswith(":UD-Q4_K_XL")
-    await manager.choose_at_start(NAME)
+    assert await manager.choose(NAME, notes) == NAME
+    assert ":UD-Q4_K_XL" in notes[-1]
     stored = [call.args for call in store_settings.call_args_list]
     assert stored == ([(NAME, {"kv_bits": 8})] if is_halved else [])
     assert any("8 bits" in note for note in notes) == is_halved

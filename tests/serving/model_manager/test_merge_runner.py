@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import Device, NodeRecord
+from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import DiskFull, MergeError
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
 from pxd.models.lora.merge_protocol import MergeJob
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager import merge_runner

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
@@ -12,9 +11,9 @@ import trio.testing
 
 from pxd import identity
 from pxd.cluster.model_choice import ChoiceError, latest_choice, pin_model, unpin_model
-from pxd.cluster.records import MAX_CHOSEN, ModelChoice, ModelOnDisk, NodeRecord
+from pxd.cluster.model_names import shortest_unique_name
+from pxd.cluster.records import MAX_CHOSEN, ModelChoice, NodeRecord
 from pxd.models.errors import ModelError
-from pxd.models.store.files_digest import digest_files
 from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,
@@ -23,8 +22,7 @@ from pxd.serving.operations.served_models import (
     choice_to_state,
 )
 from pxd.serving.requests.find_model import default_model
-from pxd.wire import MAX_COUNT, ModelOptions, max_count
-from tests.models.files import write_random
+from pxd.wire import MAX_COUNT, max_count
 from tests.serving.views import Described, Remembered, configure, view
 
 NOW = 1.8e9
@@ -82,44 +80,34 @@ def test_there_is_an_end_to_how_many_are_chosen() -> None:
 
 
 def test_what_is_remembered() -> None:
-    choice = ModelChoice(4, "a", ("one", "two"), ("zero",), (("one", "org/one"),))
-    state = identity.NodeState(models=choice_to_state(choice), sources=choice.sources)
+    choice = ModelChoice(4, "a", ("one", "two"), ("zero",))
+    state = identity.NodeState(models=choice_to_state(choice))
     raw = msgspec.json.encode(state)
     assert choice_from_state(msgspec.json.decode(raw, type=identity.NodeState)) == choice
     assert choice_from_state(identity.NodeState()) is None
 
 
 class Models:
-    """In place of a `ModelManager` and its `ModelSource`."""
+    """In place of a `ModelManager`."""
 
     def __init__(self) -> None:
         self.broken = {"nonsense"}
+        self.store = self.pulls = self
 
-    @property
-    def models(self) -> "Models":
-        return self
+    def find(self, requested: str) -> None:
+        return None
 
-    specs = models
-
-    async def locate(self, asked: str, **_: object) -> str:
-        await trio.lowlevel.checkpoint()
-        return FILE if asked == "tiny:8b" else asked
-
-    async def choose(self, name: str, options: ModelOptions) -> None:
+    async def choose(self, requested: str, *_: object, **__: object) -> str:
+        name = shortest_unique_name(requested) if " " in requested else requested
         await trio.sleep(100 if name.startswith("slow") else 0)
         if name in self.broken:
             raise ModelError("no such model")
-        if options.context > 8192:
-            raise ModelError("its maximum is 8192 tokens")
+        return name
 
-    async def choose_at_start(self, name: str) -> None:
-        await trio.lowlevel.checkpoint()
+    choose_at_start = choose
 
     async def config(self, name: str) -> SimpleNamespace:
         return SimpleNamespace(left_out=())
-
-
-FILE = "/data/manifests/registry.ollama.ai/library/tiny/8b"
 
 
 class Node:
@@ -149,49 +137,18 @@ class Node:
 
 
 def test_the_option_of_the_daemon_replaces_what_was_served_once_it_has_settled() -> None:
-    node = Node(ModelChoice(3, "b", ("one", "two")), seniority=0, asked="three")
+    node = Node(ModelChoice(3, "b", ("one", "two")), seniority=0, asked="demo")
     node.served_models.on_change()
     assert node.chosen == ModelChoice(3, "b", ("one", "two"))
     node.records.update(seniority=1)
     node.served_models.on_change()
-    assert node.chosen == ModelChoice(4, "a", ("three",), ("one", "two"))
+    assert node.chosen == ModelChoice(4, "a", ("demo",), ("one", "two"))
 
 
 def test_the_option_stops_no_model_that_was_put_beside_it() -> None:
-    node = Node(ModelChoice(3, "b", ("one", "two")), asked="one")
+    node = Node(ModelChoice(3, "b", ("demo", "two")), asked="demo")
     node.served_models.on_change()
-    assert node.chosen == ModelChoice(3, "b", ("one", "two"))
-
-
-@pytest.mark.parametrize(("seed", "name"), [(0, "tiny"), (1, "ben/tiny")])
-async def test_the_option_names_a_directory_that_another_machine_has_elsewhere(
-    clock: trio.testing.MockClock, tmp_path: Path, nursery: trio.Nursery, seed: int, name: str
-) -> None:
-    there = write_random(tmp_path / "anna" / "tiny")
-    here = write_random(tmp_path / "ben" / "tiny", seed=seed)
-    choice = ModelChoice(3, "b", ("tiny",), (), (("tiny", str(there)),))
-    node = Node(choice, asked=str(here))
-    node.records.update(models=(ModelOnDisk("tiny", digest_files(there)),))
-    node.served_models.on_change()
-    assert node.chosen == choice
-    nursery.start_soon(node.served_models.run)
-    await trio.sleep(1)
-    assert node.chosen is not None
-    assert node.chosen.names == (name,)
-    assert node.saved.state.local_sources == {name: str(here)}
-
-
-@pytest.mark.parametrize("asked", ["/home/ann/sql.gguf", "demo with adapter /home/ann/sql"])
-async def test_the_option_names_what_has_to_be_made_first(
-    clock: trio.testing.MockClock, nursery: trio.Nursery, asked: str
-) -> None:
-    node = Node(asked=asked)
-    node.served_models.on_change()
-    assert node.chosen is None
-    nursery.start_soon(node.served_models.run)
-    await trio.sleep(1)
-    assert node.chosen is not None
-    assert (node.chosen.names, node.chosen.source_of("sql")) == (("sql",), asked)
+    assert node.chosen == ModelChoice(3, "b", ("demo", "two"))
 
 
 async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
@@ -263,24 +220,15 @@ async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
     assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
 
 
-async def test_a_model_is_checked_with_its_settings() -> None:
-    node = Node()
-    await node.store("real", {"context": 4096})
-    assert (await node.served_models.pin("real")).options == ModelOptions(context=4096)
-    await node.store("real", {"context": 8193})
-    with pytest.raises(ChoiceError, match="8192"):
-        await node.served_models.pin("real")
-
-
 async def test_code_is_trusted_by_its_source() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="specify the Hugging Face ID"):
         await node.served_models.pin("real", trust_code=True)
     await node.served_models.pin("acme/real", trust_code=True)
-    assert (await node.served_models.pin("tiny:8b", trust_code=True)).model == "tiny:8b"
-    assert node.saved.state.trusted == (FILE, "acme/real")
+    await node.served_models.pin("/own", trust_code=True)
+    assert node.saved.state.trusted == ("/own", "acme/real")
     await node.served_models.pin("acme/real")
-    await node.served_models.pin("tiny:8b", trust_code=False)
+    await node.served_models.pin("/own", trust_code=False)
     assert node.saved.state.trusted == ("acme/real",)
 
 

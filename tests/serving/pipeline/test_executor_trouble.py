@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.membership.member_list import Member
-from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import NodeRecord, Quarantine, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelRefused, StageRejected
 from pxd.scheduler.chunk_size import PassCost
@@ -211,15 +210,11 @@ async def test_a_refused_model_is_quarantined_at_once_until_its_files_change(
         await cluster.until(lambda: node.view.record.quarantined)
         assert len(node.executors) == 1
         [model] = plan.models
-        for digest, quarantined in ((model.spec.files_digest, True), ("other", False)):
+        for digest, quarantined in ((model.spec.revision, True), ("other", False)):
             node.stages.apply(
                 replace(
                     plan,
-                    models=(
-                        replace(
-                            model, spec=replace(model.spec, revision=Revision(files_digest=digest))
-                        ),
-                    ),
+                    models=(replace(model, spec=replace(model.spec, revision=digest)),),
                 )
             )
             await trio.sleep(2 * QUARANTINE_DURATIONS_S[0] if quarantined else 0)

@@ -9,7 +9,6 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.model_spec import Revision
 from pxd.cluster.records import Device, FastPath, NodeRecord
 from pxd.executors.client.fallbacks import REPEAT_WINDOW_S, ExecutorFailure, Fallbacks
 from pxd.executors.protocol import ExecutorDied, LoadSpec, NoMemory, StageInfo
@@ -125,7 +124,7 @@ def test_rare_failures_do_not_count_and_others_last_until_the_weights_change() -
     fallbacks.apply_plan(replace(plan, models=()))
     fallbacks.apply_plan(plan)
     assert fallbacks.select(model, GPU).code_path_key == ("sglang", GRAPHS, "op-offload")
-    other = replace(model, spec=replace(model.spec, revision=Revision("other weights")))
+    other = replace(model, spec=replace(model.spec, revision="other weights"))
     assert fallbacks.select(other, GPU) == first
 
 

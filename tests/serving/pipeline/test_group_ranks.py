@@ -21,7 +21,7 @@ from pxd.cluster.records import StageReport, StageState
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
-from pxd.models.hub.hugging_face import DEMO_DIRECTORY
+from pxd.models import DEMO_DIRECTORY
 from pxd.process.child_process import worker_environment
 from pxd.serving.context import context_limits
 from pxd.serving.pipeline import group_ranks
@@ -89,7 +89,6 @@ def _demo_and_short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
         return DEMO_DIRECTORY
 
     monkeypatch.setattr(FakeModels, "fetch_layers", directory)
-    monkeypatch.setattr(FakeModels, "fetch_verified", directory)
     monkeypatch.setattr(group_ranks, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(recovery, "RETRY_S", (0.05,))
 

@@ -7,7 +7,6 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import SPARE_PREFIX, Epoch, PipelinePlan, StagePlan, pipeline_id
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -95,10 +94,10 @@ async def test_what_stays_loaded_as_a_spare_is_not_loaded_again(
 async def test_another_variant_is_loaded_again_from_the_same_files(
     clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fingerprints, variants = set(), []
+    revisions, variants = set(), []
 
-    async def directory(_: object, name: str, fingerprint: str, *__: object, **___: bool) -> Path:
-        fingerprints.add(fingerprint)
+    async def directory(_: object, name: str, revision: str, *__: object, **___: bool) -> Path:
+        revisions.add(revision)
         return Path(name)
 
     class Recording(ArithmeticExecutor):
@@ -107,7 +106,6 @@ async def test_another_variant_is_loaded_again_from_the_same_files(
             return await super().load(spec, progress)
 
     monkeypatch.setattr(FakeModels, "fetch_layers", directory)
-    monkeypatch.setattr(FakeModels, "fetch_verified", directory)
     wanted = [ModelVariant(), ModelVariant(scaled_context=1024)]
     async with ServingCluster("a").running() as cluster:
         cluster.nodes["a"].executor_type = Recording
@@ -115,14 +113,14 @@ async def test_another_variant_is_loaded_again_from_the_same_files(
             plan = cluster.make_plan("a")
             model = replace(
                 plan.models[0],
-                spec=replace(plan.models[0].spec, revision=Revision("f")),
+                spec=replace(plan.models[0].spec, revision="f"),
                 variant=variant,
             )
             line = replace(model.pipelines[0], id=model.variant_id)
             plan = replace(plan, models=(replace(model, pipelines=(line,)),))
             cluster.nodes["a"].take(plan)
             await cluster.ready(plan)
-    assert (fingerprints, variants) == ({"f"}, wanted)
+    assert (revisions, variants) == ({"f"}, wanted)
 
 
 async def test_a_stage_skips_what_the_previous_one_runs(clock: trio.testing.MockClock) -> None:

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline import head as head_module
@@ -25,7 +24,7 @@ from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.prompts import ask, expected, prompt
 from tests.serving.requests.replicas import replicas
-from tests.serving.views import view
+from tests.serving.views import add_name, view
 
 POISON = "@"
 
@@ -33,7 +32,8 @@ POISON = "@"
 def found(served: ModelPlan, asked: str, *sources: tuple[str, str]) -> str:
     cluster = view("a")
     cluster.plan = Plan(Epoch(1, "a", 1), (served,))
-    cluster.update(choice=ModelChoice(1, "a", (), sources=sources))
+    for known, source in sources:
+        add_name(cluster, known, source=source)
     return find_model(cluster, asked)
 
 

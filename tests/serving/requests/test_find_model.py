@@ -2,24 +2,23 @@
 
 import pytest
 
-from pxd.cluster.model_spec import Revision
 from pxd.cluster.plans import Epoch, Plan
 from pxd.cluster.records import FormerMember, FormerModel, NodeRecord
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import UnknownModel
-from tests.serving.views import Member, set_revision, view
+from tests.serving.views import Member, add_name, view
 
 
 async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
     members = {name: Member(NodeRecord(id=name, name=name)) for name in "ab"}
     cluster = view("a", members)
     cluster.plan = Plan(Epoch(1, "a", 1), ())
-    await set_revision(cluster, "red", Revision("weights", "", "files"))
+    add_name(cluster, "red", source="acme/red")
     with pytest.raises(UnknownModel):
         find_model(cluster, "red")
     models = (
-        FormerModel("red", "acme/red", is_whole=True),
-        FormerModel("removed", "", is_whole=True),
+        FormerModel("red", is_whole=True),
+        FormerModel("removed", is_whole=True),
     )
     cluster.update(former_members=(FormerMember("c", 0, "dead", 0.0, models=models),))
     assert find_model(cluster, "acme/red") == "red"

@@ -57,7 +57,7 @@ class EngineExecutor(ArithmeticExecutor):
         self.engine = Backend("mlx").engine()
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-        spec = replace(spec, path=str(self.path), start=0, end=1, fingerprint="", kv_bytes=0)
+        spec = replace(spec, path=str(self.path), start=0, end=1, kv_bytes=0)
         return with_capabilities(self.engine.load(spec, lambda _: None), kv_tokens=KV_TOKENS)
 
     async def release(self, requests: tuple[int, ...]) -> None:

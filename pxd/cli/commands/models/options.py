@@ -49,7 +49,7 @@ def resolve_model_path(value: str) -> str:
         return value
     path = expand_home(Path(value))
     if value and path.is_dir():
-        from pxd.models.gguf.file_names import is_model_file
+        from pxd.store.importers.file_names import is_model_file
 
         files = sorted(file for file in path.glob(f"*{GGUF}") if is_model_file(file))
         if files and not (path / "config.json").is_file():

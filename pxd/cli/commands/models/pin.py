@@ -94,6 +94,9 @@ def wait_until_loaded(
         fail(f"{sanitize(name)} did not get the requested context. {sanitize(view.context_note)}")
     if options.vision == "on" and view.why_no_images:
         fail(f"{sanitize(name)} cannot take images: {sanitize(view.why_no_images)}")
+    for pulled in status.added:
+        if pulled.name == name and pulled.state == "failed":
+            typer.echo(f"Warning: {sanitize(pulled.reason)}", err=True)
     if not quiet:
         _print_loaded(view)
         for note in describe_groups(view, StatusText(status).device_name):

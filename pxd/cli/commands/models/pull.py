@@ -1,6 +1,7 @@
 """`pxd pull` and `pxd rm`: download the files of a model, and delete them."""
 
 import shlex
+import sys
 from typing import Annotated, TypeVar
 
 import typer
@@ -8,7 +9,7 @@ import typer
 from pxd.cli import progress
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
-from pxd.cli.http_client import Client
+from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
 from pxd.hardware import nvidia_capabilities
 from pxd.install_advice import suggest_sglang
@@ -29,6 +30,7 @@ RM_HELP = build_help(
     "Remove models from all machines, after their running requests finish. Only files that pxd "
     "downloaded or created are deleted. Offline machines delete theirs when they reconnect.",
     ("pxd rm qwen3:8b", ""),
+    ("pxd rm qwen3:8b --from laptop", "free one machine's disk"),
 )
 
 ResponseT = TypeVar("ResponseT")
@@ -49,6 +51,13 @@ def pull(
         str,
         typer.Option("--name", metavar="NAME", help="Name that copy. Default: the adapter's name."),
     ] = "",
+    replace: Annotated[
+        bool,
+        typer.Option("--replace", help="Update without keeping the old files to go back to."),
+    ] = False,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="Cancel the model's update, and delete its new files.")
+    ] = False,
     no_wait: progress.NoWait = False,
     node: Node = None,
     data_dir: DataDir = None,
@@ -56,9 +65,20 @@ def pull(
 ) -> None:
     if merged_name and adapter is None:
         raise UsageError("--name needs --adapter; `pxd set MODEL --alias NAME` adds a second name")
-    body = {"model": resolve_model_source(name, adapter), "name": merged_name}
+    body: dict[str, object] = {"model": resolve_model_source(name, adapter), "name": merged_name}
     client = start_if_needed(node, data_dir)
-    result = pull_model(client, body, wait=not no_wait, quiet=as_json)
+    if cancel:
+        result = client.control("models/cancel", PulledModelView, {"model": body["model"]})
+        print_result(result, f"Cancelled the update of {sanitize(result.name)}.", as_json=as_json)
+        return
+    replacing = body | {"replace": True}
+    try:
+        result = pull_model(client, replacing if replace else body, wait=not no_wait, quiet=as_json)
+    except DaemonError as error:
+        if error.code != "no_room_for_both" or as_json or not sys.stdin.isatty():
+            raise
+        typer.confirm(f"{sanitize(str(error))}.\nReplace them?", abort=True)
+        result = pull_model(client, replacing, wait=not no_wait, quiet=False)
     model = sanitize(result.name)
     if result.state == "here":
         status = client.status()
@@ -88,29 +108,39 @@ def pull_model(client: Client, body: object, *, wait: bool, quiet: bool) -> Pull
     added = call_with_progress(client, "add", PulledModelView, body, quiet=quiet)
     for note in added.notes:
         typer.echo(sanitize(note), err=True)
-    if not wait:
+    if not wait or added.state == "here":
         return added
     status = progress.poll_until_done(
         client, lambda status: _pull_progress(status, added.name), quiet=quiet
     )
-    return next(model for model in status.added if model.name == added.name)
+    return _find_pull(status, added.name)
 
 
 def rm(
     names: Annotated[list[str], typer.Argument(metavar="MODEL...", help="Names from `pxd list`.")],
+    machine: Annotated[
+        str | None,
+        typer.Option(
+            "--from",
+            metavar="MACHINE",
+            help="Keep the model, and free only this machine's copy of layers that others have.",
+        ),
+    ] = None,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
-    results = [_remove(client, name, as_json=as_json) for name in names]
+    results = [_remove(client, name, machine, as_json=as_json) for name in names]
     if any(copy.error for result in results for copy in result.copies):
         raise typer.Exit(1)
 
 
-def _remove(client: Client, name: str, *, as_json: bool) -> RemovedModel:
+def _remove(client: Client, name: str, machine: str | None, *, as_json: bool) -> RemovedModel:
     text = f"removing {sanitize(name)} once its requests finish"
     body = {"model": absolutize_if_path(name)}
+    if machine is not None:
+        body["node"] = machine
     with progress.poll_in_background(client, lambda _: text, quiet=as_json):
         result = client.control("models/remove", RemovedModel, body, no_timeout=True)
     print_result(result, "\n".join(describe_removal(result)), as_json=as_json)
@@ -137,11 +167,19 @@ def _find_lookup_progress(status: ClusterStatus) -> str | Progress:
     return "Checking the model" if status.describing else Progress()
 
 
+def _find_pull(status: ClusterStatus, name: str) -> PulledModelView:
+    for view in status.added:
+        if view.name == name:
+            return view
+    # The update of a split model is listed only until it is done.
+    if any(model.name == name and model.complete for model in status.stored):
+        return PulledModelView(name=name, state="here", progress=1.0)
+    raise progress.CannotProceed(f"{sanitize(name)} was removed during the download")
+
+
 def _pull_progress(status: ClusterStatus, name: str) -> Progress | None:
     """Return the progress of a download, or None once it is complete."""
-    view = next((model for model in status.added if model.name == name), None)
-    if view is None:
-        raise progress.CannotProceed(f"{sanitize(name)} was removed during the download")
+    view = _find_pull(status, name)
     if view.state == "failed":
         raise progress.CannotProceed(f"cannot pull {sanitize(name)}: {sanitize(view.reason)}")
     return None if view.state == "here" else status.progress.get(name, Progress())

@@ -9,14 +9,15 @@ from typing import Annotated
 
 import typer
 
+from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.commands.node.service_managers import service_manager
 from pxd.cli.commands.node.start_options import SINGLE_FILE
 from pxd.cli.commands.node.stop import stop
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, read_daemon_file
 from pxd.cli.options import CommandError, build_help, fail, print_wrapped
 from pxd.install_advice import is_from_installer
-from pxd.models.store.disk_usage import freeable_bytes, walk_files
-from pxd.settings import SERVICE_DATA_DIR
+from pxd.settings import SERVICE_DATA_DIR, DataFiles
+from pxd.store.disk.space import used_bytes
 from pxd.views.formats import format_size
 
 UPDATE_HELP = build_help(
@@ -95,8 +96,9 @@ def uninstall(
     for path in data_dirs:
         _stop_if_running(path, should_ask=delete is None)
     for path in data_dirs:
-        _delete_data_dir(path, delete=delete)
-    _delete_downloads(delete=delete)
+        if models_dir := read_config(path).get("models_dir"):
+            _delete_data_dir(DataFiles(path, models_dir).store, "models", delete=delete)
+        _delete_data_dir(path, "keys and models", delete=delete)
     command = shutil.which("pxd")
     if command and Path(command).resolve().is_relative_to(install_dir):
         os.unlink(command)
@@ -117,10 +119,10 @@ def _stop_if_running(path: Path, *, should_ask: bool) -> None:
     stop(data_dir=path)
 
 
-def _delete_data_dir(path: Path, *, delete: bool | None) -> None:
-    size = freeable_bytes(walk_files(path.resolve()))
-    text = f"Also delete the keys and models in {path} ({format_size(size)})?"
-    if _should_delete(text, delete=delete):
+def _delete_data_dir(path: Path, what: str, *, delete: bool | None) -> None:
+    size = used_bytes(path.resolve().rglob("*"))
+    text = f"Also delete the {what} in {path} ({format_size(size)})?"
+    if path.exists() and _should_delete(text, delete=delete):
         shutil.rmtree(path.resolve())
         path.unlink(missing_ok=True)  # Under systemd, `path` is a symlink.
 
@@ -128,18 +130,3 @@ def _delete_data_dir(path: Path, *, delete: bool | None) -> None:
 def _should_delete(question: str, *, delete: bool | None) -> bool:
     """Follow `--delete` or `--keep`, and ask the user if neither was passed."""
     return typer.confirm(question) if delete is None else delete
-
-
-def _delete_downloads(*, delete: bool | None) -> None:
-    """Delete pxd's downloads from the Hugging Face cache. Ask first if `delete` is None."""
-    from pxd.models.hub import hub_cache
-
-    if not (sources := hub_cache.list_downloaded_repositories()):
-        return
-    files = (file for source in sources for file in hub_cache.list_cached_files(source).downloaded)
-    what = f"{format_size(freeable_bytes(files))} that pxd downloaded into {hub_cache.cache_root()}"
-    if _should_delete(f"Also delete the {what}?", delete=delete):
-        for source in sources:
-            hub_cache.delete_downloads(source)
-    else:
-        print_wrapped(f"Kept the {what}.")

@@ -171,6 +171,7 @@ def build_settings(**options: Any) -> Settings:
         "data_dir": expand_home(options.get("data_dir") or configured_data_dir()).absolute(),
         "name": _parse_option("--name", _parse_node_name, options.get("name")) or default_name(),
         "model": _parse_option("--model", resolve_model_path, options.get("model")),
+        "models_dir": _parse_option("--models-dir", _absolute_path, options.get("models_dir")),
         "tls_cert": _parse_option("--tls-cert", _absolute_path, options.get("tls_cert")),
         "tls_key": _parse_option("--tls-key", _absolute_path, options.get("tls_key")),
     }

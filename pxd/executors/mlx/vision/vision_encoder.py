@@ -161,11 +161,8 @@ def _find_tensor_files(model_files: ModelFiles) -> dict[str, str]:
 
 def _find_missing_tensors(model_files: ModelFiles) -> list[str]:
     """Return the names of the encoder's tensors whose data this node lacks."""
-    files = _find_tensor_files(model_files).items()
     return [
-        name
-        for name, file in files
-        if name in model_files.incomplete_tensors or file in model_files.missing
+        name for name in _find_tensor_files(model_files) if name in model_files.incomplete_tensors
     ]
 
 

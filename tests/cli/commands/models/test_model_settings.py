@@ -8,15 +8,15 @@ import httpx
 import msgspec
 import pytest
 
-from pxd.cluster.records import ModelOnDisk
 from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file
+from tests.serving.views import add_name
 
 
 @pytest.fixture(autouse=True)
 def running(server: LiveServer, default_instance: Path) -> None:
     write_daemon_file(default_instance, server.url)
-    server.daemon.access.view.update(models=(ModelOnDisk("other"),))
+    add_name(server.daemon.access.view, "other")
 
 
 def shown(name: str) -> dict[str, list[str]]:
@@ -61,7 +61,8 @@ def test_values_are_shown_with_their_origins_until_they_are_unset() -> None:
 def test_bad_input_changes_nothing(server: LiveServer, line: str, words: str) -> None:
     done = pxd(*line.split())
     assert (done.exit_code > 0, words in done.stderr) == (True, True), done.stderr
-    assert not server.daemon.model_settings.table.all_entries
+    table = server.daemon.model_settings.table
+    assert table.entries == table.aliases == ()
 
 
 def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> None:
@@ -76,7 +77,7 @@ def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> 
     assert ask("Coder:latest") == 200
     assert "coder no longer refers to demo" in pxd("set", "other", "--alias", "coder").stdout
     assert (ask("coder"), ask("demo")) == (403, 200)
-    server.daemon.access.view.update(models=(ModelOnDisk("coder"), ModelOnDisk("other")))
+    add_name(server.daemon.access.view, "coder")
     assert server.daemon.model_settings.resolve("coder") == "coder"
     assert server.daemon.model_settings.aliases_of("other") == []
 

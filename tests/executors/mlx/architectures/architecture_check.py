@@ -92,11 +92,10 @@ def check_fetched(subject: Subject) -> None:
     with TemporaryDirectory() as root:
         for start, end in itertools.pairwise(bounds):
             tensors = checkpoint.tensors_for(start, end)
-            part = keep_part("m", path, Path(root) / f"{start}", tensors)
+            part = keep_part(path, Path(root) / f"{start}", tensors)
             assert describe_files(part).incomplete_tensors == checkpoint.shards.keys() - tensors
             engine = Backend("mlx").engine()
-            mark = checkpoint.fingerprint
-            spec = LoadSpec(path=str(part), start=start, end=end, fingerprint=mark)
+            spec = LoadSpec(path=str(part), start=start, end=end)
             engine.load(spec, lambda _: None)
             engines.append(engine)
         got = Pipeline(engines).generate(PROMPTS[0], COUNT)

@@ -62,7 +62,7 @@ def test_a_stage_that_was_fetched_knows_how_its_makers_store_experts(tmp_path: P
     """mlx-lm's code tells it by the first layer, which is not here."""
     whole = make_torch_model("mixtral", tmp_path / "whole")
     checkpoint = describe_files(whole)
-    part = keep_part("m", whole, tmp_path / "part", checkpoint.tensors_for(3, 6))
+    part = keep_part(whole, tmp_path / "part", checkpoint.tensors_for(3, 6))
     spec = LoadSpec(path=str(part), start=3, end=6, kv_bytes=1 << 26)
     assert Backend("mlx").engine().load(spec, lambda _: None).capabilities.kv_tokens > 0
 

@@ -1,0 +1,79 @@
+"""Defines what a model's name points to. All members replicate one `ModelEntry` for each name."""
+
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+
+from pxd.wire import Count, Identifier, Name, Reason
+
+MAX_SHARES = 256
+
+Revision = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{0,64}\Z")]
+"""The digest of a model's list of files; empty if it is not known."""
+
+
+class Phase(IntEnum):
+    """How far the last pull is. It only moves forward, so where two nodes differ, the later phase
+    wins. `DONE` beats `FAILED`, because the old files may be gone."""
+
+    FETCHING = 0
+    TESTING = 1
+    FAILED = 2
+    DONE = 3
+
+
+class Share(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The layers [start, end) of an update that one node fetches."""
+
+    node: Identifier
+    start: Count
+    end: Count
+    is_whole: bool = False
+    """Whether the node keeps all files, because the model was pulled there."""
+
+
+class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
+    """Only commands change `stamp`, so no step that a node takes by itself can undo one."""
+
+    stamp: Count
+    phase: Phase = Phase.DONE
+    name: Name
+    source: Name = ""
+    """The path or hub id that a pull looks at again."""
+    lineage: Count = 0
+    """When the name was first pulled. Machines that were apart may have given one name to
+    different models, and neither replaces the files of the other."""
+    current: Revision = ""
+    """Empty once the model is removed."""
+    next: Revision = ""
+    """An update, which becomes `current` once it has passed the self-test."""
+    shares: Annotated[tuple[Share, ...], msgspec.Meta(max_length=MAX_SHARES)] = ()
+    failure: Reason = ""
+    """Why the update has `FAILED`."""
+
+    @property
+    def served(self) -> str:
+        """The revision that plans use."""
+        return self.next if self.phase == Phase.TESTING else self.current
+
+    @property
+    def pulled(self) -> str:
+        """The revision that the last pull asked for."""
+        return self.next or self.current
+
+    @property
+    def revisions(self) -> tuple[str, ...]:
+        """The revisions that the name points to, the served one first."""
+        return tuple(dict.fromkeys(filter(None, (self.served, self.current, self.next))))
+
+    @property
+    def key(self) -> str:
+        return self.name
+
+    @property
+    def retention_priority(self) -> tuple[bool, int]:
+        return bool(self.current), self.stamp
+
+    def merge(self, other: "ModelEntry") -> "ModelEntry":
+        return max(self, other)

@@ -1,1 +1,0 @@
-"""Finds and downloads models and adapters on the Hugging Face Hub, and reads its local cache."""

@@ -1,0 +1,1 @@
+"""The decisions of the model store, without I/O or a clock."""

@@ -1,0 +1,85 @@
+"""Finds the name of a model by what a user typed, and names new models."""
+
+from collections.abc import Collection, Mapping
+
+from pxd.cluster.model_names import (
+    full_name,
+    is_same_source,
+    normalize_model_name,
+    resolve_model_name,
+    shortest_unique_name,
+)
+from pxd.cluster.model_settings import SettingsTable
+from pxd.models.catalog import find_catalog_entry, match_model_name
+from pxd.settings import GGUF
+from pxd.store.core.manifest import Copy
+
+
+def find_name(requested: str, sources: Mapping[str, str]) -> str | None:
+    """Return the model that has exactly this source, or that a short name means.
+
+    Requests match more loosely. A pull must not take ben/tiny for an update of a local "tiny".
+    """
+    if "/" not in requested:
+        return match_model_name(requested, sources)
+    if requested.startswith("/"):
+        return next((name for name, source in sources.items() if source == requested), None)
+    requested = normalize_model_name(requested)
+    if name := find_ignoring_case(requested, sources):
+        return name
+    return next((name for name in sources if is_same_source(sources[name], requested)), None)
+
+
+def find_ignoring_case(name: str, names: Collection[str]) -> str | None:
+    return next((other for other in names if other.lower() == name.lower()), None)
+
+
+def choose_name(typed: str, source: str, revision: str, table: SettingsTable) -> str:
+    """Name a model with a new `source` after what the user typed, or after the end of its path.
+
+    If the name is taken, it is shared only with the same files.
+    """
+    is_path = source.startswith("/")
+    name = normalize_model_name(typed)
+    entry = find_catalog_entry(name)
+    # Use the catalog's full name, but do not expand a short one for another program's file:
+    # Ollama's `smollm2` has another size than the catalog's.
+    if entry and (entry.name == name.lower() or not is_path):
+        name = entry.name
+    elif not name or name.startswith("/"):
+        name = shortest_unique_name(source)
+    elif name.endswith(GGUF):
+        name = full_name(source) if is_path else source
+    taken = find_ignoring_case(name, table.sources)
+    if taken is None:
+        return name
+    if table.revision_of(taken) == revision:
+        return taken
+    return shortest_unique_name(source, table.sources)
+
+
+def name_orphan(copy: Copy, table: SettingsTable) -> str:
+    """Return a name that was never used, for files whose name now means another model."""
+    taken = {*table.sources, *(entry.name for entry in table.names)}
+    name = copy.name
+    while find_ignoring_case(name, taken):
+        name += f"-{copy.manifest.revision[:6]}"
+    return name
+
+
+def resolve_alias(table: SettingsTable, requested: str) -> str:
+    """Return the name of the model that the alias `requested` stands for; anything else unchanged.
+    An alias never hides a model, not even one that came after it."""
+    alias = table.find_alias(requested)
+    if alias is None or resolve_model_name(requested, table.sources) is not None:
+        return requested
+    return table.alias_targets[alias]
+
+
+def active_aliases(table: SettingsTable) -> dict[str, str]:
+    """Return the model of each alias that `resolve_alias` resolves."""
+    return {
+        alias: model
+        for alias, model in table.alias_targets.items()
+        if resolve_model_name(alias, table.sources) is None
+    }

@@ -1,0 +1,255 @@
+"""Decides which bytes a node needs, and which it may drop.
+
+`decide` sorts all that a node stores:
+- *Wanted* chunks are fetched, and never dropped.
+- *Protected* revisions are what names point to. A layer of one may be dropped for room, but only
+  while another node has it.
+- *Garbage* is deleted at once: it was removed, or its successor is complete.
+- All else, such as an update that has failed, stays until room is needed.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum
+from typing import Literal, NamedTuple
+
+from pxd.cluster.model_entry import ModelEntry, Phase
+from pxd.cluster.partial_copies import is_complete
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import NodeRecord
+from pxd.store.core.chunks import Chunks, union
+from pxd.store.core.manifest import Copy, Layout
+
+
+class Priority(IntEnum):
+    METADATA = 0
+    STAGE = 1
+    PULL = 2
+    STANDBY = 3
+
+
+class Want(NamedTuple):
+    """A part of a model that is needed on this node. `start` and `end` are for "layers"."""
+
+    priority: Priority
+    model: str
+    revision: str
+    part: Literal["manifest", "metadata", "layers", "all"]
+    start: int = 0
+    end: int = 0
+    vision: bool = False
+    use_hub: bool = True
+    """Requests start no downloads, so a model that is loaded on demand has only the peers."""
+
+
+class Holdings(NamedTuple):
+    """What is on a node's disk. Mappings are by revision."""
+
+    copies: Mapping[str, Copy]
+    """The oldest first."""
+    layouts: Mapping[str, Layout]
+    """Known once a revision's metadata is here."""
+    present: Chunks
+    borrowed: Chunks
+    """What is present in other programs' files."""
+    lost: Chunks
+    """What was there, until their owner changed or deleted them."""
+
+    def parts_of(self, want: Want) -> list[Chunks]:
+        """Return the chunks of a want, as far as they are known, in parts that are of use alone."""
+        if want.part == "manifest" or want.revision not in self.copies:
+            return []
+        manifest = self.copies[want.revision].manifest
+        layout = self.layouts.get(want.revision)
+        if want.part == "metadata" or layout is None:
+            return [manifest.metadata]
+        if want.part == "all":
+            return [*layout.layers, layout.vision, manifest.all_chunks]
+        return layout.parts(want.start, want.end, vision=want.vision)
+
+    def missing(self, want: Want) -> Chunks:
+        return union(self.parts_of(want)) - self.present
+
+    def satisfies(self, want: Want) -> bool:
+        if want.part == "manifest":
+            return want.revision in self.copies
+        return want.revision in self.layouts and not self.missing(want)
+
+    def weights_of(self, revision: str) -> Chunks:
+        manifest = self.copies[revision].manifest
+        return (manifest.all_chunks - manifest.metadata) & self.present
+
+    def has_lost_files(self, revision: str) -> bool:
+        return bool(self.copies[revision].manifest.all_chunks & self.lost)
+
+
+class Situation(NamedTuple):
+    """What a node knows of its cluster."""
+
+    me: str
+    entries: Sequence[ModelEntry]
+    models: Sequence[ModelPlan]
+    serving: Collection[str]
+    """The models that have a ready pipeline."""
+    records: Sequence[NodeRecord]
+    """Of the nodes that are online."""
+    holds: Sequence[Want]
+    """What stages and commands on this node use or wait for."""
+
+
+class Decision(NamedTuple):
+    wants: list[Want]
+    """The most urgent first."""
+    protected: set[str]
+    garbage: list[str]
+    orphans: list[str]
+    """Revisions that have lost their name without a command. They need a new one."""
+
+
+def decide(situation: Situation, holdings: Holdings) -> Decision:
+    """Return what a node is to fetch, keep and delete."""
+    wants = {*situation.holds, *_planned_wants(situation)}
+    protected: set[str] = set()
+    for entry in situation.entries:
+        wants.update(_entry_wants(entry, situation.me, holdings))
+        protected.update(_live_revisions(entry))
+    in_use = {want.revision for want in wants}
+    entries = {entry.name: entry for entry in situation.entries}
+    named = {revision for entry in situation.entries for revision in entry.revisions}
+
+    garbage = []
+    orphans = []
+    for revision, copy in holdings.copies.items():
+        successor = entries.get(copy.name)
+        if revision in named:
+            continue
+        if copy.lineage is None or not _has_weights(revision, holdings):
+            garbage.append(revision)
+        elif successor is None or successor.lineage != copy.lineage:
+            orphans.append(revision)
+        elif not successor.current or is_complete(successor.current, situation.records):
+            garbage.append(revision)
+    return Decision(
+        # Among equals, a small model does not wait for a download that takes all night.
+        sorted(wants, key=lambda want: (want.priority, holdings.missing(want).num_bytes, want)),
+        protected.union(orphans),
+        [revision for revision in garbage if revision not in in_use],
+        orphans,
+    )
+
+
+def _has_weights(revision: str, holdings: Holdings) -> bool:
+    is_whole = holdings.copies[revision].manifest.all_chunks <= holdings.present
+    return is_whole or bool(holdings.weights_of(revision))
+
+
+def _live_revisions(entry: ModelEntry) -> tuple[str, ...]:
+    return (entry.current,) if entry.phase == Phase.FAILED else entry.revisions
+
+
+def want_layers(model: ModelPlan, start: int, end: int) -> Want:
+    """Return what a stage of a planned model needs."""
+    vision = not model.why_no_images
+    revision = model.spec.revision
+    use_hub = not model.on_demand
+    return Want(Priority.STAGE, model.name, revision, "layers", start, end, vision, use_hub)
+
+
+def stage_ranges(model: ModelPlan, node: str) -> list[tuple[int, int]]:
+    """Return the layers [start, end) that a plan has a node load."""
+    stages = [stage for pipeline in model.all_pipelines for stage in pipeline.stages]
+    return [
+        (stage.start, stage.end)
+        for stage in (*stages, *model.spares)
+        if any(rank.node == node for rank in stage.ranks)
+    ]
+
+
+def _planned_wants(situation: Situation) -> Iterator[Want]:
+    for model in situation.models:
+        if not model.spec.revision:
+            continue
+        # Any node may take requests, and needs the tokenizer for that.
+        want = Want(Priority.METADATA, model.name, model.spec.revision, "metadata")
+        yield want._replace(part="manifest") if model.on_demand else want
+        for start, end in stage_ranges(model, situation.me):
+            yield want_layers(model, start, end)
+        for standby in model.standby:
+            # Until the model serves, its stages need the network.
+            if standby.node == situation.me and model.name in situation.serving:
+                want = want_layers(model, standby.start, standby.end)
+                yield want._replace(priority=Priority.STANDBY)
+
+
+def _entry_wants(entry: ModelEntry, me: str, holdings: Holdings) -> Iterator[Want]:
+    for revision in entry.revisions:
+        yield Want(Priority.METADATA, entry.name, revision, "manifest")
+    for revision in _live_revisions(entry):
+        # What its owner has deleted does not come back unasked.
+        if revision not in holdings.copies or holdings.has_lost_files(revision):
+            continue
+        if holdings.copies[revision].is_whole:
+            yield Want(Priority.PULL, entry.name, revision, "all")
+        elif holdings.weights_of(revision):
+            yield Want(Priority.METADATA, entry.name, revision, "metadata")
+    for share in entry.shares:
+        if share.node == me and share.is_whole:
+            yield Want(Priority.PULL, entry.name, entry.pulled, "all")
+        elif share.node == me:
+            start, end = share.start, share.end
+            yield Want(Priority.PULL, entry.name, entry.pulled, "layers", start, end, vision=True)
+
+
+def droppable(
+    decision: Decision, holdings: Holdings, peers: Collection[Chunks], priority: Priority
+) -> list[Chunks]:
+    """Return what may make room for a want of `priority`: disjoint parts, the least useful first.
+
+    `peers` is what each other node has. A layer counts only if one of them has all of it.
+    """
+    # Standby layers yield to anything else.
+    yields = priority < Priority.STANDBY
+    wants = [want for want in decision.wants if not (yields and want.priority == Priority.STANDBY)]
+    kept = holdings.borrowed | union(part for want in wants for part in holdings.parts_of(want))
+    candidates = []
+    for revision in sorted(holdings.copies, key=lambda revision: revision in decision.protected):
+        manifest = holdings.copies[revision].manifest
+        layout = holdings.layouts.get(revision)
+        parts = [*layout.layers, layout.vision] if layout else []
+        parts.append(manifest.all_chunks - union(parts))
+        candidates += parts
+        kept |= manifest.metadata
+        if revision in decision.protected:
+            kept |= union(part for part in parts if not any(part <= peer for peer in peers))
+
+    remaining = holdings.present - kept
+    result = []
+    for candidate in candidates:
+        if part := candidate & remaining:
+            result.append(part)
+            remaining -= part
+    return result
+
+
+def take_at_least(parts: Iterable[Chunks], num_bytes: int) -> Chunks:
+    """Join the first parts until they have `num_bytes`, or there are no more."""
+    taken = Chunks()
+    for part in parts:
+        if taken.num_bytes < num_bytes:
+            taken |= part
+    return taken
+
+
+def next_fetch(want: Want, holdings: Holdings, room: int) -> Chunks:
+    """Return the missing chunks to fetch now: whole layers, within `room` bytes.
+
+    Two full disks can thus swap their layers one by one.
+    """
+    parts = [part - holdings.present for part in holdings.parts_of(want)]
+    fitting = Chunks()
+    for part in parts:
+        if (fitting | part).num_bytes <= room:
+            fitting |= part
+    if want.start > 0 and (layout := holdings.layouts.get(want.revision)):
+        # Tied embeddings come last, because the first stage has probably downloaded them by then.
+        return fitting - layout.layers[0] or fitting
+    return fitting

@@ -1,0 +1,1 @@
+"""The files of the model store on one machine. Everything here blocks."""

@@ -1,0 +1,244 @@
+"""Keeps the store's directory.
+
+manifests/REVISION.json   a `Copy`: the list of files. It is written before any of them.
+blobs/SHA256*             see `blob.py`; the only weights that pxd writes or deletes
+views/REVISION/           see `views.py`
+scratch/                  emptied at each start
+"""
+
+import logging
+import shutil
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from pxd.cluster.records import ModelOnDisk
+from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
+from pxd.models.errors import ModelError
+from pxd.store.core.chunks import Chunks, runs_of
+from pxd.store.core.manifest import Copy, File, Manifest
+from pxd.store.core.wants import Holdings
+from pxd.store.disk import space, views, writes
+from pxd.store.disk.blob import Blob
+from pxd.store.disk.capabilities import read_capabilities
+from pxd.store.disk.details import read_details
+from pxd.store.disk.hashing import FileHasher, HashedFile, hash_chunks
+from pxd.wire import DECODE_ERRORS, MAX_COUNT
+
+log = logging.getLogger("pxd.store")
+
+
+class Imported(NamedTuple):
+    """A model as an importer has found it. Mappings are by SHA-256."""
+
+    manifest: Manifest
+    heads: Mapping[str, bytes]
+    """The chunks of metadata that it has read."""
+    local: Mapping[str, HashedFile]
+    """The weights that are on this machine."""
+
+
+class Disk:
+    """One thread at a time may call the methods that change something, which raise `OSError`.
+    Others may read the attributes meanwhile, so these are replaced rather than changed."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root.resolve()
+        self.scratch = self.root / "scratch"
+        self.hasher = FileHasher()
+        self.copies: dict[str, Copy] = {}
+        self.blobs: dict[str, Blob] = {}
+        self.views: dict[str, views.View] = {}
+        self.view_errors: dict[str, str] = {}
+        """Why a revision has no view, although its metadata is here."""
+        self._view_inputs: dict[str, tuple[object, object]] = {}
+
+    def load(self) -> None:
+        """Read what an earlier run has stored. This changes no file."""
+        paths = self.root.glob("manifests/*.json")
+        for path in sorted(paths, key=lambda path: path.stat().st_mtime_ns):
+            try:
+                copy = msgspec.json.decode(path.read_bytes(), type=Copy)
+                if copy.manifest.revision != path.stem:
+                    raise ModelError("it does not match its digest")
+                self._register(copy)
+            except (ModelError, OSError, *DECODE_ERRORS) as error:
+                log.warning("%s is not used: %s", path, error)
+
+    def _register(self, copy: Copy) -> None:
+        files = (file for file in copy.manifest.files if file.sha256 not in self.blobs)
+        blobs = {file.sha256: Blob(self.root / "blobs", file, self.hasher) for file in files}
+        self.blobs = self.blobs | blobs
+        self.copies = self.copies | {copy.manifest.revision: copy}
+
+    def save(self, copy: Copy) -> None:
+        """Store a manifest, or new notes about it. Raises `ModelError` for an invalid one."""
+        revision = copy.manifest.revision
+        path = self.root / "manifests" / f"{revision}.json"
+        if self.copies.get(revision) == copy and path.exists():
+            return
+        copy.manifest.check()
+        sizes = {sha256: blob.file.size for sha256, blob in self.blobs.items()}
+        for file in copy.manifest.files:
+            if sizes.setdefault(file.sha256, file.size) != file.size:
+                raise ModelError(f"{file.name} has the SHA-256 of a file of another size")
+        self.make_directories()
+        writes.replace_file(path, msgspec.json.encode(copy))
+        self._register(copy)
+
+    def make_directories(self) -> None:
+        # Without `parents`: if the disk is unplugged, the store must not begin anew on another.
+        for directory in (self.root, self.root / "manifests", self.root / "blobs", self.scratch):
+            directory.mkdir(exist_ok=True)
+
+    def add(self, imported: Imported, local_source: str = "") -> None:
+        """Store what an importer has found. Files in `scratch` are moved; others are borrowed."""
+        manifest = imported.manifest
+        copy = self.copies.get(manifest.revision, Copy(manifest))
+        hubs = {file.sha256: file.hub for file in copy.manifest.files}
+        files = tuple(replace(file, hub=file.hub or hubs[file.sha256]) for file in manifest.files)
+        manifest = replace(manifest, files=files)
+        self.save(replace(copy, manifest=manifest, local_source=local_source or copy.local_source))
+        for file in files:
+            blob = self.blobs[file.sha256]
+            blob.refresh()
+            hashed = imported.local.get(file.sha256)
+            if hashed and hashed.path.is_relative_to(self.scratch):
+                blob.move_in(hashed)
+            elif hashed:
+                blob.borrow(hashed)
+            elif file.header_chunks & ~blob.present:
+                _write_head(blob, imported.heads[file.sha256])
+
+    def blobs_of(self, revision: str) -> list[Blob]:
+        blobs = self.blobs
+        copy = self.copies.get(revision)
+        digests = dict.fromkeys(file.sha256 for file in copy.manifest.files) if copy else {}
+        return [blobs[sha256] for sha256 in digests if sha256 in blobs]
+
+    def holdings(self) -> Holdings:
+        blobs = self.blobs.items()
+        return Holdings(
+            self.copies,
+            {revision: view.layout for revision, view in self.views.items()},
+            Chunks({sha256: blob.present for sha256, blob in blobs}),
+            Chunks({sha256: blob.present for sha256, blob in blobs if blob.is_borrowed}),
+            Chunks({sha256: blob.lost for sha256, blob in blobs}),
+        )
+
+    def refresh(self, revision: str) -> None:
+        """Notice changes to a revision's files, and bring its view up to date."""
+        if revision not in self.copies:
+            return
+        blobs = self.blobs_of(revision)
+        for blob in blobs:
+            blob.refresh()
+        manifest = self.copies[revision].manifest
+        present = Chunks({blob.file.sha256: blob.present for blob in blobs})
+        headers = [(blob.path, blob.num_faults) for blob in blobs]
+        old_headers, old_present = self._view_inputs.get(revision, (None, None))
+        view = self.views.get(revision)
+        error = ""
+        try:
+            if not manifest.metadata <= present:
+                view = None
+            elif view is None or headers != old_headers or not view.directory.is_dir():
+                view = self._build_view(manifest, present)
+            elif present.masks != old_present:
+                views.note_incomplete_tensors(view.directory, manifest, present)
+        except Exception as failure:
+            # Every start reads all models, so one of them could keep the node from ever running.
+            if not isinstance(failure, ModelError | OSError) and not self.view_errors.get(revision):
+                log.exception("cannot read %s; this is a bug in pxd", revision)
+            view = None
+            error = str(failure) or type(failure).__name__
+        self._view_inputs[revision] = headers, present.masks
+        self.view_errors = self.view_errors | {revision: error}
+        others = {key: other for key, other in self.views.items() if key != revision}
+        self.views = others | {revision: view} if view else others
+
+    def _build_view(self, manifest: Manifest, present: Chunks) -> views.View:
+        directory = self.view_directory(manifest.revision)
+        files = {file.name: self.blobs[file.sha256].path for file in manifest.files if file.size}
+        texts = {file.name: "" for file in manifest.files if not file.size}
+        texts |= views.generate_files(Path(describe_origin(manifest.files[0])), files)
+        views.write_view(directory, files, texts)
+        try:
+            layout = views.read_layout(directory, manifest)
+        except ModelError:
+            # The list of an earlier run may be what is damaged.
+            (directory / INCOMPLETE_TENSORS).unlink(missing_ok=True)
+            layout = views.read_layout(directory, manifest)
+        views.note_incomplete_tensors(directory, manifest, present)
+        return views.View(directory, layout, summarize(directory, manifest.revision))
+
+    def view_directory(self, revision: str) -> Path:
+        return self.root / "views" / revision
+
+    def drop(self, chunks: Chunks) -> None:
+        for sha256, mask in chunks.masks.items():
+            self.blobs[sha256].drop(mask)
+
+    def delete(self, revision: str) -> int:
+        """Delete a revision, but not the files that others share. Return the bytes freed."""
+        others = {key: copy for key, copy in self.copies.items() if key != revision}
+        shared = {file.sha256 for copy in others.values() for file in copy.manifest.files}
+        unshared = [blob for blob in self.blobs_of(revision) if blob.file.sha256 not in shared]
+        freed = space.used_bytes(blob.own_path for blob in unshared)
+        self.views = {key: view for key, view in self.views.items() if key != revision}
+        for directory in self.root.glob(f"views/{revision}*"):
+            shutil.rmtree(directory)
+        for blob in unshared:
+            blob.close()
+            for path in blob.own_files:
+                writes.delete(path)
+        writes.delete(self.root / "manifests" / f"{revision}.json")
+        self.copies = others
+        self.blobs = {sha256: blob for sha256, blob in self.blobs.items() if sha256 in shared}
+        self._view_inputs.pop(revision, None)
+        return freed
+
+    def delete_strays(self, named: Collection[str]) -> None:
+        """Delete the files of no manifest, unless they may belong to one of `named` that is
+        lost."""
+        if not self.copies.keys() >= {*named}:
+            return
+        for path in self.root.glob("blobs/*"):
+            if path.name.partition(".")[0] not in self.blobs:
+                writes.delete(path)
+
+
+def _write_head(blob: Blob, head: bytes) -> None:
+    if len(head) == blob.file.size:
+        blob.write_whole(head)
+        return
+    for run in runs_of(blob.file.header_chunks & ~blob.present):
+        offset, size = blob.file.span(run)
+        data = head[offset : offset + size]
+        blob.write(run, data, hash_chunks(data))
+
+
+def describe_origin(file: File) -> str:
+    """Name a file as its user knows it."""
+    return file.hub.path if file.hub else file.path or file.name
+
+
+def summarize(directory: Path, revision: str) -> ModelOnDisk:
+    """Read what lists show of a model. Raises `ModelError` and `OSError`."""
+    model_files = describe_files(directory)
+    capabilities: tuple[str, ...] = ()
+    with suppress(ModelError):  # Loading the model says what is wrong with it.
+        capabilities = read_capabilities(directory)
+    return ModelOnDisk(
+        name="",
+        revision=revision,
+        layers=model_files.layers,
+        size=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
+        context=model_files.context or 0,
+        capabilities=capabilities,
+        details=read_details(directory, model_files),
+    )

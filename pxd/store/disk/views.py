@@ -1,0 +1,129 @@
+"""Presents a model's files as a Hugging Face directory, which engines and tokenizers expect.
+
+A view has links to the files, and for GGUF the JSON that pxd generates from the header. Nothing
+depends on what an earlier run wrote there. Functions raise `ModelError` and `OSError`.
+"""
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from pxd.cluster.records import ModelOnDisk
+from pxd.models.containment import BOOKKEEPING_DIR
+from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
+from pxd.models.errors import ModelError
+from pxd.models.gguf.directory import MTP_HEAD, WEIGHTS
+from pxd.models.gguf.metadata_files import generate_metadata_files
+from pxd.models.shards import read_tensor_spans
+from pxd.store.core.chunks import Chunks, mask_of_bytes
+from pxd.store.core.manifest import OLLAMA_PREFIX, Layout, Manifest
+from pxd.store.disk import writes
+from pxd.weights.gguf import read_parts
+
+MAX_LAYOUT_BYTES = 128 << 20
+MAX_LAYOUT_WORK = 1 << 35
+"""In tensors times the chunks of their files. A header may claim any sizes; a real model of a
+terabyte needs a quarter of either limit."""
+
+
+class View(NamedTuple):
+    directory: Path
+    layout: Layout
+    summary: ModelOnDisk
+    """What the node's record says of the model, whichever parts are here."""
+
+
+def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
+    """Return the JSON files for a GGUF model; none for safetensors. `title` is for errors."""
+    parts = [files[name] for name in sorted(files) if fnmatch(name, WEIGHTS)]
+    ollama_layers = {
+        name.removeprefix(OLLAMA_PREFIX): path
+        for name, path in files.items()
+        if name.startswith(OLLAMA_PREFIX)
+    }
+    return generate_metadata_files(title, read_parts(parts), ollama_layers) if parts else {}
+
+
+def write_view(directory: Path, files: Mapping[str, Path], texts: Mapping[str, str]) -> None:
+    """Make `directory` hold just these links and texts.
+
+    What is right already is left alone: a stage may be using it, and the disk may be full.
+    """
+    (directory / BOOKKEEPING_DIR).mkdir(parents=True, exist_ok=True)
+    names = {*files, *texts, INCOMPLETE_TENSORS}
+    for path in list(directory.rglob("*")):
+        if not path.is_dir() and path.relative_to(directory).as_posix() not in names:
+            path.unlink()
+    for name in names:
+        (directory / name).parent.mkdir(exist_ok=True)
+    for name, target in files.items():
+        if os.path.realpath(directory / name) != os.path.realpath(target):
+            link = directory / BOOKKEEPING_DIR / "link"
+            link.symlink_to(os.path.realpath(target))
+            link.replace(directory / name)
+    for name, text in texts.items():
+        _write_if_different(directory / name, text.encode())
+
+
+def _write_if_different(path: Path, data: bytes) -> None:
+    if not path.is_file() or path.read_bytes() != data:
+        writes.replace_file(path, data)
+
+
+def _read_spans(path: Path) -> dict[str, tuple[int, int]]:
+    try:
+        return read_tensor_spans(path)
+    except ModelError:
+        if path.name != MTP_HEAD:
+            raise
+        return {}  # The model runs without it.
+
+
+def note_incomplete_tensors(directory: Path, manifest: Manifest, present: Chunks) -> None:
+    """Tell executors which tensors are holes."""
+    names = []
+    for file in manifest.files:
+        if missing := file.all_chunks & ~present[file.sha256]:
+            spans = _read_spans(directory / file.name)
+            names += [name for name, span in spans.items() if mask_of_bytes(*span) & missing]
+    _write_if_different(directory / INCOMPLETE_TENSORS, msgspec.json.encode(names))
+
+
+def read_layout(directory: Path, manifest: Manifest) -> Layout:
+    """Find the chunks of each layer, from the headers."""
+    model_files = describe_files(directory)
+    spans = defaultdict(list)
+    work = 0
+    for file in manifest.files:
+        if file.is_weights:
+            for name, span in _read_spans(directory / file.name).items():
+                spans[name].append((file.sha256, span))
+                work += file.num_chunks
+    layer_bytes = sum(64 + file.num_chunks // 8 for file in manifest.files)
+    if model_files.layers * layer_bytes > MAX_LAYOUT_BYTES or work > MAX_LAYOUT_WORK:
+        raise ModelError("it claims more layers or tensors than files of its size can have")
+
+    def chunks_of(tensors: Iterable[str]) -> Chunks:
+        masks: defaultdict[str, int] = defaultdict(int)
+        for tensor in tensors:
+            for sha256, span in spans[tensor]:
+                masks[sha256] |= mask_of_bytes(*span)
+        return Chunks(masks)
+
+    layers: list[set[str]] = [set() for _ in range(model_files.layers)]
+    for tensor in model_files.tensors_for(0, None):
+        if (layer := model_files.layer_of(tensor)) is not None:
+            layers[layer].add(tensor)
+    layers[0] |= model_files.input_tensors
+    layers[-1] |= model_files.output_tensors
+    # An empty range in the middle has just the tensors that every stage needs.
+    common = manifest.metadata | chunks_of(model_files.tensors_for(1, 1))
+    return Layout(
+        tuple(common | chunks_of(tensors) for tensors in layers),
+        chunks_of(model_files.vision_tensors),
+    )

@@ -1,0 +1,33 @@
+"""Gets the Python code of a model's tokenizer from a source that this node's user trusts."""
+
+import hashlib
+import os
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from pxd.models.errors import ModelError
+from pxd.store.disk.disk import Disk
+from pxd.store.disk.space import translate_disk_errors
+from pxd.store.importers.hub import download_code
+from pxd.store.importers.local import import_path
+
+
+def find_remote_code(disk: Disk, source: str, revision: str) -> Path:
+    """Return a directory with the code and the small files. Blocks. Raises `ModelError`.
+
+    All of it comes from `source`, because another node's settings could name any other code.
+    """
+    if os.path.isabs(source):
+        if import_path(Path(source), disk.hasher).manifest.revision != revision:
+            raise ModelError(f"{source} has changed; `pxd pull {source}` switches to the new files")
+        return Path(source)
+    key = hashlib.sha256(source.encode()).hexdigest()[:16]
+    directory = disk.view_directory(revision).with_suffix(f".code-{key}")
+    if not directory.is_dir():
+        hub = next(filter(None, (blob.file.hub for blob in disk.blobs_of(revision))), None)
+        with translate_disk_errors(source):
+            disk.make_directories()
+            with TemporaryDirectory(dir=disk.scratch) as scratch:
+                download_code(source, hub.commit if hub else "", revision, Path(scratch))
+                os.rename(scratch, directory)
+    return directory

@@ -1,0 +1,162 @@
+"""Publishes in the node's record what its disk holds of each model."""
+
+import logging
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping
+from functools import cache
+from itertools import accumulate
+
+import msgspec
+from msgspec.structs import replace
+
+from pxd.cluster.partial_copies import copies_of
+from pxd.cluster.records import (
+    MAX_COPY_PROBLEM,
+    MAX_LAYER_RUNS,
+    MAX_MODELS,
+    ModelOnDisk,
+    ProofState,
+)
+from pxd.models import DEMO_DIRECTORY
+from pxd.settings import DEMO_MODEL
+from pxd.store.cluster_view import ClusterView
+from pxd.store.core.chunks import Chunks, union
+from pxd.store.core.wants import Decision, Holdings, Priority, Situation, droppable
+from pxd.store.disk import space
+from pxd.store.disk.blob import Blob
+from pxd.store.disk.disk import Disk, summarize
+from pxd.store.disk.hashing import FileHasher
+from pxd.store.importers.local import import_path
+from pxd.store.threads import in_thread
+
+log = logging.getLogger("pxd.store")
+
+MAX_BYTES = 12 << 10
+"""How much of a record its models may take."""
+FREE_DISK_TOLERANCE = 0.01
+"""Smaller changes of the free disk are not worth a new record."""
+
+
+@cache
+def describe_demo() -> ModelOnDisk:
+    """Describe the built-in model. It is not in the store, so that it runs on a full disk."""
+    revision = import_path(DEMO_DIRECTORY, FileHasher()).manifest.revision
+    summary = summarize(DEMO_DIRECTORY, revision)
+    return replace(summary, name=DEMO_MODEL, layer_ranges=((0, summary.layers),))
+
+
+def proof_state(blobs: Iterable[Blob]) -> ProofState:
+    """Return the worst state among the files of which more than a header is here."""
+    states = {blob.proof for blob in blobs if blob.present & ~blob.file.header_chunks}
+    if "refuted" in states:
+        return "refuted"
+    return "unproven" if "unproven" in states else "proven"
+
+
+class Inventory:
+    def __init__(self, cluster: ClusterView, disk: Disk) -> None:
+        self._cluster = cluster
+        self._disk = disk
+        self.revisions_without_tools: set[str] = set()
+        """Their tool calls cannot be read. A scan cannot tell, as it runs no chat template."""
+
+    async def publish(
+        self, situation: Situation, decision: Decision, problems: Mapping[str, str]
+    ) -> None:
+        """Put as many models into the record as fit. `problems` are by revision."""
+        models = await in_thread(self._list_models, situation, decision, problems)
+        try:
+            free = max(0, await in_thread(space.room, self._disk.root))
+        except OSError as error:
+            log.info("cannot measure the free disk: %s", error)
+            free = 0
+        sizes = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
+        num_fitting = min(bisect_right(list(sizes), MAX_BYTES), MAX_MODELS)
+        # The sort is stable, so a name's served revision stays its first.
+        published = tuple(sorted(models[:num_fitting], key=lambda model: model.name))
+        record = self._cluster.record
+        old_free = -1 if record.free_disk is None else record.free_disk
+        is_close = math.isclose(free, old_free, rel_tol=FREE_DISK_TOLERANCE)
+        # The planner adds a model's size to the free space, so both change at once.
+        if published != record.models or not is_close:
+            self._cluster.update(models=published, free_disk=free)
+
+        problem = ""
+        if omitted := [model.name for model in models[num_fitting:] if model.name != DEMO_MODEL]:
+            problem = (
+                f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
+                f"as {omitted[0]}; `pxd rm` the ones you do not need"
+            )
+        if problem != self._cluster.problem_of("inventory"):
+            self._cluster.report_problem("inventory", problem)
+
+    def _list_models(
+        self, situation: Situation, decision: Decision, problems: Mapping[str, str]
+    ) -> list[ModelOnDisk]:
+        """Describe each revision with files here, those of planned models first. Blocks."""
+        holdings = self._disk.holdings()
+        peers = _estimate_peers(situation, holdings)
+        spare = union(droppable(decision, holdings, peers, Priority.STAGE))
+        planned = {model.name for model in situation.models}
+        listed = [(entry.name, key) for entry in situation.entries for key in entry.revisions]
+        named = {revision for _, revision in listed}
+        for revision, copy in holdings.copies.items():
+            if copy.name and revision not in named:
+                listed.append((copy.name, revision))
+
+        models = []
+        counted: set[tuple[str, Blob]] = set()
+        for name, revision in sorted(listed, key=lambda item: item[0] not in planned):
+            blobs = self._disk.blobs_of(revision)
+            if not any(blob.present for blob in blobs) and revision not in problems:
+                continue
+            # The revisions of one model may share files, which count for the first.
+            unshared = [blob for blob in blobs if (name, blob) not in counted]
+            counted.update((name, blob) for blob in blobs)
+            chunks = Chunks({blob.file.sha256: blob.present for blob in blobs})
+            wants = (want for want in decision.wants if want.revision == revision)
+            needs = (want for want in wants if want.priority < Priority.STANDBY)
+            model = replace(
+                self._describe(revision, holdings),
+                name=name,
+                proof=proof_state(blobs),
+                problem=problems.get(revision, "")[:MAX_COPY_PROBLEM],
+                managed_bytes=space.used_bytes(blob.own_path for blob in unshared),
+                external_bytes=space.used_bytes(blob.path for blob in unshared if blob.is_borrowed),
+                spare_bytes=(spare & chunks).num_bytes,
+                missing_bytes=union(map(holdings.missing, needs)).num_bytes,
+            )
+            spare -= chunks
+            models.append(model)
+        return [self._withdraw_tools(model) for model in (*models, describe_demo())]
+
+    def _describe(self, revision: str, holdings: Holdings) -> ModelOnDisk:
+        is_pulled = revision in holdings.copies and holdings.copies[revision].is_whole
+        if (view := self._disk.views.get(revision)) is None:
+            return ModelOnDisk("", revision, is_pulled=is_pulled)
+        ranges = view.layout.layer_ranges(holdings.present)
+        longest = sorted(ranges, key=lambda layers: layers[0] - layers[1])[:MAX_LAYER_RUNS]
+        return replace(
+            view.summary,
+            is_pulled=is_pulled,
+            layer_ranges=tuple(sorted(longest)),
+            lacks_vision=not view.layout.vision <= holdings.present,
+        )
+
+    def _withdraw_tools(self, model: ModelOnDisk) -> ModelOnDisk:
+        if model.revision not in self.revisions_without_tools:
+            return model
+        capabilities = tuple(ability for ability in model.capabilities if ability != "tools")
+        return replace(model, capabilities=capabilities)
+
+
+def _estimate_peers(situation: Situation, holdings: Holdings) -> list[Chunks]:
+    """Return what the other nodes have by their records: enough to plan with, but not to drop."""
+    others = [record for record in situation.records if record.id != situation.me]
+    peers = {record.id: Chunks() for record in others}
+    for revision, layout in holdings.layouts.items():
+        for node, copy in copies_of(revision, others).items():
+            for start, end in copy.layer_ranges:
+                peers[node] |= layout.chunks(start, end, vision=not copy.lacks_vision)
+    return list(peers.values())

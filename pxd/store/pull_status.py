@@ -1,0 +1,99 @@
+"""Says how far pulls and downloads are."""
+
+from collections.abc import Iterable
+from functools import partial
+
+from pxd.cluster.model_entry import ModelEntry, Phase
+from pxd.cluster.partial_copies import copies_of
+from pxd.cluster.records import NodeRecord
+from pxd.store.cluster_view import ClusterView
+from pxd.store.core.updates import fetched_fraction
+from pxd.store.core.wants import Priority, Want
+from pxd.store.inventory import proof_state
+from pxd.store.store import Store
+from pxd.store.sync import Attempt
+from pxd.views.progress import CHECKING_WEIGHTS
+from pxd.views.status_types import DownloadView, PulledModelView
+
+
+def pull_views(cluster: ClusterView, store: Store) -> list[PulledModelView]:
+    """List the models that were pulled on this node, and those that are being updated."""
+    views = []
+    for entry in sorted(cluster.model_settings.names, key=lambda entry: entry.name):
+        copy = store.disk.copies.get(entry.pulled)
+        if entry.phase != Phase.DONE or (copy and copy.is_whole):
+            views.append(pull_view(cluster, store, entry))
+    return views
+
+
+def pull_view(cluster: ClusterView, store: Store, entry: ModelEntry) -> PulledModelView:
+    view = partial(PulledModelView, name=entry.name)
+    if entry.phase == Phase.FAILED:
+        reason = (
+            f"its update has failed, so the old files stay: {entry.failure}. `pxd pull "
+            f"{entry.name} --cancel` deletes the new ones, and `--replace` uses them anyway"
+        )
+        return view(state="failed", reason=reason)
+    if problem := store.proof_problem(entry.pulled):
+        return view(state="failed", reason=problem)
+    if unfinished := _view_whole_copy(cluster, store, entry):
+        return unfinished
+    if entry.phase == Phase.FETCHING:
+        records = cluster.live_records()
+        for node, copy in copies_of(entry.pulled, records).items():
+            if copy.problem:
+                return view(state="failed", reason=f"{cluster.name_of(node)}: {copy.problem}")
+        done = fetched_fraction(entry, records)
+        reason = "each machine fetches its layers" if done < 1 else CHECKING_WEIGHTS
+        if {share.node for share in entry.shares} - {record.id for record in records}:
+            reason = "a machine that fetches a part is offline"
+        return view(state="fetching", progress=done, reason=reason)
+    if entry.phase == Phase.DONE:
+        return view(state="here", progress=1.0)
+    planned = cluster.get_model_plan(entry.name)
+    if planned and not planned.on_demand:
+        return view(state="fetching", progress=1.0, reason=CHECKING_WEIGHTS)
+    return view(state="here", progress=1.0, reason="its old files go after its next self-test")
+
+
+def _view_whole_copy(
+    cluster: ClusterView, store: Store, entry: ModelEntry
+) -> PulledModelView | None:
+    """Return how far this node is, if it is to have all files and does not yet."""
+    view = partial(PulledModelView, name=entry.name)
+    revision = entry.pulled
+    holdings = store.disk.holdings()
+    copy = holdings.copies.get(revision)
+    want = Want(Priority.PULL, entry.name, revision, "all")
+    if copy is None or not copy.is_whole:
+        return None
+    if holdings.has_lost_files(revision) and want not in store.sync.attempts:
+        return view(state="failed", reason=str(store.sync.explain_missing(want)))
+    if not copy.manifest.all_chunks <= holdings.present or want in store.sync.attempts:
+        attempt = store.sync.attempts.get(want, Attempt())
+        done, total = store.measure(want)
+        if attempt.problem:
+            return view(state="failed", reason=attempt.problem)
+        return view(state="fetching", progress=done / total, reason=attempt.step)
+    # Requests find a model by the node's record, so a pull ends only once that shows it.
+    published = copies_of(revision, [cluster.record]).get(cluster.me)
+    is_listed = published is None or published.is_whole
+    if proof_state(store.disk.blobs_of(revision)) != "proven" or not is_listed:
+        fraction = store.checker.proven_fraction(revision)
+        return view(state="fetching", progress=fraction, reason=CHECKING_WEIGHTS)
+    return None
+
+
+def download_views(records: Iterable[NodeRecord]) -> list[DownloadView]:
+    return [
+        DownloadView(
+            node=record.id,
+            model=download.model,
+            repository=download.repository,
+            done=min(download.done, download.total),
+            total=download.total,
+            bytes_per_s=download.speed,
+        )
+        for record in sorted(records, key=lambda record: record.name)
+        for download in record.downloads
+    ]

@@ -1,0 +1,424 @@
+"""The commands that change what a name means, or which node keeps a model: pull and rm."""
+
+import hashlib
+import logging
+import math
+import os
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Literal
+
+from msgspec.structs import replace
+
+from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_entry import ModelEntry, Phase, Share
+from pxd.cluster.model_names import (
+    is_gguf_source,
+    is_same_source,
+    join_adapter,
+    shortest_unique_name,
+    split_adapter,
+)
+from pxd.cluster.partial_copies import copies_of, disk_budget, is_complete
+from pxd.cluster.records import MAX_MODELS
+from pxd.cluster.replicated import next_stamp
+from pxd.models.errors import HubUnavailable, ModelError
+from pxd.models.lora.adapter_files import ADAPTER_CONFIG, list_adapter_files
+from pxd.models.lora.merge_protocol import MergeJob
+from pxd.settings import DEMO_MODEL
+from pxd.store.cluster_view import ClusterView
+from pxd.store.core import updates
+from pxd.store.core.chunks import Chunks, union
+from pxd.store.core.manifest import Manifest, is_hub_id
+from pxd.store.core.names import choose_name, find_ignoring_case, find_name
+from pxd.store.core.wants import Priority, Want
+from pxd.store.disk import space
+from pxd.store.disk.disk import Imported
+from pxd.store.importers.hub import download_adapter
+from pxd.store.importers.local import check_untrusted_directory, import_path
+from pxd.store.importers.source_resolver import SourceResolver
+from pxd.store.store import Store
+from pxd.store.threads import in_thread
+from pxd.views.stored import format_disk_size
+from pxd.wire import MAX_NAME
+
+log = logging.getLogger("pxd.store")
+
+MAX_NAMES = 2 * MAX_MODELS
+
+Check = Callable[[str, str], Awaitable[object]]
+"""Gets a model's name and revision once its metadata is here, and raises if it cannot run."""
+Merge = Callable[[MergeJob, str, Callable[[float], None]], Awaitable[None]]
+
+
+@dataclass
+class Request:
+    """A command that names a model."""
+
+    command: Literal["pull", "pin", "start"]
+    """Only a pull asks the hub for an update, and keeps all files here."""
+    check: Check
+    hub_only: bool = False
+    """Ignore the models that Ollama and other programs keep on this machine."""
+    merged_name: str = ""
+    replace: bool = False
+    """Give up the old files of an update at once."""
+    notes: list[str] = field(default_factory=list)
+    """Gets a sentence for each choice that was made for the user."""
+
+
+class Pulls:
+    """Methods raise `ModelError`, `ChoiceError`, `OSError`, and what a `Check` raises."""
+
+    def __init__(self, cluster: ClusterView, store: Store, merge: Merge, check: Check) -> None:
+        """`check` is for models that the user has not named, and raises only `ModelError`."""
+        self._cluster = cluster
+        self._store = store
+        self._disk = store.disk
+        self._sync = store.sync
+        self._merge = merge
+        self._check = check
+        self.resolver = SourceResolver(cluster, store.disk.hasher, self._check_import)
+
+    async def pull(self, requested: str, request: Request) -> str:
+        """Point a name to the files that a user means, and return it. Weights arrive later."""
+        with self._store.show_status(shortest_unique_name(requested), "looking for it") as show:
+            if any(split_adapter(requested)):
+                return await self._pull_merged(requested, request, show)
+            name = self.find(requested)
+            if name is None:
+                source, imported = await self.resolver.resolve(
+                    requested,
+                    request.notes,
+                    hub_only=request.hub_only,
+                    latest=request.command == "pull",
+                )
+                table = self._cluster.model_settings
+                name = self.find(source)
+                if name and request.command != "pull":
+                    return await self._keep(name, request)
+                name = name or choose_name(requested, source, imported.manifest.revision, table)
+                return await self._register(name, source, imported, request)
+            if not (source := self._source_to_reread(name, requested, request)):
+                return await self._keep(name, request)
+            try:
+                _, imported = await self.resolver.read(source)
+            except HubUnavailable as error:
+                request.notes.append(f"Could not look for an update: {error}.")
+                return await self._keep(name, request)
+            return await self._register(name, source, imported, request)
+
+    def find(self, requested: str) -> str | None:
+        """Return the name of a model that the cluster has, by that name or by its source."""
+        table = self._cluster.model_settings
+        local = {name: self.local_source(name) or source for name, source in table.sources.items()}
+        return find_name(requested, local) or find_name(requested, table.sources)
+
+    def local_source(self, name: str) -> str:
+        """Return the path that a user gave for a model on this machine, if any."""
+        entry = self._cluster.model_settings.entry_of(name)
+        copies = filter(None, map(self._disk.copies.get, entry.revisions if entry else ()))
+        # Two names may point to the same files, which each has from a path of its own.
+        others = {other.source for other in self._cluster.model_settings.names if other != entry}
+        for copy in copies:
+            if entry and copy.local_source:
+                return entry.source if copy.local_source in others else copy.local_source
+        return ""
+
+    def _source_to_reread(self, name: str, requested: str, request: Request) -> str:
+        """Return where a command looks for new files of a known model; empty if it does not."""
+        table = self._cluster.model_settings
+        if os.path.isabs(requested):
+            # A node may restart with an old copy, which must not replace another's original.
+            is_stale = request.command == "start" and self._is_original_elsewhere(name)
+            return requested if os.path.exists(requested) and not is_stale else ""
+        source = table.sources[name]
+        if request.command != "pull":
+            return ""
+        if is_hub_id(source.partition(":")[0]) and not any(split_adapter(source)):
+            return source
+        return self.local_source(name) if os.path.exists(self.local_source(name)) else ""
+
+    def _is_original_elsewhere(self, name: str) -> bool:
+        cluster = self._cluster
+        copies = copies_of(cluster.model_settings.revision_of(name), cluster.live_records())
+        others = (copy for node, copy in copies.items() if node != cluster.me)
+        return not self.local_source(name) and any(copy.external_bytes for copy in others)
+
+    async def _keep(self, name: str, request: Request) -> str:
+        """Carry out a command that leaves the name as it is."""
+        revision = self._cluster.model_settings.revision_of(name)
+        self._store.retry_now(revision)
+        await request.check(name, revision)
+        if request.command == "pull" and name != DEMO_MODEL:
+            await self._store.metadata(name, revision)
+            await self._keep_whole(name, revision, request)
+            await self._sync.scan()
+        return name
+
+    @asynccontextmanager
+    async def _add(self, name: str, source: str, imported: Imported) -> AsyncIterator[str]:
+        """Store an import, and yield its revision. It goes again unless a name points to it."""
+        revision = imported.manifest.revision
+        with self._sync.hold(Want(Priority.METADATA, name, revision, "manifest")):
+            with space.translate_disk_errors(name):
+                local_source = source if os.path.isabs(source) else ""
+                await self._sync.change_disk(self._disk.add, imported, local_source)
+            await self._store.metadata(name, revision)
+            yield revision
+
+    async def _check_import(self, name: str, imported: Imported) -> None:
+        async with self._add(name, "", imported) as revision:
+            await self._check(name, revision)
+
+    async def _register(self, name: str, source: str, imported: Imported, request: Request) -> str:
+        sources = self._cluster.model_settings.sources
+        if max(len(name), len(source)) > MAX_NAME - 64:
+            raise ModelError("its path is too long; move it, or link to it")
+        if name not in sources and len(sources) > MAX_NAMES:
+            raise ChoiceError("full", f"a cluster keeps {MAX_NAMES} models at most; `pxd rm` one")
+        async with self._add(name, source, imported) as revision:
+            await request.check(name, revision)
+            # The user may have overwritten the old files, and then there is no way back to them.
+            old = self._cluster.model_settings.entry_of(name)
+            for blob in self._disk.blobs_of(old.current if old else ""):
+                await in_thread(blob.verify)
+            await self._sync.scan()
+            await self._move_name(name, source, revision, request)
+            self._store.retry_now(revision)
+            await self._sync.scan()
+        return name
+
+    async def _move_name(self, name: str, source: str, revision: str, request: Request) -> None:
+        cluster = self._cluster
+        old = cluster.model_settings.entry_of(name)
+        if old and old.current:
+            is_replacing = old.phase == Phase.FETCHING and not old.next
+            if revision != old.current or is_replacing:
+                await self._update(old, source, revision, request)
+                return
+        if request.command == "pull":
+            await self._keep_whole(name, revision, request)
+        if old and old.current and os.path.isabs(source) and not self._has_moved(old):
+            source = old.source
+        if old is None or (old.current, old.next, old.source) != (revision, "", source):
+            await self._store.set_entry(
+                updates.point_to(old, self._stamp(), name, source, revision)
+            )
+
+    def _has_moved(self, entry: ModelEntry) -> bool:
+        """Whether a model's path is of no use any more, here or on another machine."""
+        copies = copies_of(entry.current, self._cluster.live_records())
+        users = {node for node, copy in copies.items() if copy.external_bytes}
+        is_gone = os.path.isabs(entry.source) and not os.path.exists(entry.source)
+        return is_gone and users <= {self._cluster.me}
+
+    def _stamp(self) -> int:
+        return next_stamp(self._cluster.now(), self._cluster.model_settings.names)
+
+    async def _keep_whole(self, name: str, revision: str, request: Request) -> None:
+        """Have this node keep all files. A split model that does not fit stays split."""
+        await self._sync.scan()
+        needed = self._disk.holdings().missing(Want(Priority.PULL, name, revision, "all")).num_bytes
+        room = disk_budget(self._cluster.record, revision)
+        if needed <= room:
+            await self._sync.change_disk(self._set_whole, revision, True)
+            self._sync.interrupt()
+        elif is_complete(revision, self._cluster.live_records()):
+            request.notes.append(f"This machine has no room for all of {name}, so it stays split.")
+        else:
+            advice = "free some, or use `pxd pin`, with which each machine stores only its layers"
+            raise space.no_room_error(name, needed, room, advice)
+
+    def _set_whole(self, revision: str, is_whole: bool) -> None:
+        if copy := self._disk.copies.get(revision):
+            self._disk.save(replace(copy, is_whole=is_whole))
+        for blob in self._disk.blobs_of(revision):
+            blob.forget_lost_loan()
+
+    async def _update(self, old: ModelEntry, source: str, revision: str, request: Request) -> None:
+        cluster = self._cluster
+        name = old.name
+        if (old.phase, old.next) == (Phase.TESTING, revision) and not request.replace:
+            if request.command == "pull":
+                await self._keep_whole(name, revision, request)
+            return
+        records = cluster.live_records()
+        holdings = self._disk.holdings()
+        is_here = holdings.satisfies(Want(Priority.PULL, name, revision, "all"))
+        num_layers = len(holdings.layouts[revision].layers)
+        planned = cluster.get_model_plan(name)
+        shares = updates.assign_shares(
+            old, num_layers, planned, records, cluster.me, is_here=is_here
+        )
+        # A machine that is away may have the rest of the old files.
+        is_away = any(
+            model.name == name for gone in cluster.record.former_members for model in gone.models
+        )
+        can_go_back = revision != old.current and (is_away or is_complete(old.current, records))
+        keep_old = can_go_back and not request.replace
+        await self._check_room(old, revision, shares, keep_old=keep_old)
+        if (latest := cluster.model_settings.entry_of(name)) and latest.current != old.current:
+            raise ModelError("it was updated or removed meanwhile; try again")
+        entry = updates.begin_update(
+            old, self._stamp(), source, revision, shares, keep_old=keep_old, is_here=is_here
+        )
+        await self._store.set_entry(entry)
+        request.notes.append(f"There is a newer revision of {name}, which replaces this one.")
+        if keep_old:
+            request.notes.append("The old files stay until it has loaded and passed its self-test.")
+
+    async def _check_room(
+        self, old: ModelEntry, revision: str, shares: tuple[Share, ...], *, keep_old: bool
+    ) -> None:
+        """Raise `ChoiceError` unless each node has room for its share of an update."""
+        holdings = self._disk.holdings()
+        all_chunks = holdings.copies[revision].manifest.all_chunks
+        offers = await self._store.sources.find_offers(all_chunks.masks)
+        wanted: defaultdict[str, Chunks] = defaultdict(Chunks)
+        for share in shares:
+            layers = holdings.layouts[revision].chunks(share.start, share.end, vision=True)
+            wanted[share.node] |= all_chunks if share.is_whole else layers
+        shortages = []
+        fits_alone = True
+        for record in self._cluster.live_records():
+            offered = Chunks({key: offer.mask for key, offer in offers.get(record.id, {}).items()})
+            present = holdings.present if record.id == self._cluster.me else offered
+            needed = (wanted[record.id] - present).num_bytes
+            # An earlier update that is still under way goes in any case.
+            room_beside = disk_budget(record, revision, replaced={old.next})
+            room_alone = disk_budget(record, revision, replaced={old.next, old.current})
+            room = room_beside if keep_old else room_alone
+            fits_alone &= needed <= room_alone
+            if needed > room:
+                shortages.append(f"{record.name} lacks {format_disk_size(needed - room)}")
+        if not fits_alone:
+            raise ChoiceError(
+                "full",
+                f"no space left for the update of {old.name}: {', '.join(shortages)}. Start all "
+                f"machines that have a part of it, or {space.ADVICE}",
+            )
+        if shortages:
+            raise ChoiceError(
+                "no_room_for_both",
+                f"there is no room for the update of {old.name} beside its old files: "
+                f"{', '.join(shortages)}. `pxd pull {old.name} --replace` deletes those first: the "
+                "model is then unavailable until the update has arrived, and there is no way back",
+            )
+
+    async def _pull_merged(
+        self, requested: str, request: Request, show: Callable[[str], None]
+    ) -> str:
+        """Merge a LoRA adapter into its base model. The result is a model of its own."""
+        model, adapter = split_adapter(requested)
+
+        async def check_base(name: str, revision: str) -> None:
+            if any(is_gguf_source(blob.file.name) for blob in self._disk.blobs_of(revision)):
+                raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
+            await self._check(name, revision)
+
+        await in_thread(self._disk.make_directories)
+        with TemporaryDirectory(dir=self._disk.scratch, ignore_cleanup_errors=True) as scratch:
+            adapter_dir = await in_thread(_find_adapter, adapter, Path(scratch))
+            base = await self.pull(model, Request("pin", check_base, notes=request.notes))
+            source = join_adapter(base, adapter)
+            name = self._name_merged(source, request.merged_name)
+            table = self._cluster.model_settings
+            base_revision = table.revision_of(base) or self._store.revision(base)
+            inputs = await in_thread(_digest_inputs, base_revision, adapter_dir)
+            earlier = self._disk.copies.get(table.revision_of(name))
+            is_unchanged = earlier is not None and earlier.manifest.merged_from == inputs
+            if is_unchanged and is_complete(table.revision_of(name), self._cluster.live_records()):
+                return await self._keep(name, request)
+
+            output = Path(scratch, "merged")
+            activity = "merging its adapter"
+            async with self._store.open(
+                Want(Priority.PULL, base, base_revision, "all"),
+                lambda _step, done, _text: show(f"{base} {done:.0%} downloaded"),
+            ) as files:
+                job = MergeJob(str(files.directory), str(output), str(adapter_dir))
+                await self._merge(
+                    job, activity, lambda done: show(f"{activity}: {math.floor(100 * done)}% done")
+                )
+            show("storing it")
+            imported = await in_thread(import_path, output, self._disk.hasher)
+            listed = tuple(replace(file, path="") for file in imported.manifest.files)
+            imported = imported._replace(manifest=Manifest(listed, merged_from=inputs))
+            return await self._register(name, source, imported, request)
+
+    def _name_merged(self, source: str, custom_name: str) -> str:
+        sources = self._cluster.model_settings.sources
+        if not custom_name:
+            return self.find(source) or shortest_unique_name(source, sources)
+        name = find_ignoring_case(custom_name, sources) or custom_name
+        if not is_same_source(sources.get(name, source), source):
+            raise ModelError(f"{name} is already the name of {sources[name]}")
+        return name
+
+    async def cancel_update(self, requested: str) -> str:
+        """Give up an update and delete its files. Return the model's name."""
+        old = self._cluster.model_settings.entry_of(self.find(requested) or "")
+        if old is None or not old.next:
+            message = f"{requested} has no update to cancel; `pxd rm` cancels a first download"
+            raise ChoiceError("bad_model", message)
+        entry = updates.point_to(old, self._stamp(), old.name, old.source, old.current)
+        await self._store.set_entry(entry)
+        await self._sync.scan()
+        return old.name
+
+    async def remove(self, name: str) -> None:
+        """Free a name. Each node deletes its files when it learns of that."""
+        old = self._cluster.model_settings.entry_of(name)
+        await self._store.set_entry(updates.point_to(old, self._stamp(), name, "", ""))
+
+    async def free_copy(self, name: str) -> int:
+        """Drop this node's weights of a model, if other nodes have them. Return the bytes freed."""
+        revision = self._cluster.model_settings.revision_of(name)
+        if (copy := self._disk.copies.get(revision)) is None:
+            return 0
+        paths = [blob.own_path for blob in self._disk.blobs_of(revision)]
+        before = await in_thread(space.used_bytes, paths)
+        holdings = self._disk.holdings()
+        own = holdings.weights_of(revision) - holdings.borrowed
+        await self._sync.change_disk(self._set_whole, revision, False)
+        self._sync.interrupt()
+        await self._sync.drop(Priority.STANDBY, lambda parts: union(parts) & own)
+        if own and own <= self._disk.holdings().present:
+            await self._sync.change_disk(self._set_whole, revision, copy.is_whole)
+            raise ChoiceError(
+                "in_use",
+                "it runs these layers, stands by with them, or has the only copy online. `pxd pull "
+                f"{name}` on another machine copies them, and `pxd rm {name}` removes the model",
+            )
+        await self._sync.scan()
+        return max(0, before - await in_thread(space.used_bytes, paths))
+
+
+def _find_adapter(adapter: str, scratch: Path) -> Path:
+    """Return the directory of an adapter, downloaded if it is on the hub. Blocks."""
+    directory = Path(adapter)
+    if is_hub_id(adapter):
+        directory = scratch / "adapter"
+        directory.mkdir()
+        download_adapter(adapter, directory)
+    elif not (directory.is_absolute() and os.path.isdir(directory)):
+        raise ModelError(
+            f"{adapter!r} is not an adapter: it is neither a directory nor a Hugging Face ID"
+        )
+    check_untrusted_directory(directory)
+    if not (directory / ADAPTER_CONFIG).is_file():
+        raise ModelError(f"{adapter} is not an adapter: it has no {ADAPTER_CONFIG}")
+    return directory
+
+
+def _digest_inputs(base_revision: str, adapter: Path) -> str:
+    digest = hashlib.sha256(base_revision.encode())
+    for path in list_adapter_files(adapter):
+        with path.open("rb") as file:
+            digest.update(path.name.encode() + hashlib.file_digest(file, "sha256").digest())
+    return digest.hexdigest()

@@ -1,0 +1,339 @@
+"""Wires up the store of one node, and hands its files to stages and tokenizers."""
+
+import logging
+import math
+import shutil
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from pxd.cluster.model_entry import ModelEntry, Phase
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, LoadStep
+from pxd.cluster.replicated import PRE_JOIN_STAMP
+from pxd.models import DEMO_DIRECTORY
+from pxd.models.catalog import unknown_model_advice
+from pxd.models.config import ModelConfig
+from pxd.models.errors import ModelError, NoSuchModel
+from pxd.p2p.network import Network
+from pxd.settings import DEMO_MODEL
+from pxd.store.checker import Checker
+from pxd.store.cluster_view import ClusterView, SetEntry
+from pxd.store.core import updates
+from pxd.store.core.chunks import CHUNK_BYTES, union
+from pxd.store.core.names import name_orphan
+from pxd.store.core.wants import Priority, Want, want_layers
+from pxd.store.disk.blob import Blob
+from pxd.store.disk.disk import Disk, describe_origin
+from pxd.store.disk.space import translate_disk_errors
+from pxd.store.disk.stage_files import StageFiles
+from pxd.store.inventory import Inventory, describe_demo, proof_state
+from pxd.store.sync import Attempt, Sync
+from pxd.store.threads import in_thread
+from pxd.store.transfer.server import FileServer
+from pxd.store.transfer.sources import Sources
+from pxd.views.progress import CHECKING_WEIGHTS
+
+log = logging.getLogger("pxd.store")
+
+FIRST_SCAN_S = 20.0
+"""How long the start of a node waits for a slow disk."""
+PROGRESS_S = 0.5
+NUM_SPEED_SAMPLES = 15
+"""A download's speed is the average of so many seconds."""
+REPAIRING = "its download does not match its SHA-256, and is being repaired"
+
+Progress = Callable[[LoadStep, float, str], None]
+"""Gets the fraction done of a step, and what is being done."""
+OnDamage = Callable[[str, str], Awaitable[None]]
+"""Gets the name of a model whose stages may have wrong weights, and the reason."""
+
+
+class Store:
+    """The model files of this node. Methods raise `ModelError`."""
+
+    def __init__(
+        self, network: Network, cluster: ClusterView, root: Path, set_entry: SetEntry
+    ) -> None:
+        self._cluster = cluster
+        self.set_entry = set_entry
+        self.disk = Disk(root)
+        self.sources = Sources(network, cluster)
+        self._server = FileServer(network, cluster, self.disk)
+        self._inventory = Inventory(cluster, self.disk)
+        self.sync = Sync(cluster, self.disk, self.sources, self._server, self._inventory)
+        self.checker = Checker(cluster, self.disk, self.sources, self.sync)
+        self._activities: dict[object, str] = {}
+        self._num_faults: dict[Blob, int] = {}
+        self._layers_before: list[Want] = []
+
+    @property
+    def is_transferring(self) -> bool:
+        return self._server.is_sending or self.sources.receiver.is_receiving
+
+    @property
+    def status_text(self) -> str:
+        """The model that is being prepared, and the current step; empty if there is none."""
+        return next(reversed(self._activities.values()), "")
+
+    @contextmanager
+    def show_status(self, name: str, step: str) -> Iterator[Callable[[str], None]]:
+        """Show what is being done to a model during the block. Yields a function to change it."""
+
+        def update(step: str) -> None:
+            self._activities[update] = f"{name}: {step}"
+
+        update(step)
+        try:
+            yield update
+        finally:
+            del self._activities[update]
+
+    async def run(
+        self,
+        on_damage: OnDamage,
+        *,
+        task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Run until cancelled. Report the start once the node's record lists its models."""
+        await in_thread(lambda: shutil.rmtree(self.disk.scratch, ignore_errors=True))
+        await self.sync.change_disk(self.disk.load)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.sync.run)
+            with trio.move_on_after(FIRST_SCAN_S):
+                await self.sync.scanned.wait()
+            task_status.started()
+            nursery.start_soon(self.checker.run)
+            nursery.start_soon(self.checker.scrub)
+            nursery.start_soon(self._publish_downloads)
+            while True:
+                scanned = self.sync.scanned
+                await self.report_damage(on_damage)
+                await self.advance_names()
+                await scanned.wait()
+
+    def revision(self, name: str) -> str:
+        """Return the revision that the plan serves, or else the one that the name points to."""
+        if name == DEMO_MODEL:
+            return describe_demo().revision
+        model = self._cluster.get_model_plan(name)
+        return (model and model.spec.revision) or self._cluster.model_settings.revision_of(name)
+
+    def origin(self, revision: str) -> str:
+        """Return the path that a user gave for these files here, or else their repository."""
+        if (copy := self.disk.copies.get(revision)) is None:
+            return ""
+        repositories = (file.hub.repository for file in copy.manifest.files if file.hub)
+        return copy.local_source or next(repositories, copy.source)
+
+    async def metadata(self, name: str, revision: str = "", *, use_hub: bool = True) -> Path:
+        """Return a directory with all of a model but its weights."""
+        if not (revision := revision or self.revision(name)):
+            advice = unknown_model_advice(name, self._cluster.model_settings.sources)
+            raise NoSuchModel(f"there is no model {name!r}; {advice}")
+        use_hub = use_hub and not self._cluster.is_on_demand(name)
+        want = Want(Priority.METADATA, name, revision, "metadata", use_hub=use_hub)
+        async with self.open(want) as files:
+            return files.directory
+
+    async def config(self, name: str, revision: str = "") -> ModelConfig:
+        """Return a model's configuration. This never asks the hub."""
+        return await in_thread(ModelConfig.read, await self.metadata(name, revision, use_hub=False))
+
+    def open_stage(
+        self, model: ModelPlan, start: int, end: int, progress: Progress, *, reread: bool
+    ) -> AbstractAsyncContextManager[StageFiles]:
+        return self.open(want_layers(model, start, end), progress, reread=reread)
+
+    @asynccontextmanager
+    async def open(
+        self, want: Want, progress: Progress = lambda *_: None, *, reread: bool = False
+    ) -> AsyncIterator[StageFiles]:
+        """Wait until a want is here and verified, and keep it during the block.
+
+        Files that are unchanged since they last matched are read only with `reread`.
+        """
+        if want.model == DEMO_MODEL:
+            if want.revision != describe_demo().revision:
+                raise ModelError(f"this node has another {DEMO_MODEL}; update pxd on all machines")
+            yield StageFiles(DEMO_DIRECTORY)
+            return
+        with self.sync.hold(want):
+            with translate_disk_errors(want.model):
+                await self._verify(want.revision, progress, reread=reread)
+                files = await self._wait_for(want, progress)
+            yield files
+
+    async def _verify(self, revision: str, progress: Progress, *, reread: bool = False) -> None:
+        blobs = self.disk.blobs_of(revision)
+        total = CHUNK_BYTES * sum(blob.present.bit_count() for blob in blobs)
+        token = trio.lowlevel.current_trio_token()
+        done = 0
+        is_waiting = True
+
+        def report(num_bytes: int) -> None:
+            nonlocal done
+            done += num_bytes
+            if is_waiting:
+                progress("verify", done / max(total, done), CHECKING_WEIGHTS)
+
+        def on_read(num_bytes: int) -> None:
+            token.run_sync_soon(report, num_bytes)
+
+        def verify() -> None:
+            for blob in blobs:
+                blob.verify(on_read)
+                if reread:
+                    blob.scrub(on_read)
+
+        try:
+            await in_thread(verify)
+        finally:
+            is_waiting = False
+
+    async def _wait_for(self, want: Want, progress: Progress) -> StageFiles:
+        while (files := await self.sync.change_disk(self._open_if_ready, want)) is None:
+            if error := self.disk.view_errors.get(want.revision):
+                raise ModelError(error)
+            if want not in self.sync.attempts and not self.disk.holdings().satisfies(want):
+                self.sync.interrupt()
+            scanned = self.sync.scanned
+            while not scanned.is_set():
+                self._report_wait(want, progress)
+                with trio.move_on_after(PROGRESS_S):
+                    await scanned.wait()
+            await self._verify(want.revision, progress)
+        progress("fetch", 1.0, "")
+        return files
+
+    def _open_if_ready(self, want: Want) -> StageFiles | None:
+        self.disk.refresh(want.revision)
+        blobs = self.disk.blobs_of(want.revision)
+        proof = proof_state(blobs)
+        if not self.disk.holdings().satisfies(want) or not all(blob.is_verified for blob in blobs):
+            return None
+        # A stage may serve before the proof. What is made of all files would keep their damage.
+        if (want.part, proof) in (("layers", "refuted"), ("all", "refuted"), ("all", "unproven")):
+            return None
+        return StageFiles(self.disk.view_directory(want.revision), blobs)
+
+    def _report_wait(self, want: Want, progress: Progress) -> None:
+        """Report how far a want is. Raises `ModelError` if waiting will not help."""
+        attempt = self.sync.attempts.get(want, Attempt())
+        if attempt.lasting_error and (attempt.problem or want.part == "metadata"):
+            raise ModelError(str(attempt.lasting_error))
+        done, total = self.measure(want)
+        step = attempt.step
+        if done == total and (problem := self.proof_problem(want.revision)):
+            raise ModelError(problem)
+        if proof_state(self.disk.blobs_of(want.revision)) == "refuted":
+            step = REPAIRING
+        progress("fetch", done / total if want.revision in self.disk.views else 0.0, step)
+
+    def proof_problem(self, revision: str) -> str:
+        return next(filter(None, (work.problem for work in self.checker.attempts(revision))), "")
+
+    def measure(self, want: Want) -> tuple[int, int]:
+        """Return the bytes of a want that are here, and all its bytes: at least 1."""
+        holdings = self.disk.holdings()
+        chunks = union(holdings.parts_of(want))
+        copy = holdings.copies.get(want.revision)
+        if copy is None or not chunks:
+            return 0, 1
+        return copy.manifest.size_of(chunks & holdings.present), copy.manifest.size_of(chunks)
+
+    def retry_now(self, revision: str) -> None:
+        """Forget past failures, because a user has asked again."""
+        fetches = [work for want, work in self.sync.attempts.items() if want.revision == revision]
+        for attempt in (*fetches, *self.checker.attempts(revision)):
+            attempt.advance("")
+        self.sync.wake()
+
+    def withdraw_tools(self, revision: str) -> None:
+        """Stop listing `tools` among the capabilities of these files."""
+        self._inventory.revisions_without_tools.add(revision)
+        self.sync.wake()
+
+    async def report_damage(self, on_damage: OnDamage) -> None:
+        """Report the files that have turned out wrong, and have the lost layers fetched again."""
+        num_faults = {blob: blob.num_faults for blob in self.disk.blobs.values()}
+        damaged = {blob for blob in num_faults if num_faults[blob] > self._num_faults.get(blob, 0)}
+        self._num_faults = num_faults
+        for want in self._layers_before:
+            if not damaged.isdisjoint(self.disk.blobs_of(want.revision)):
+                self.sync.repairs.add(want)
+                self.sync.wake()
+        self._layers_before = [
+            Want(Priority.PULL, copy.name, copy.revision, "layers", *layers, not copy.lacks_vision)
+            for copy in self._cluster.record.models
+            for layers in copy.layer_ranges
+        ]
+        for entry in self._cluster.model_settings.names:
+            for blob in damaged.intersection(self.disk.blobs_of(entry.served)):
+                await on_damage(
+                    entry.name, f"{describe_origin(blob.file)} did not match its digest"
+                )
+
+    async def advance_names(self) -> None:
+        """Take the steps that need no command. All nodes take the same, so any may be first."""
+        cluster = self._cluster
+        for entry in cluster.model_settings.names:
+            if (advanced := updates.advance(entry, cluster.live_records())) != entry:
+                await self.set_entry(advanced)
+        for revision in self.sync.decision.orphans:
+            table = cluster.model_settings
+            copy = self.disk.copies.get(revision)
+            if copy is None or any(revision in entry.revisions for entry in table.names):
+                continue
+            name = name_orphan(copy, table)
+            log.warning("the files that were pulled as %s are now called %s", copy.name, name)
+            # The lowest stamp loses against whatever else the cluster knows by this name.
+            entry = ModelEntry(stamp=PRE_JOIN_STAMP, name=name, source=copy.source)
+            await self.set_entry(replace(entry, current=revision, lineage=int(revision[:10], 16)))
+
+    def replaced_by(self, model: ModelPlan) -> str:
+        """Return the revision that a planned model replaces if it passes its test; else empty."""
+        entry = self._cluster.model_settings.entry_of(model.name)
+        if entry and entry.phase == Phase.TESTING and entry.next == model.spec.revision:
+            return entry.current
+        return ""
+
+    async def end_test(self, name: str, revision: str, failure: str) -> None:
+        """Complete the update to `revision`, or after a `failure` go back to the old files."""
+        entry = self._cluster.model_settings.entry_of(name)
+        if entry and (ended := updates.end_test(entry, revision, failure)) != entry:
+            if failure:
+                log.error("the update of %s has failed, so its old files stay: %s", name, failure)
+            await self.set_entry(ended)
+
+    async def _publish_downloads(self) -> None:
+        """Keep the record's `downloads` up to date, until cancelled."""
+        # For each download, its latest samples of (time in seconds, bytes done).
+        history: dict[Want, deque[tuple[float, int]]] = {}
+        while True:
+            attempts = self.sync.attempts
+            wants = {
+                want.model: want
+                for want, attempt in attempts.items()
+                if attempt.repository and not attempt.problem
+            }
+            history = {
+                want: history.get(want, deque(maxlen=NUM_SPEED_SAMPLES))
+                for want in list(wants.values())[:MAX_DOWNLOADS]
+            }
+            downloads = []
+            for want, samples in history.items():
+                now = trio.current_time()
+                done, total = self.measure(want)
+                samples.append((now, done))
+                then, done_then = samples[0]
+                speed = math.ceil(max(0, done - done_then) / (now - then)) if now > then else None
+                repository = attempts[want].repository
+                downloads.append(HubDownload(want.model, repository, done, total, speed))
+            if tuple(downloads) != self._cluster.record.downloads:
+                self._cluster.update(downloads=tuple(downloads))
+            await trio.sleep(1.0)

@@ -1,0 +1,417 @@
+"""The one task that fetches and deletes. Stages and commands hold a `Want`, and wait for it.
+
+It works in turns. Each asks `decide` anew and reads from the disk what is missing, so a turn that
+fails or is cancelled is simply repeated.
+"""
+
+import logging
+import math
+import random
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TypeVar
+
+import trio
+from msgspec.structs import replace
+
+from pxd.models.errors import HubUnavailable, ModelError
+from pxd.settings import DEMO_MODEL
+from pxd.store.cluster_view import ClusterView
+from pxd.store.core.chunks import Chunks, union
+from pxd.store.core.manifest import Copy, File
+from pxd.store.core.wants import (
+    Decision,
+    Priority,
+    Situation,
+    Want,
+    decide,
+    droppable,
+    next_fetch,
+    take_at_least,
+)
+from pxd.store.disk import space
+from pxd.store.disk.disk import Disk
+from pxd.store.importers.local import find_on_this_machine
+from pxd.store.inventory import Inventory
+from pxd.store.threads import in_thread
+from pxd.store.transfer.server import FileServer
+from pxd.store.transfer.sources import HUB, Batch, Offers, Sources
+
+log = logging.getLogger("pxd.store")
+
+TURN_S = 20.0
+"""After this time, the node's record is updated, and peers are asked again."""
+RESCAN_S = 10.0
+"""How often to look at the disk: users delete and replace files."""
+BACKOFF_S = (0.5, 1.0, 2.0, 5.0, 10.0, 20.0)
+MAX_SILENT_FAILURES = 4
+"""Peers connect, and make room, within seconds. Who waits is told only of later failures."""
+
+ResultT = TypeVar("ResultT")
+
+
+@dataclass
+class Attempt:
+    """How the work on one want, or on one proof, is going."""
+
+    step: str = ""
+    repository: str = ""
+    """Set once the hub is needed."""
+    error: ModelError | None = None
+    num_failures: int = 0
+    retry_at: float = -math.inf
+
+    def fail(self, error: ModelError) -> None:
+        # The jitter parts two nodes that keep each other from dropping the same layers.
+        pause = BACKOFF_S[min(self.num_failures, len(BACKOFF_S) - 1)] * random.uniform(0.8, 1.0)
+        self.retry_at = trio.current_time() + pause
+        self.num_failures += 1
+        self.error = error
+        self.step = f"retrying: {error}"
+
+    def advance(self, step: str) -> None:
+        self.num_failures = 0
+        self.retry_at = -math.inf
+        self.error = None
+        self.step = step
+
+    @property
+    def lasting_error(self) -> ModelError | None:
+        return self.error if self.num_failures > MAX_SILENT_FAILURES else None
+
+    @property
+    def problem(self) -> str:
+        """Why somebody has to act. A download outlasts any outage of the hub."""
+        return "" if isinstance(self.error, HubUnavailable) else str(self.lasting_error or "")
+
+
+class Sync:
+    def __init__(
+        self,
+        cluster: ClusterView,
+        disk: Disk,
+        sources: Sources,
+        server: FileServer,
+        inventory: Inventory,
+    ) -> None:
+        self._cluster = cluster
+        self._disk = disk
+        self._sources = sources
+        self._server = server
+        self._inventory = inventory
+        self._holds: list[Want] = []
+        self.repairs: set[Want] = set()
+        """What was here before it was found damaged."""
+        self.decision = Decision([], set(), [], [])
+        self.attempts: defaultdict[Want, Attempt] = defaultdict(Attempt)
+        self.freed = Counter[str]()
+        """The bytes that deleting a removed model has freed, until somebody reports them."""
+        self.scanned = trio.Event()
+        """Set, and replaced, after each scan."""
+        self._disk_lock = trio.Lock()
+        """Held from a decision until its deletions are done. Whoever holds a want and then gets
+        this lock can rely on what is there."""
+        self._drop_lock = trio.Lock()
+        self._turn = trio.CancelScope()
+        self._idle = trio.CancelScope()
+
+    @contextmanager
+    def hold(self, want: Want) -> Iterator[None]:
+        """Have a want fetched, and keep it during the block."""
+        self._holds.append(want)
+        if not self._disk.holdings().satisfies(want):
+            self.attempts[want].advance("")
+            self.interrupt()
+        try:
+            yield
+        finally:
+            self._holds.remove(want)
+            self.wake()
+
+    def interrupt(self) -> None:
+        """Decide anew, even in the middle of a fetch."""
+        self._turn.cancel()
+
+    def wake(self) -> None:
+        """Decide anew, after any fetch that is running."""
+        self._idle.cancel()
+
+    async def change_disk(self, call: Callable[..., ResultT], *arguments: object) -> ResultT:
+        async with self._disk_lock:
+            return await trio.to_thread.run_sync(call, *arguments)
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_cluster)
+            while True:
+                self._turn = trio.CancelScope()
+                self._idle = trio.CancelScope()
+                await self.scan()
+                with self._turn:
+                    self._idle.deadline = await self.take_turn()
+                    with self._idle:
+                        await trio.sleep_forever()
+
+    async def _watch_cluster(self) -> None:
+        old_needs: object = None
+        old_supply: object = None
+        while True:
+            changed = self._cluster.changed.event
+            now = self._situation()
+            needs = now.entries, now.models, now.serving, [record.id for record in now.records]
+            supply = [
+                (record.id, copy.revision, copy.layer_ranges, copy.proof)
+                for record in now.records
+                for copy in record.models
+            ]
+            if (needs, supply) != (old_needs, old_supply):
+                for attempt in self.attempts.values():
+                    attempt.retry_at = min(attempt.retry_at, trio.current_time() + BACKOFF_S[1])
+                self.wake()
+            if needs != old_needs:
+                self.interrupt()
+            old_needs = needs
+            old_supply = supply
+            await changed.wait()
+
+    def _situation(self) -> Situation:
+        cluster = self._cluster
+        planned = cluster.plan.models if cluster.plan else ()
+        models = [model for model in planned if model.name != DEMO_MODEL]
+        serving = {model.name for model in models if cluster.status(model.name).ready_pipeline_ids}
+        entries = cluster.model_settings.names
+        named = {revision for entry in entries for revision in entry.revisions}
+        holds = [*self._holds, *(want for want in self.repairs if want.revision in named)]
+        return Situation(cluster.me, entries, models, serving, cluster.live_records(), holds)
+
+    async def scan(self) -> None:
+        """Look at the disk, decide, delete the garbage, and update the node's record."""
+        async with self._disk_lock:
+            situation = self._situation()
+            self.decision, pending = await trio.to_thread.run_sync(self._scan, situation)
+            self.repairs -= {*situation.holds} - {*pending}
+            self.attempts = defaultdict(Attempt, {want: self.attempts[want] for want in pending})
+            problems = {
+                want.revision: attempt.problem
+                for want, attempt in self.attempts.items()
+                if want.priority == Priority.PULL and attempt.problem
+            }
+            await self._inventory.publish(situation, self.decision, problems)
+        self.scanned.set()
+        self.scanned = trio.Event()
+
+    def _scan(self, situation: Situation) -> tuple[Decision, list[Want]]:
+        disk = self._disk
+        for revision in disk.copies:
+            disk.refresh(revision)
+        try:
+            self._label_copies(situation)
+        except OSError as error:
+            log.info("cannot note which models this node has: %s", error)
+        decision = decide(situation, disk.holdings())
+        removed = {entry.name for entry in situation.entries if not entry.current}
+        try:
+            for revision in decision.garbage:
+                name = disk.copies[revision].name
+                freed = disk.delete(revision)
+                log.info("deleted revision %s of %s", revision[:12], name or "a refused model")
+                if name in removed:
+                    self.freed[name] += freed
+            if situation.entries:
+                disk.delete_strays({want.revision for want in decision.wants})
+        except OSError as error:
+            log.warning("cannot delete unused model files: %s", error)
+        holdings = disk.holdings()
+        return decision, [want for want in decision.wants if not holdings.satisfies(want)]
+
+    def _label_copies(self, situation: Situation) -> None:
+        """Note with each manifest which name points to it, to tell later why it no longer does."""
+        copies = dict(self._disk.copies)
+        for entry in situation.entries:
+            for revision in copies.keys() & entry.revisions:
+                copy = copies[revision]
+                if revision == entry.current:
+                    copy = replace(copy, lineage=entry.lineage)
+                if revision == entry.current or copy.lineage is None:
+                    copy = replace(copy, name=entry.name, source=entry.source)
+                is_mine = (share.is_whole for share in entry.shares if share.node == situation.me)
+                if revision == entry.pulled and any(is_mine):
+                    copy = replace(copy, is_whole=True)
+                copies[revision] = copy
+        for copy in copies.values():
+            self._disk.save(copy)
+
+    async def take_turn(self) -> float:
+        """Work on the most urgent want that is due. Return when to go on, on trio's clock."""
+        now = trio.current_time()
+        for want, attempt in self.attempts.items():
+            if attempt.retry_at > now:
+                continue
+            try:
+                with space.translate_disk_errors(want.model):
+                    await self._fetch(want, attempt)
+            except ModelError as error:
+                if want.part != "manifest" and str(error) != str(attempt.error):
+                    log.warning("fetching %s will be retried: %s", want.model, error)
+                attempt.fail(error)
+            return now
+        return min([now + RESCAN_S, *(attempt.retry_at for attempt in self.attempts.values())])
+
+    async def _fetch(self, want: Want, attempt: Attempt) -> None:
+        disk = self._disk
+        if want.revision not in disk.copies:
+            await self._fetch_manifest(want)
+            return
+        manifest = disk.copies[want.revision].manifest
+        if not (missing := disk.holdings().missing(want)):
+            if error := disk.view_errors.get(want.revision):
+                raise ModelError(error)
+            return
+        files = {file.sha256: file for file in manifest.files if missing[file.sha256]}
+        if await self._find_locally(list(files.values())):
+            return
+        offers = await self._sources.find_offers(files)
+        # Metadata is small, and may use the reserve.
+        chunks = missing if missing <= manifest.metadata else await self._fit_on_disk(want)
+        await self._transfer(want, attempt, files, chunks, offers)
+
+    async def _fetch_manifest(self, want: Want) -> None:
+        if (manifest := await self._sources.find_manifest(want.revision)) is None:
+            raise self.explain_missing(want)
+        disk = self._disk
+        await self.change_disk(lambda: disk.save(disk.copies.get(want.revision, Copy(manifest))))
+
+    async def _find_locally(self, files: list[File]) -> bool:
+        """Use the files that other programs have on this machine. Return whether there are any."""
+        blobs = self._disk.blobs
+        has_found = False
+        for file in files:
+            if hashed := await in_thread(find_on_this_machine, file, self._disk.hasher):
+                blob = blobs[file.sha256]
+                if file.is_weights:
+                    await in_thread(blob.borrow, hashed)
+                else:
+                    await in_thread(blob.write_whole, await in_thread(hashed.path.read_bytes))
+                has_found = True
+        return has_found
+
+    async def _fit_on_disk(self, want: Want) -> Chunks:
+        """Make room for a want, and return as much of it as fits. Raises `DiskFull`."""
+        disk = self._disk
+        needed = disk.holdings().missing(want).num_bytes
+        room = await in_thread(space.room, disk.root)
+        if needed > room:
+            shortage = needed - room
+            await self.drop(want.priority, lambda parts: take_at_least(parts, shortage))
+            room = await in_thread(space.room, disk.root)
+        if chunks := next_fetch(want, disk.holdings(), room):
+            return chunks
+        raise space.no_room_error(want.model, needed, room)
+
+    async def drop(self, priority: Priority, choose: Callable[[list[Chunks]], Chunks]) -> None:
+        """Drop what `choose` takes of the chunks that the cluster can do without here.
+
+        Two nodes must not each rely on the other's copy. So a node first stops offering the chunks,
+        and then asks again who has them: of two that do so at once, at least one finds them gone.
+        """
+        async with self._drop_lock:
+            chosen = choose(await self._list_droppable(priority, await self._ask_peers()))
+            if not chosen:
+                return
+            self._server.withheld = chosen
+            try:
+                peers = await self._ask_peers()
+                async with self._disk_lock:
+                    chosen &= union(await self._list_droppable(priority, peers))
+                    log.info("dropping %d MiB of layers that are not used", chosen.num_bytes >> 20)
+                    await trio.to_thread.run_sync(self._disk.drop, chosen)
+            finally:
+                self._server.withheld = Chunks()
+
+    async def _ask_peers(self) -> list[Chunks]:
+        """Return what each peer has of this node's files, and is as sure of as this node."""
+        blobs = {sha256: blob for sha256, blob in self._disk.blobs.items() if blob.present}
+        peers = []
+        for offers in (await self._sources.find_offers(blobs)).values():
+            masks = {}
+            for sha256 in offers.keys() & blobs.keys():
+                offer = offers[sha256]
+                if offer.is_verified and offer.proof in ("proven", blobs[sha256].proof):
+                    masks[sha256] = offer.mask
+            peers.append(Chunks(masks))
+        return peers
+
+    async def _list_droppable(self, priority: Priority, peers: list[Chunks]) -> list[Chunks]:
+        holdings = self._disk.holdings()
+        decision = await in_thread(decide, self._situation(), holdings)
+        return await in_thread(droppable, decision, holdings, peers, priority)
+
+    async def _transfer(
+        self, want: Want, attempt: Attempt, files: dict[str, File], chunks: Chunks, offers: Offers
+    ) -> None:
+        """Fetch those of `chunks` that peers have or, if there are none, download them."""
+        from_peers = []
+        from_hub = []
+        for file in files.values():
+            if not (mask := chunks[file.sha256]):
+                continue
+            use_hub = want.use_hub and file.hub is not None
+            offered = self._sources.choose_peers(file, offers, use_hub=use_hub)
+            if masks := {peer: has & mask for peer, has in offered.items() if has & mask}:
+                from_peers.append((file, masks))
+            elif use_hub:
+                from_hub.append((file, {HUB: mask}))
+        if not from_peers and not from_hub:
+            raise self.explain_missing(want)
+        deadline = trio.current_time() + TURN_S
+        for file, masks in from_peers or from_hub:
+            attempt.repository = file.hub.repository if file.hub and HUB in masks else ""
+            await self._transfer_file(attempt, file, masks, offers, deadline - trio.current_time())
+            if trio.current_time() > deadline:
+                return
+
+    async def _transfer_file(
+        self, attempt: Attempt, file: File, masks: dict[str, int], offers: Offers, seconds: float
+    ) -> None:
+        if (blob := self._disk.blobs.get(file.sha256)) is None:
+            return  # It was removed meanwhile.
+        await self._sources.learn_proof(blob, offers)
+        pieces = []
+
+        async def write(batch: Batch) -> None:
+            await trio.to_thread.run_sync(blob.write, batch.run, batch.data, batch.digests)
+            verb = "downloading" if batch.source == HUB else "fetching"
+            attempt.advance(f"{verb} from {self._cluster.name_of(batch.source)}")
+
+        async def collect(batch: Batch) -> None:
+            pieces.append(batch.data)
+            if batch.run.stop == file.num_chunks:
+                await trio.to_thread.run_sync(blob.write_whole, b"".join(pieces))
+
+        if blob.proof == "proven" or file.header_chunks != file.all_chunks:
+            await self._sources.stream(blob, file, masks, write, seconds)
+        else:
+            # A small file is compared with its SHA-256 before anything reads it.
+            await self._sources.stream(blob, file, {min(masks): file.all_chunks}, collect, math.inf)
+
+    def explain_missing(self, want: Want) -> ModelError:
+        source = self._cluster.model_settings.sources.get(want.model, want.model)
+        holdings = self._disk.holdings()
+        copy = holdings.copies.get(want.revision)
+        if copy and copy.local_source and holdings.has_lost_files(want.revision):
+            return ModelError(
+                f"{copy.local_source} is gone or has changed since it was last pulled or pinned, "
+                f"and no online machine has the old files; `pxd pull {copy.local_source}` switches "
+                "to the new ones"
+            )
+        if copy and any(file.hub for file in copy.manifest.files):
+            return ModelError(
+                "some of its files are missing, and requests do not start downloads; run "
+                f"`pxd pull {source}`"
+            )
+        return ModelError(
+            f"no online machine has all files of {want.model}; start the one that has them, or "
+            f"pull {source} again"
+        )

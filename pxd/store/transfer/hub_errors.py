@@ -1,0 +1,63 @@
+"""Translates the exceptions of huggingface_hub into errors that tell the user what to do."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
+
+_SECRET_IN_URL = re.compile(r"(?<=://)[^/\s@]+@|(?<=\w)\?[^\s'\"]+=[^\s'\"]+")
+
+
+@contextmanager
+def translate_hub_errors(name: str) -> Iterator[None]:
+    """Turn whatever the hub client raises into a `ModelError` that says what to do."""
+    from huggingface_hub import errors
+    from huggingface_hub.utils import httpx
+
+    try:
+        yield
+    except ModelError:
+        raise
+    except errors.GatedRepoError as error:
+        raise ModelError(
+            f"{name} is gated: accept its terms on Hugging Face, then set HF_TOKEN to a token "
+            "for that account"
+        ) from error
+    except errors.RepositoryNotFoundError as error:
+        raise NoSuchModel(
+            f"Hugging Face has no model {name}, or it is private: check the spelling, or set "
+            "HF_TOKEN to a token with access to it"
+        ) from error
+    except errors.OfflineModeIsEnabled as error:
+        raise HubUnavailable(f"HF_HUB_OFFLINE is set; unset it to download {name}") from error
+    except (httpx.ConnectError, httpx.ProxyError, httpx.TimeoutException) as error:
+        raise _unreachable_error(error) from error
+    except httpx.RequestError as error:
+        raise HubUnavailable("the connection to Hugging Face broke off") from error
+    except errors.HfHubHTTPError as error:
+        status = error.response.status_code
+        kind = HubUnavailable if status >= 500 or status in (408, 429) else ModelError
+        raise kind(
+            f"{name} could not be downloaded: Hugging Face responded with HTTP status {status}; "
+            "check HF_TOKEN and any proxy or mirror, or try again later"
+        ) from error
+    except OSError as error:
+        raise ModelError(f"{name} could not be downloaded: {redact_error(error)}") from error
+    except errors.HFValidationError as error:
+        raise ModelError(f"{name} is not a Hugging Face ID: {error}") from error
+    except Exception as error:
+        # The client may raise anything, and a broken download must not end the daemon.
+        reason = f"{type(error).__name__}: {redact_error(error)}"
+        raise ModelError(f"{name} could not be downloaded: {reason}") from error
+
+
+def _unreachable_error(error: Exception) -> ModelError:
+    why = re.sub(r"\[Errno -?\d+\] ", "", redact_error(error)) or type(error).__name__
+    return HubUnavailable(f"Hugging Face cannot be reached ({why}); check the internet connection")
+
+
+def redact_error(error: Exception) -> str:
+    """Return an error's text without credentials and queries in URLs. Every node and client can
+    read why a model is missing, and a URL may contain a mirror's password or a signature."""
+    return _SECRET_IN_URL.sub("", str(error))

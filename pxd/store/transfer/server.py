@@ -1,0 +1,89 @@
+"""Serves the files in this node's store to other members."""
+
+import trio
+
+from pxd.models.errors import ModelError
+from pxd.p2p.network import CallFailed, Network, NetworkError
+from pxd.store.cluster_view import ClusterView
+from pxd.store.core.chunks import CHUNK_BYTES, Chunks
+from pxd.store.core.manifest import Manifest
+from pxd.store.disk.disk import Disk
+from pxd.store.transfer.protocol import (
+    GET_MANIFEST,
+    GET_OFFERS,
+    READ,
+    ManifestRequest,
+    Offer,
+    OffersRequest,
+    OffersResponse,
+    ReadRequest,
+    ReadResponse,
+)
+from pxd.units import cdiv
+from pxd.wire import Weights
+
+MAX_CONCURRENT_READS = 8
+READS_WHILE_BUSY = 1
+
+
+class FileServer:
+    """While this node serves requests, it sends one chunk at a time, so that they go first."""
+
+    def __init__(self, network: Network, cluster: ClusterView, disk: Disk) -> None:
+        self._network = network
+        self._cluster = cluster
+        self._disk = disk
+        self._reads = trio.CapacityLimiter(MAX_CONCURRENT_READS)
+        self.withheld = Chunks()
+        """What this node is about to drop, and so no longer offers."""
+        network.serve(GET_MANIFEST, self._on_manifest)
+        network.serve(GET_OFFERS, self._on_offers)
+        network.serve(READ, self._on_read)
+
+    @property
+    def is_sending(self) -> bool:
+        return self._reads.borrowed_tokens > 0
+
+    async def _on_manifest(self, _peer: str, request: ManifestRequest) -> Manifest:
+        if copy := self._disk.copies.get(request.revision):
+            return copy.manifest
+        raise CallFailed("not-here", "this node has no such model")
+
+    async def _on_offers(self, _peer: str, request: OffersRequest) -> OffersResponse:
+        blobs = list(filter(None, map(self._disk.blobs.get, set(request.files))))
+
+        def refresh() -> None:
+            for blob in blobs:
+                blob.refresh()
+
+        await trio.to_thread.run_sync(refresh)
+        offers = {}
+        for blob in blobs:
+            mask = blob.present & ~self.withheld[blob.file.sha256]
+            bitmap = mask.to_bytes(cdiv(mask.bit_length(), 8), "little")
+            offers[blob.file.sha256] = Offer(bitmap, blob.proof, blob.is_verified)
+        return OffersResponse(offers)
+
+    async def _on_read(self, peer: str, request: ReadRequest) -> ReadResponse:
+        busy = self._cluster.is_busy
+        self._reads.total_tokens = READS_WHILE_BUSY if busy else MAX_CONCURRENT_READS
+        async with self._reads:
+            try:
+                data = await trio.to_thread.run_sync(self._read, request)
+                await self._network.send(peer, Weights(number=request.number, size=len(data)), data)
+            except (ModelError, OSError, NetworkError) as error:
+                raise CallFailed("not-sent", str(error)) from error
+        return ReadResponse(busy)
+
+    def _read(self, request: ReadRequest) -> bytes:
+        blob = self._disk.blobs.get(request.file)
+        end = request.offset + request.size
+        run = range(request.offset // CHUNK_BYTES, cdiv(end, CHUNK_BYTES))
+        data = b""
+        if blob and request.of_proof:
+            data = blob.read_proof(request.offset, request.size)
+        elif blob and blob.file.span(run) == (request.offset, request.size):
+            data, _ = blob.read(run)
+        if len(data) != request.size:
+            raise ModelError("this node does not have those bytes")
+        return data

@@ -1,0 +1,290 @@
+"""Reads the chunks of a file in order, each from the nearest place: this disk, a peer, the hub."""
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+import trio
+
+from pxd.models.errors import ChecksumError, HubUnavailable, ModelError
+from pxd.models.file_patterns import MAX_FILES
+from pxd.p2p.network import Method, Network, NetworkError
+from pxd.store.cluster_view import ClusterView
+from pxd.store.core.chunks import CHUNK_BYTES, runs_of, split_run
+from pxd.store.core.manifest import File, Manifest
+from pxd.store.disk.blob import Blob, proof_size, unseal_proof
+from pxd.store.disk.hashing import hash_chunks
+from pxd.store.threads import in_thread
+from pxd.store.transfer.chunk_receiver import ChunkReceiver
+from pxd.store.transfer.hub_reader import HubReader
+from pxd.store.transfer.protocol import (
+    GET_MANIFEST,
+    GET_OFFERS,
+    ManifestRequest,
+    Offer,
+    OffersRequest,
+)
+from pxd.wire import MAX_WEIGHTS_BYTES
+
+log = logging.getLogger("pxd.store")
+
+ASK_TIMEOUT_S = 10.0
+AVOID_S = 60.0
+"""How long a peer that has failed is used only for what nobody else has."""
+MAX_IN_FLIGHT = 4
+CHUNKS_PER_BATCH = 32
+"""Each batch waits for the disk. A node that is killed loses at most two."""
+BATCH_S = 1.0
+"""On a slow line, a batch from the hub ends after this time."""
+CHUNKS_PER_HUB_REQUEST = 1024
+HUB = "Hugging Face"
+
+RequestT = TypeVar("RequestT")
+ResponseT = TypeVar("ResponseT")
+
+Offers = Mapping[str, Mapping[str, Offer]]
+"""By peer, and then by SHA-256."""
+
+
+class Batch(NamedTuple):
+    run: range
+    data: bytes
+    digests: bytes
+    source: str
+    """A node's id, or `HUB`."""
+
+
+Consumer = Callable[[Batch], Awaitable[None]]
+
+
+class Sources:
+    def __init__(self, network: Network, cluster: ClusterView) -> None:
+        self._network = network
+        self._cluster = cluster
+        self.receiver = ChunkReceiver(network)
+        self._idle_peers: set[str] = set()
+        """Any other peer may be serving requests, and is asked for one chunk at a time."""
+        self._failed_at: dict[str, float] = {}
+        self._seconds_per_chunk: dict[str, float] = {}
+
+    async def _ask_all(
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> dict[str, ResponseT]:
+        responses = {}
+
+        async def ask(peer: str) -> None:
+            try:
+                call = self._network.call(peer, method, request, timeout=ASK_TIMEOUT_S)
+                responses[peer] = await call
+            except NetworkError as error:
+                log.debug("%s has no answer to %s: %s", peer, method.name, error)
+
+        async with trio.open_nursery() as nursery:
+            for record in self._cluster.live_records():
+                if record.id != self._cluster.me:
+                    nursery.start_soon(ask, record.id)
+        return dict(sorted(responses.items()))
+
+    async def find_manifest(self, revision: str) -> Manifest | None:
+        responses = await self._ask_all(GET_MANIFEST, ManifestRequest(revision))
+        return next((found for found in responses.values() if found.revision == revision), None)
+
+    async def find_offers(self, files: Collection[str]) -> Offers:
+        """Ask the online nodes what they have of these files now."""
+        responses = await self._ask_all(GET_OFFERS, OffersRequest(tuple(files)[:MAX_FILES]))
+        return {peer: response.files for peer, response in responses.items()}
+
+    async def learn_proof(self, blob: Blob, offers: Offers) -> None:
+        """Take over a peer's proof of a file, or its refutation. Raises `OSError`."""
+        file = blob.file
+        states = {peer: offer.proof for peer, offer in offers_of(file, offers).items()}
+        for peer, state in states.items():
+            if state != "proven" or blob.proof == "proven":
+                continue
+            try:
+                stored = await self._read_peer(peer, file, 0, proof_size(file), of_proof=True)
+            except ModelError as error:
+                log.info("%s", error)
+                continue
+            if digests := await in_thread(unseal_proof, file, stored):
+                await trio.to_thread.run_sync(blob.accept_proof, digests)
+        if "refuted" in states.values():
+            await trio.to_thread.run_sync(blob.refute)
+
+    def choose_peers(self, file: File, offers: Offers, *, use_hub: bool) -> dict[str, int]:
+        """Return which chunks to take from each peer: from the fastest all that it has, and so on.
+        One that was never timed comes first."""
+        since = trio.current_time() - AVOID_S
+        failed = {peer: at for peer, at in self._failed_at.items() if at > since}
+        offered = offers_of(file, offers)
+        peers = sorted(offered, key=lambda peer: self._seconds_per_chunk.get(peer, 0.0))
+        peers.sort(key=lambda peer: failed.get(peer, -math.inf))
+        remaining = file.all_chunks
+        chosen = {}
+        for peer in peers:
+            # Where both fail, the hub and the peer take turns.
+            if use_hub and failed.get(peer, -math.inf) > failed.get(HUB, -math.inf):
+                continue
+            chosen[peer] = offered[peer].mask & remaining
+            remaining &= ~chosen[peer]
+        return chosen
+
+    async def stream(
+        self, blob: Blob, file: File, masks: Mapping[str, int], consume: Consumer, seconds: float
+    ) -> None:
+        """Pass chunks to `consume` in ascending order, while the next ones are read.
+
+        Args:
+            masks: The chunks to read from each source: this node, a peer or `HUB`.
+            seconds: After this time no further request is begun, so chunks may remain.
+
+        Raises `ModelError` and `OSError`. What was read before a failure is still consumed.
+        """
+        runs = [(run, source) for source, mask in masks.items() for run in runs_of(mask)]
+        runs.sort(key=lambda item: item[0].start)
+        sender, receiver = trio.open_memory_channel[Batch](0)
+        errors: list[Exception] = []
+
+        async def produce() -> None:
+            with sender:
+                try:
+                    await self._produce(blob, file, runs, sender.send, seconds)
+                except (ModelError, OSError) as error:
+                    errors.append(error)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(produce)
+            try:
+                async for batch in receiver:
+                    await consume(batch)
+            except ChecksumError as error:
+                errors.append(self._blame(batch.source, error))
+            except OSError as error:
+                errors.append(error)
+            nursery.cancel_scope.cancel()
+        if errors:
+            raise errors[-1]
+
+    def _blame(self, source: str, error: Exception) -> ModelError:
+        self._failed_at[source] = trio.current_time()
+        return ModelError(f"fetching from {self._cluster.name_of(source)} failed: {error}")
+
+    async def _produce(
+        self,
+        blob: Blob,
+        file: File,
+        runs: Iterable[tuple[range, str]],
+        send: Consumer,
+        seconds: float,
+    ) -> None:
+        deadline = trio.current_time() + seconds
+        hub = _HubStream(file)
+        try:
+            for whole_run, source in runs:
+                max_chunks = CHUNKS_PER_HUB_REQUEST if source == HUB else CHUNKS_PER_BATCH
+                for run in split_run(whole_run, max_chunks):
+                    if source == HUB:
+                        await self._download(hub, run, send)
+                    else:
+                        await send(await self._read_node(source, blob, run))
+                    # Without range requests, the next call would have to start at byte 0.
+                    if trio.current_time() > deadline and hub.supports_ranges:
+                        return
+        finally:
+            # A cancelled read may hang in its thread until it times out.
+            trio.lowlevel.start_thread_soon(hub.close, lambda _: None)
+
+    async def _download(self, hub: "_HubStream", run: range, send: Consumer) -> None:
+        while run:
+            try:
+                batch = await in_thread(hub.read_some, run)
+            except ModelError:
+                self._failed_at[HUB] = trio.current_time()
+                raise
+            await send(batch)
+            run = run[len(batch.run) :]
+
+    async def _read_node(self, node: str, blob: Blob, run: range) -> Batch:
+        if node == self._cluster.me:
+            return Batch(run, *await in_thread(blob.read, run), node)
+        started_at = trio.current_time()
+        data = await self._read_peer(node, blob.file, *blob.file.span(run))
+        if len(run) == CHUNKS_PER_BATCH:
+            self._seconds_per_chunk[node] = (trio.current_time() - started_at) / len(run)
+        return Batch(run, data, await in_thread(hash_chunks, data), node)
+
+    async def _read_peer(
+        self, peer: str, file: File, offset: int, size: int, *, of_proof: bool = False
+    ) -> bytes:
+        is_throttled = peer not in self._idle_peers or self._cluster.is_busy
+        step = CHUNK_BYTES if is_throttled else MAX_WEIGHTS_BYTES
+        spans = split_run(range(offset, offset + size), step)
+        read = partial(self.receiver.read, peer, file.sha256, of_proof=of_proof)
+        pieces = {}
+        errors = []
+
+        async def work() -> None:
+            try:
+                for span in spans:
+                    pieces[span.start], is_busy = await read(span.start, len(span))
+                    if is_busy:
+                        self._idle_peers.discard(peer)
+                    else:
+                        self._idle_peers.add(peer)
+            except NetworkError as error:
+                errors.append(error)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(1 if is_throttled else MAX_IN_FLIGHT):
+                nursery.start_soon(work)
+        if errors:
+            raise self._blame(peer, errors[0])
+        return b"".join(pieces[start] for start in sorted(pieces))
+
+
+class _HubStream:
+    """Cuts the hub's responses into batches. Blocks."""
+
+    def __init__(self, file: File) -> None:
+        self._file = file
+        self._reader = HubReader(file.hub, file.size, file.sha256) if file.hub else None
+        self._error: HubUnavailable | None = None
+        self._lock = threading.Lock()
+
+    @property
+    def supports_ranges(self) -> bool:
+        return self._reader is None or self._reader.supports_ranges
+
+    def read_some(self, run: range) -> Batch:
+        """Read the first chunks of `run`. If the connection breaks, the next call raises that."""
+        if self._reader is None:
+            raise ModelError(f"no online machine has all of {self._file.name}")
+        end = sum(self._file.span(run))
+        deadline = time.monotonic() + BATCH_S
+        chunks: list[bytes] = []
+        with self._lock:
+            for chunk in split_run(run[:CHUNKS_PER_BATCH], 1):
+                if self._error or (chunks and time.monotonic() > deadline):
+                    break
+                try:
+                    chunks.append(self._reader.read(*self._file.span(chunk), read_ahead_to=end))
+                except HubUnavailable as error:
+                    self._error = error
+        if self._error and not chunks:
+            raise self._error
+        data = b"".join(chunks)
+        return Batch(run[: len(chunks)], data, hash_chunks(data), HUB)
+
+    def close(self) -> None:
+        with self._lock:
+            if self._reader:
+                self._reader.close()
+
+
+def offers_of(file: File, offers: Offers) -> dict[str, Offer]:
+    return {peer: files[file.sha256] for peer, files in offers.items() if file.sha256 in files}

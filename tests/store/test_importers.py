@@ -1,0 +1,165 @@
+"""What a user types becomes a list of files, or an error that says what to do."""
+
+import json
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_names import join_adapter
+from pxd.cluster.records import Device
+from pxd.models.errors import ModelError, RemoteCodeRefused
+from pxd.store.core.manifest import File, HubPath, Manifest
+from pxd.store.importers.hub import import_hub
+from pxd.store.transfer.hub_errors import redact_error
+from tests.models.adapters import write_peft
+from tests.models.files import write_model
+from tests.models.gguf_files import write_gguf, write_ollama
+from tests.serving.views import configure
+from tests.store.home import MODEL, Home, open_home
+from tests.tiny_models import save_code_tokenizer
+
+LORA = {
+    "model.layers.0.self_attn.q_proj.lora_A.weight": (4, 128),
+    "model.layers.0.self_attn.q_proj.lora_B.weight": (128, 4),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("acme/gated", "accept its terms"),
+        ("acme/private", "set HF_TOKEN"),
+        ("acme/blocked", "status 403"),
+        ("nonsense", "pxd search"),
+        ("../tiny", "there is no model"),
+        ("/no/such.gguf", "if it was moved"),
+    ],
+)
+async def test_a_refusal_is_explained(clock: MockClock, home: Home, name: str, advice: str) -> None:
+    with pytest.raises(ChoiceError, match=advice):
+        await home.anna.pull(name)
+
+
+def test_no_password_of_a_mirror_is_reported() -> None:
+    assert "secret" not in redact_error(OSError("https://me:secret@mirror/a?Signature=secret"))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"name": "../config.json"},
+        {"name": "code.py"},
+        {"name": ".pxd/incomplete"},
+        {"sha256": "../" * 21 + "a"},
+        {"size": 1 << 30, "header_size": 1 << 30},
+        {"header_size": 0},
+        {"hub": HubPath("a/b", "c0ffee", "../../token")},
+    ],
+    ids=str,
+)
+def test_a_hostile_manifest_is_refused(change: dict[str, object]) -> None:
+    file = File("config.json", 2, "a" * 64, 2)
+    Manifest((file,)).check()
+    with pytest.raises(ModelError):
+        Manifest((replace(file, **change),)).check()
+
+
+async def test_only_the_models_own_files_make_its_revision(clock: MockClock, home: Home) -> None:
+    directory = home.upload(shards=2)
+    revision = import_hub(MODEL)[1].manifest.revision
+    for name in ("README.md", "code.py", "model-old.safetensors"):
+        (directory / name).write_text("new")
+    assert import_hub(MODEL)[1].manifest.revision == revision
+
+
+async def test_a_stale_index_is_ignored(clock: MockClock, home: Home) -> None:
+    index = {"weight_map": {"old": "model-gone.safetensors"}}
+    (home.upload() / "model.safetensors.index.json").write_text(json.dumps(index))
+    await home.anna.pull()
+    assert home.anna.copy().is_whole
+
+
+async def test_the_cache_stands_in_for_the_hub(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home.cache(home.upload())
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    assert await home.anna.pull() == MODEL
+    assert "Could not look for an update" in (await home.anna.manager.pull(MODEL)).notes[0]
+
+
+async def test_a_short_name_takes_gguf_if_the_hub_has_it(clock: MockClock, home: Home) -> None:
+    home.anna.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
+    home.upload(name="Qwen/Qwen3-8B-AWQ")
+    assert "Using Qwen/Qwen3-8B-AWQ" in (await home.anna.manager.pull("qwen3:8b")).notes[0]
+    home.hub.publish("unsloth/Qwen3-8B-GGUF", write_gguf(home.root / "a/a-UD-Q4_K_XL.gguf").parent)
+    await home.anna.pull("qwen3:8b")
+    assert home.table.sources["qwen3:8b"] == "Qwen/Qwen3-8B-AWQ", "a name keeps its source"
+    await home.anna.remover.remove("qwen3:8b")
+    await home.anna.pull("qwen3:8b")
+    assert home.table.sources["qwen3:8b"] == "unsloth/Qwen3-8B-GGUF:UD-Q4_K_XL"
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_ollamas_file_is_taken_only_if_it_runs(
+    clock: MockClock, home: Home, is_damaged: bool
+) -> None:
+    home.upload(name="mlx-community/Qwen3-8B-4bit")
+    manifest = home.root / "ollama/manifests/registry.ollama.ai/library/qwen3/8b"
+    manifest.parent.mkdir(parents=True)
+    file = write_gguf(home.root / "a.gguf")
+    file.write_bytes(file.read_bytes()[: -1000 if is_damaged else None])
+    write_ollama(home.root / "ollama", file, system="Be brief.").rename(manifest)
+    pulled = await home.anna.manager.pull("qwen3:8b")
+    assert any("pxd cannot run that file" in note for note in pulled.notes) == is_damaged
+    config = await home.ben.store.config("qwen3:8b")
+    assert config.modelfile.system == ("" if is_damaged else "Be brief.")
+
+
+@pytest.mark.slow
+async def test_a_merged_adapter_is_a_model_of_its_own(tmp_path: Path) -> None:
+    write_peft(adapter := tmp_path / "sql", LORA)
+    async with open_home(tmp_path) as home:
+        home.hub.publish("acme/sql", adapter)
+        source = join_adapter("demo", "acme/sql")
+        assert await home.anna.pull(source) == "sql"
+        before = home.table
+        await home.anna.pull(source)
+        (adapter / "adapter_model.safetensors").write_bytes(bytes(100))
+        with pytest.raises(ChoiceError, match=r"merging its adapter failed: .* is damaged"):
+            await home.anna.pull(source)
+        await home.ben.pull("sql")
+        assert (home.table, home.ben.copy("sql").is_whole) == (before, True)
+        assert not [*home.anna.store.disk.scratch.iterdir()]
+        with pytest.raises(ChoiceError, match="instead of a GGUF file"):
+            await home.anna.pull(join_adapter(str(write_gguf(tmp_path / "a.gguf")), str(adapter)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_remote_code_runs_only_where_it_is_trusted(tmp_path: Path, is_local: bool) -> None:
+    directory = save_code_tokenizer(write_model(tmp_path / "own"))
+    source = str(directory) if is_local else MODEL
+    async with open_home(tmp_path) as home:
+        home.hub.publish(MODEL, directory)
+        with pytest.raises(RemoteCodeRefused, match=f"pxd pin {source} --trust-remote-code"):
+            await home.anna.manager.choose(source, [])
+        assert not [*tmp_path.rglob("ran")]
+        await home.anna.cluster.save(trusted=(source,))
+        name = await home.anna.manager.choose(source, [])
+        assert [*tmp_path.rglob("ran")]
+
+        await home.ben.cluster.save(trusted=(source,))
+        (directory / "added.json").write_text("{}")
+        with pytest.raises(ModelError, match=r"has changed|not on the main branch"):
+            await home.ben.manager.tokenizers.tokenizer(name)
+
+
+async def test_a_pin_is_checked_with_the_models_settings(clock: MockClock, home: Home) -> None:
+    home.upload()
+    configure(home.anna.cluster, MODEL, {"context": 1 << 20})
+    with pytest.raises(ModelError, match="--context"):
+        await home.anna.manager.choose(MODEL, [])

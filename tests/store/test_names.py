@@ -1,0 +1,206 @@
+"""Only a pull moves a name, and the old files stay until the new ones have passed their test."""
+
+import json
+import shutil
+from unittest.mock import Mock
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_entry import Phase
+from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.records import StageReport
+from pxd.executors.protocol import ExecutorError
+from pxd.models.errors import ModelError
+from pxd.models.gguf import modelfile
+from pxd.settings import DataFiles
+from pxd.store.core.chunks import CHUNK_BYTES
+from tests.models.files import write_random
+from tests.models.gguf_files import write_gguf
+from tests.store.home import HALVES, LAYER_BYTES, MODEL, Home, intact_layers
+
+
+async def update(home: Home, **options: bool) -> None:
+    await home.anna.manager.pull(MODEL, **options)
+    await trio.sleep(5)
+
+
+async def judge(home: Home, warning: str) -> None:
+    await home.anna.manager.judge_update(home.planned[MODEL], warning, has_answered=True)
+    await trio.sleep(1)
+
+
+async def test_a_pin_takes_no_new_upload(clock: MockClock, home: Home) -> None:
+    home.upload()
+    await home.pin(HALVES)
+    before = home.table
+    home.upload(seed=1)
+    await home.ben.stop()
+    await home.anna.manager.choose(MODEL, [])
+    await home.anna.manager.choose_at_start(f"hf.co/{MODEL}")
+    assert home.table == before
+
+
+async def test_a_split_model_is_updated_and_its_old_files_go_after_the_test(
+    clock: MockClock, home: Home
+) -> None:
+    home.upload()
+    await home.pin(HALVES)
+    size = home.ben.used_bytes
+    new = home.upload(seed=1)
+    await update(home)
+    assert intact_layers(await home.anna.load(), new) == {0, 1}
+    assert home.ben.used_bytes > 1.9 * size
+    await judge(home, "")
+    assert home.ben.used_bytes < 1.1 * size
+    assert home.anna.manager.view_pull(MODEL).state == "here"
+
+
+async def test_a_new_template_moves_no_weights(clock: MockClock, home: Home) -> None:
+    home.upload()
+    await home.pin(HALVES)
+    home.place({})
+    home.upload(note="mended")
+    home.hub.sent = home.ben.received = 0
+    await update(home)
+    assert "mended" in (await home.ben.store.metadata(MODEL) / "chat_template.jinja").read_text()
+    assert home.hub.sent + home.ben.received < 2 * CHUNK_BYTES
+
+
+@pytest.mark.parametrize("fault", ["noise", "load", "crashes"])
+async def test_the_old_files_serve_again_after_a_failed_update(
+    clock: MockClock, home: Home, fault: str
+) -> None:
+    old = home.upload()
+    await home.pin(HALVES)
+    size = home.ben.used_bytes
+    home.upload(seed=1)
+    await update(home)
+    home.hub.fails_after = 0
+    if fault == "noise":
+        await judge(home, "it is broken")
+    else:
+        state = {"state": "failed"} if fault == "load" else {"state": "restarting", "restarts": 3}
+        report = StageReport(
+            model=MODEL, pipeline=MODEL, start=2, end=4, reason="it is broken", **state
+        )
+        home.ben.cluster.update(stages=(report,))
+        await trio.sleep(1)
+    assert intact_layers(await home.ben.load(), old) == {2, 3}
+    assert "it is broken" in home.ben.manager.view_pull(MODEL).reason
+    await home.anna.manager.pulls.cancel_update(MODEL)
+    await trio.sleep(1)
+    assert home.ben.used_bytes == size
+
+
+async def test_a_warning_that_the_old_files_had_too_fails_no_update(
+    clock: MockClock, home: Home
+) -> None:
+    home.upload()
+    await home.pin(HALVES)
+    await judge(home, "noise")
+    home.upload(seed=1)
+    await update(home)
+    await judge(home, "noise")
+    assert home.table.entry_of(MODEL).phase == Phase.DONE
+
+
+async def test_an_update_without_room_for_both_needs_consent(clock: MockClock, home: Home) -> None:
+    home.upload()
+    await home.pin(HALVES)
+    home.ben.capacity = home.ben.used_bytes + LAYER_BYTES + CHUNK_BYTES
+    await trio.sleep(15)
+    before = home.table
+    new = home.upload(seed=1)
+    with pytest.raises(ChoiceError, match=r"ben lacks .* --replace"):
+        await update(home)
+    assert home.table == before
+    await update(home, replace=True)
+    assert intact_layers(await home.ben.load(), new) == {2, 3}
+
+
+async def test_changed_local_files_count_only_after_a_pull(clock: MockClock, home: Home) -> None:
+    original = write_random(home.root / "own")
+    await home.pin(HALVES, original)
+    (original / "tokenizer.json").write_text("{}")
+    assert (await home.anna.load("own") / "tokenizer.json").read_text() != "{}"
+    write_random(original, seed=1)
+    with pytest.raises(ModelError, match="has changed since it was last pulled"):
+        await home.anna.load("own")
+    await home.pin(HALVES, original)
+    assert intact_layers(await home.ben.load("own"), original) >= {2, 3}
+
+
+async def test_new_generated_json_needs_no_pull_and_no_hashing(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await home.pin({"anna": (0, 1), "ben": (0, 1)}, write_gguf(home.root / "own.gguf"))
+    monkeypatch.setitem(modelfile._LLAMA_CPP_DEFAULTS, "top_k", 7)
+    monkeypatch.setattr("pxd.store.disk.hashing.hash_file", Mock(side_effect=AssertionError))
+    for machine in home.online:
+        await machine.stop()
+        await machine.start()
+        generated = await machine.load("own") / "generation_config.json"
+        assert json.loads(generated.read_text())["top_k"] == 7
+
+
+async def test_a_name_is_shared_only_by_the_same_files(clock: MockClock, home: Home) -> None:
+    pull = home.anna.pull
+    assert await pull(write_random(home.root / "a/tiny")) == "tiny"
+    assert await home.ben.pull(write_random(home.root / "b/tiny")) == "tiny"
+    assert await pull(write_random(home.root / "c/tiny", seed=1)) == "c/tiny"
+    home.upload(seed=2)
+    assert await pull(MODEL) == await pull(MODEL.upper()) == MODEL
+
+
+async def test_a_moved_file_keeps_its_name(clock: MockClock, home: Home) -> None:
+    await home.anna.pull(write_random(home.root / "a/tiny"))
+    moved = shutil.move(home.root / "a", home.root / "b") / "tiny"
+    assert await home.anna.pull(moved) == "tiny"
+    assert home.table.sources["tiny"] == str(moved)
+
+
+async def test_a_refused_model_leaves_no_name_and_no_files(clock: MockClock, home: Home) -> None:
+    home.upload()
+    home.anna.describe.side_effect = ExecutorError("unknown architecture")
+    with pytest.raises(ChoiceError, match="unknown architecture"):
+        await home.anna.pull()
+    await trio.sleep(1)
+    assert (home.table.names, home.hub.sent) == ((), CHUNK_BYTES)
+    assert not [*home.anna.files.store.glob("*/*")]
+
+
+async def test_a_download_survives_the_loss_of_its_name(clock: MockClock, home: Home) -> None:
+    await home.ben.stop()
+    home.upload()
+    await home.anna.pull()
+    revision = home.table.revision_of(MODEL)
+    await home.anna.stop()
+    home.anna.table = SettingsTable()
+    await home.anna.start()
+    await trio.sleep(1)
+    assert home.table.revision_of(MODEL) == revision
+
+    # Meanwhile another machine gives that name to other files.
+    await home.anna.stop()
+    await home.ben.start()
+    home.upload(seed=1)
+    await home.ben.pull()
+    await home.anna.start()
+    await trio.sleep(1)
+    assert home.anna.copy(f"{MODEL}-{revision[:6]}").is_whole
+
+
+async def test_a_store_can_be_moved_to_another_disk(clock: MockClock, home: Home) -> None:
+    original = home.upload()
+    await home.pin(HALVES)
+    home.hub.fails_after = 0
+    await home.ben.stop()
+    old = home.ben.files
+    home.ben.files = DataFiles(old.root, str(old.root / "big"))
+    shutil.copytree(old.store, home.ben.files.store, symlinks=True)
+    shutil.rmtree(old.store)
+    await home.ben.start()
+    assert intact_layers(await home.ben.load(), original) == {2, 3}
