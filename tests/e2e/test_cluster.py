@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -280,6 +281,14 @@ def test_nodes_that_can_hold_the_model_are_replicas(demo: str, tmp_path: Path) -
             daemon.wait_status(all_hold(2), "the two others serve")
             assert daemon.answer("What is 17 + 25?") == "42"
         assert [daemon.executors() for daemon in others] == kept
+
+
+@pytest.mark.slow
+def test_list_starts_no_node_that_would_load_a_model(demo_gguf: str, tmp_path: Path) -> None:
+    with cluster(tmp_path, NAMES[:1], demo=demo_gguf) as [anna]:
+        assert anna.pxd("stop").returncode == 0
+        assert re.search(r"tiny-demo +\d.* MiB", anna.pxd("list").stdout)
+        assert "no node is running" in anna.pxd("status").stderr
 
 
 @pytest.mark.usefixtures("cold_start")

@@ -1,6 +1,7 @@
 """`pxd list` and `pxd ps`: the models on the machines' disks, and those in memory."""
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -9,7 +10,9 @@ from rich.padding import Padding
 from rich.text import Text
 
 from pxd.cli.autostart import start_if_needed
-from pxd.cli.find_daemon import find_daemon
+from pxd.cli.commands.node.config_file import read_config
+from pxd.cli.detach import wait_for_starting_node
+from pxd.cli.find_daemon import NotRunning, find_daemon, local_data_dir
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
     DataDir,
@@ -17,10 +20,12 @@ from pxd.cli.options import (
     Node,
     UsageError,
     build_help,
+    fail,
     print_json,
     print_wrapped,
 )
 from pxd.cli.output import screen_width, show
+from pxd.settings import DataFiles
 from pxd.views.chat_models import list_vision_models
 from pxd.views.formats import format_list, sanitize
 from pxd.views.groups import describe_groups
@@ -62,6 +67,15 @@ def list_models(
 ) -> None:
     if name_filter and as_json:
         raise UsageError("NAME cannot be used with --json")
+    try:
+        find_daemon(node, data_dir)
+    except NotRunning as error:
+        root = local_data_dir(data_dir)
+        # A node that started now would load them.
+        if _has_pinned_models(root) and not wait_for_starting_node(root):
+            _list_own_disk(root, name_filter, as_json=as_json)
+            typer.echo(f"Other machines are not listed, as {error}.", err=True)
+            return
     client = start_if_needed(node, data_dir)
     status = client.status()
     local_models = []
@@ -95,6 +109,40 @@ def list_models(
         print("No models found. `pxd search` recommends some.")
     _show_machines(status)
     _show_notes(status, models)
+
+
+def _has_pinned_models(root: Path) -> bool:
+    from pxd.identity import IdentityError, read_state
+
+    try:
+        choice = read_state(DataFiles(root).state).models
+    except IdentityError as error:
+        fail(str(error))
+    if choice is None:
+        return False
+    _stamp, _author, names, _replaced = choice
+    return bool(names)
+
+
+def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
+    """List the models in the store of a stopped node."""
+    from pxd.store.disk.disk import Disk
+    from pxd.store.disk.space import used_bytes
+
+    disk = Disk(DataFiles(root, read_config(root).get("models_dir")).store)
+    disk.load()
+    paths: dict[str, set[Path]] = {}
+    for revision, copy in disk.copies.items():
+        if copy.name and name_filter.lower() in copy.name.lower():
+            paths.setdefault(copy.name, set()).update(blob.path for blob in disk.blobs_of(revision))
+    sizes = {name: used_bytes(paths[name]) for name in sorted(paths)}
+    if as_json:
+        print_json({"stored": [{"name": name, "size": size} for name, size in sizes.items()]})
+    elif sizes:
+        column = Column("on this disk", [*map(format_disk_size, sizes.values())], align_right=True)
+        show(_build_model_table(list(sizes), [column], screen_width()))
+    else:
+        print("No models found in this machine's store.")
 
 
 def _show_notes(status: ClusterStatus, models: list[ListedModel]) -> None:
