@@ -56,7 +56,10 @@ class _Search:
         self._attempts = CodeAttempts()
 
     async def try_machine(self, addresses: tuple[Address, ...]) -> None:
-        """Show the code to the machine with these addresses."""
+        """Show the code to the machine with these addresses.
+
+        An address may lead elsewhere, even to this machine: some VPNs give everybody the same one.
+        """
         for address in addresses:
             try:
                 with trio.fail_after(CONNECT_TIMEOUT_S):
@@ -67,7 +70,8 @@ class _Search:
                 self.connect_errors[address.host] = str(error)
             else:
                 await self._redeem_at(stream, address.host)
-                return
+                if self.ticket or self.refusals[address.host] != "unknown":
+                    return
 
     async def _redeem_at(self, stream: TcpStream, host: str) -> None:
         try:

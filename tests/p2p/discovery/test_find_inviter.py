@@ -50,6 +50,22 @@ async def test_one_who_answers_first_gets_one_guess(
     assert len(guess.status().wrong) <= 1
 
 
+async def test_the_next_address_is_tried_if_one_leads_to_another_node(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own_node = await nodes.start()
+    member = await nodes.start()
+    code = member.invite(lambda: TICKET).code
+
+    async def browse_lan(found: Callable[[Announcement], None]) -> None:
+        ports = (own_node.ports()[0], member.ports()[0])
+        addresses = tuple(Address("127.0.0.1", port, member.peer_id) for port in ports)
+        found(Announcement("stranger", member.peer_id, addresses))
+
+    monkeypatch.setattr(find_inviter, "browse_lan", browse_lan)
+    assert await find_ticket(code) == (TICKET, [])
+
+
 async def test_one_with_many_names_gets_three_guesses(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
