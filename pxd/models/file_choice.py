@@ -1,11 +1,12 @@
 """Chooses the format and quantization in which to download a model of pxd's catalog.
 
-Each candidate is planned on the given nodes, and gets a penalty for lost precision, slowness and a
-short context. The lowest penalty wins. Speed is the estimated time of a typical coding agent's
-session. A plan without pipelines means that the model does not fit.
+Each candidate is planned on the given nodes. Its `fit_penalty` counts lost precision, a short
+context and layers on a CPU beside GPUs, and the lowest wins. So four bits are taken wherever they
+fit. A plan without pipelines means that the model does not fit.
 
-The catalog lists the most capable models first, and a penalty of 1 is as bad as moving one place
-down that list. So the same penalty ranks the files of one model, and the models among each other.
+Speed, the estimated time of a coding agent's session, only breaks ties and ranks the models among
+each other. The catalog lists the most capable first, and a penalty of 1 is as bad as moving one
+place down that list.
 
 A node is judged by its main device, `devices[0]`, so it must have one. Its *fast executor* is MLX
 on a Mac, or else SGLang.
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import CatalogEntry, Repository
-from pxd.planning.context import can_hold_model
+from pxd.planning.context import can_hold_model, with_exact_context
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.planning.problem import with_rated_speeds
@@ -36,6 +37,8 @@ KV_PENALTY = 0.05
 SHORT_CONTEXT_PENALTY = 4.0
 """For a context below `AGENT_CONTEXT`. It grows with the shortfall: to 6 at half, 8 at a
 quarter."""
+CPU_STAGE_PENALTY = 9.0
+"""For files that the GPUs cannot hold without a stage on a CPU."""
 ACCEPTABLE_SESSION_S = 720.0
 SLOW_PENALTY = 7.0
 """Each doubling of the session time adds a penalty of 1. Above `ACCEPTABLE_SESSION_S`, it adds this
@@ -51,7 +54,7 @@ class FileChoice(NamedTuple):
     kv_bits: KvBits
     inputs: PlanInputs
     plan: ClusterPlan
-    quantization_penalty: float
+    weight_penalty: float
 
     @property
     def session_s(self) -> float:
@@ -69,15 +72,38 @@ class FileChoice(NamedTuple):
         return min(1.0, self.plan.context / min(AGENT_CONTEXT, self.inputs.model.context))
 
     @property
+    def needs_cpu_stage(self) -> bool:
+        """Whether there are GPUs, and they do not hold the model even with experts in RAM."""
+        offers = self.inputs.offers
+        if all(offer.kind == "cpu" for offer in offers):
+            return False
+        on_gpus = (
+            replace(offer, max_layers=0) if offer.kind == "cpu" else offer for offer in offers
+        )
+        inputs = replace(self.inputs, offers=tuple(on_gpus))
+        return not can_hold_model(with_exact_context(inputs, min(self.plan.context, AGENT_CONTEXT)))
+
+    @property
+    def fit_penalty(self) -> float:
+        """Ranks the files of one model; infinite if they do not fit."""
+        if not self.plan.pipelines:
+            return math.inf
+        return self._quality_penalty + (CPU_STAGE_PENALTY if self.needs_cpu_stage else 0.0)
+
+    @property
     def penalty(self) -> float:
-        """The sum of this choice's drawbacks, in catalog ranks; infinite if it does not fit."""
+        """Ranks the models, in places of the catalog; infinite if it does not fit."""
         if not self.plan.pipelines:
             return math.inf
         doublings = math.log2(self.session_s / ACCEPTABLE_SESSION_S)
-        penalty = self.quantization_penalty + doublings + SLOW_PENALTY * max(0.0, doublings)
-        if self.context_share < 1:
-            penalty += SHORT_CONTEXT_PENALTY * (1 - math.log2(self.context_share) / 2)
-        return penalty
+        kv_penalty = KV_PENALTY if self.kv_bits == 8 else 0.0
+        return self._quality_penalty + kv_penalty + doublings + SLOW_PENALTY * max(0.0, doublings)
+
+    @property
+    def _quality_penalty(self) -> float:
+        if self.context_share == 1:
+            return self.weight_penalty
+        return self.weight_penalty + SHORT_CONTEXT_PENALTY * (1 - math.log2(self.context_share) / 2)
 
 
 def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoice:
@@ -131,26 +157,24 @@ def _uses_tensor_parallel(node: NodeRecord) -> bool:
 
 def _pick_best(choices: list[FileChoice]) -> FileChoice | None:
     fitting = (choice for choice in choices if choice.plan.pipelines)
-    return min(fitting, key=lambda choice: choice.penalty, default=None)
+    return min(fitting, key=lambda choice: (choice.fit_penalty, choice.penalty), default=None)
 
 
 def _gguf_choices(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Iterator[FileChoice]:
-    """Yield choices with fewer and fewer bits, until the context fits on one device, or on several
-    at a bearable speed."""
+    """Yield choices with fewer and fewer bits, until one fits without a drawback."""
     for repository in entry.gguf:
         if not any(map(repository.runs_on, nodes)):
             return
         choice = plan_files(entry, repository, nodes)
         yield choice
-        # An 8-bit KV cache is considered only to save a stage or to lengthen the context.
-        fits_with_short_context = 0 < choice.context_share < 1
-        if choice.num_stages > 1 or fits_with_short_context:
+        # An 8-bit KV cache is considered only to save a stage or to fit better.
+        if choice.num_stages > 1 or choice.fit_penalty > choice.weight_penalty:
             with_8_bit_kv = plan_files(entry, repository, nodes, kv_bits=8)
-            if with_8_bit_kv.num_stages < choice.num_stages or choice.context_share < 1:
+            fits_better = with_8_bit_kv.fit_penalty < choice.fit_penalty
+            if fits_better or with_8_bit_kv.num_stages < choice.num_stages:
                 choice = with_8_bit_kv
                 yield choice
-        is_fast = choice.num_stages == 1 or choice.session_s <= ACCEPTABLE_SESSION_S
-        if choice.context_share == 1 and is_fast:
+        if choice.fit_penalty == choice.weight_penalty:
             return
 
 
@@ -166,9 +190,7 @@ def plan_files(
         with_vision = replace(inputs, model=with_kv_bits(cost, kv_bits))
         if can_hold_model(with_vision) or not can_hold_model(inputs):
             inputs = with_vision
-    penalty = KV_PENALTY if kv_bits == 8 else 0.0
-    if repository.is_gguf:
-        penalty += WEIGHT_PENALTIES[entry.gguf.index(repository)]
+    penalty = WEIGHT_PENALTIES[entry.gguf.index(repository)] if repository.is_gguf else 0.0
     return FileChoice(repository, kv_bits, inputs, _plan(inputs), penalty)
 
 

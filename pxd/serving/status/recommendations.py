@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.model_names import resolve_model_name, shortest_unique_name
 from pxd.cluster.pipeline_status import Members
+from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_members, schedulable_nodes
 from pxd.models.catalog import CatalogEntry, catalog
 from pxd.models.file_choice import (
@@ -30,9 +31,12 @@ def recommend(members: Members) -> list[Recommendation]:
 
     This runs the planner, so call it in a thread.
     """
-    nodes = list(schedulable_nodes(members))
+    all_nodes = list(schedulable_nodes(members))
+    chat_nodes = [node for node in map(_without_mlx_on_linux, all_nodes) if node.devices]
     sort_keys = {}
     for index, entry in enumerate(catalog()):
+        is_encoder = entry.parameters > 0
+        nodes = all_nodes if is_encoder else chat_nodes
         choice = choose_files(entry, nodes)
         if not any(map(choice.repository.runs_on, nodes)):
             continue
@@ -48,6 +52,16 @@ def recommend(members: Members) -> list[Recommendation]:
             index + penalty,
         )
     return sorted(sort_keys, key=sort_keys.__getitem__)
+
+
+def _without_mlx_on_linux(node: NodeRecord) -> NodeRecord:
+    """Leave MLX only to Macs. Elsewhere it takes seconds for each token of a chat model."""
+    devices = []
+    for device in node.devices:
+        kinds = tuple(kind for kind in device.executors if kind != "mlx" or device.kind == "metal")
+        if kinds:
+            devices.append(replace(device, executors=kinds))
+    return replace(node, devices=tuple(devices))
 
 
 def suggest_better_files(stored: Sequence[StoredModel], members: Members) -> Iterator[str]:

@@ -61,6 +61,21 @@ def test_the_first_choice_is_what_owners_run(hardware: str, expected: tuple[str,
     assert first.context >= 65_536
 
 
+@pytest.mark.parametrize(
+    "machines", [("rtx-4070", "m4-24"), ("rtx-5070-ti", "m4-16")], ids="+".join
+)
+def test_a_slower_estimate_takes_no_bits(machines: tuple[str, ...]) -> None:
+    nodes = (make_hypothetical_node(name, find_machine(name), ram_gib=32) for name in machines)
+    models = {model.name: model for model in recommend({node.id: Member(node) for node in nodes})}
+    assert models["qwen3.8:27b"].quantization == "GGUF Q4"
+    assert models["qwen3.8:27b"].context >= 65_536
+
+
+def test_mlx_is_not_recommended_on_linux() -> None:
+    cpu = Device(executors=("mlx",), offer=64 * GIB)
+    assert recommend({"a": Member(NodeRecord(id="a", name="a", devices=(cpu,)))}) == []
+
+
 def test_without_machines_nothing_is_recommended() -> None:
     assert recommend({}) == []
 

@@ -3,8 +3,9 @@
 from rich.console import RenderableType
 
 from pxd.cli.http_client import Client
-from pxd.cli.options import print_json
+from pxd.cli.options import print_json, print_wrapped
 from pxd.cli.output import screen_width, show
+from pxd.install_advice import how_to_add
 from pxd.views.formats import format_estimate, format_size
 from pxd.views.status_types import Recommendation
 from pxd.views.tables import Column, build_table
@@ -21,6 +22,11 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
         print("No machine has memory for models. See `pxd status`, or add one with `pxd invite`.")
         return
     chat_models = [model for model in models if not model.encoder]
+    if not chat_models:
+        install = how_to_add("llama.cpp")
+        print("No machine has an engine for chat models.")
+        print_wrapped(f"To get one, {install}, then `pxd restart`.")
+        return
     shown = chat_models if show_all else chat_models[:NUM_SHOWN_BY_DEFAULT]
     show(_chat_table(shown), "")
     print("Speeds are estimates, in tokens per second, for a coding agent's session.")
