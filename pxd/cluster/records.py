@@ -155,9 +155,8 @@ FETCH_SHARE = 0.5
 """The share of a stage's `progress` that fetching the files takes."""
 
 
-FailureCause = Literal["trial", "load", "steps", "crash", "hang", "health-check"]
-"""How an executor has failed. The first two end a load: in or after the failed trial of a fast
-path, or elsewhere."""
+FailureCause = Literal["trial", "load"]
+"""Where a load has failed: in or after the failed trial of a fast path, or elsewhere."""
 
 
 class FastPath(msgspec.Struct, frozen=True):
@@ -167,7 +166,7 @@ class FastPath(msgspec.Struct, frozen=True):
     name: Identifier
     reason: Annotated[str, msgspec.Meta(max_length=MAX_FAST_PATH_REASON)] = ""
     cause: FailureCause | None = None
-    """Set if the node leaves it out because of earlier failures, which `reason` then quotes."""
+    """Set if the node leaves it out because of a failed load, which `reason` then quotes."""
 
 
 VISION_ENCODER = "the vision encoder"
@@ -219,6 +218,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Steps that failed for lack of memory."""
     not_finite: Count = 0
     """Steps that failed because the result was NaN or infinite."""
+    engine_failures: Count = 0
+    """Failed steps, crashes and hangs, unless memory ran out or somebody killed the executor."""
     reason: Reason = ""
     """Why the stage is in this state, for people."""
     fast_paths: Annotated[tuple[FastPath, ...], msgspec.Meta(max_length=32)] = ()

@@ -1,15 +1,12 @@
-"""Explains which fast paths (optional optimizations) a stage has disabled, and why."""
+"""Explains which fast paths (optional optimizations) a stage has disabled, or could disable."""
 
 from pxd.cluster.records import FailureCause, FastPath
+from pxd.settings import FAST_PATHS
 from pxd.views.formats import sanitize
 
 _CAUSES: dict[FailureCause, str] = {
     "trial": "loading failed with it enabled",
     "load": "loading failed",
-    "steps": "steps kept failing",
-    "crash": "its engine kept crashing",
-    "hang": "its engine kept hanging",
-    "health-check": "health checks kept failing",
 }
 
 
@@ -25,3 +22,11 @@ def explain_disabled_fast_paths(paths: tuple[FastPath, ...], resume: str) -> lis
         explanation = f"{_CAUSES[cause]} ({reason}). `{resume}` tries again" if cause else reason
         clauses.append(f"runs without {' and '.join(names)}: {explanation}")
     return clauses
+
+
+def suggest_disabling(paths: tuple[FastPath, ...]) -> str:
+    """Say what the owner could try if a stage with these `paths` keeps failing."""
+    in_use = [path.name for path in paths if not path.reason and path.name in FAST_PATHS]
+    if not in_use:
+        return "`pxd doctor --full` there tests the engine"
+    return f"if that goes on, try `pxd config disable {','.join(in_use)}` and `pxd restart` there"

@@ -14,7 +14,7 @@ from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
 from pxd.views.drain import format_node_argument
-from pxd.views.fallbacks import explain_disabled_fast_paths
+from pxd.views.fallbacks import explain_disabled_fast_paths, suggest_disabling
 from pxd.views.formats import (
     GIB,
     disambiguate_names,
@@ -363,6 +363,8 @@ def _stage_remarks(stage: StageReport, resume: str) -> Iterator[str]:
         yield f"{where} {_format_times(stage.out_of_memory)} {text}: {remedy}"
     if stage.not_finite:
         yield f"{where} {_format_times(stage.not_finite)} computed NaN or infinity"
+    if stage.engine_failures > 1:
+        yield f"{where} failed {stage.engine_failures} times; {suggest_disabling(stage.fast_paths)}"
     if stage.state == "ready" and stage.reason:
         yield f"{_label_with_restarts(stage)} ready: {sanitize(stage.reason)}"
     elif stage.state in ("ready", "loading") and stage.restarts:

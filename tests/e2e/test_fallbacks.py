@@ -1,4 +1,4 @@
-"""A real worker fails, and a long prompt is answered without anybody's help."""
+"""A real worker fails, and status says what pxd has changed, or what the owner could."""
 
 from pathlib import Path
 
@@ -12,29 +12,26 @@ from .daemons import Daemon, serving_on
 pytest.importorskip("llama_cpp")
 pytestmark = pytest.mark.slow
 
-REMARKS = {
-    "error": "runs without flash-attention: steps kept failing",
-    "abort": "runs without batched-decode: loading failed with it enabled",
-    "hang": "runs without flash-attention: its engine kept hanging",
-}
 
-
-@pytest.mark.parametrize("fault", extended_except(REMARKS, "error"))
-def test_a_long_prompt_is_answered_and_status_says_how(
+@pytest.mark.parametrize("fault", extended_except(["step", "trial"], "step"))
+def test_only_a_failed_load_turns_off_a_fast_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     monkeypatch.setattr(Daemon, "_hardware", b"")
     file = tiny_gguf("qwen3", 2, tmp_path / "files")
-    options = () if fault == "abort" else ("--executor", "llama.cpp", "--model", str(file))
+    options = () if fault == "trial" else ("--executor", "llama.cpp", "--model", str(file))
     injected = {"PYTHONPATH": str(Path(__file__).parent / "faulty_worker"), "INJECTED_FAULT": fault}
     anna = Daemon(tmp_path, "anna", *options, environment=injected)
     try:
         anna.wait_status(serving_on(1), "it serves")
         response = anna.chat("1 2 3 4 " * 28, max_tokens=4)
-        assert response.status_code == 200, response.text
-        assert response.json()["usage"]["prompt_tokens"] > 200
-        status = " ".join(anna.pxd("status").stdout.split())
-        assert REMARKS[fault] in status
-        assert "`pxd resume anna` tries again" in status
+        if fault == "trial":
+            assert response.status_code == 200, response.text
+            remark = "runs without batched-decode: loading failed with it enabled"
+        else:
+            assert "gave up after 2 engine crashes" in response.text
+            assert anna.chat("1 2", max_tokens=4).status_code == 200
+            remark = "try `pxd config disable flash-attention"
+        anna.wait_status(lambda _: remark in " ".join(anna.pxd("status").stdout.split()), remark)
     finally:
         anna.end()

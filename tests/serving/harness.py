@@ -262,7 +262,7 @@ class ArithmeticExecutor:
     def __init__(self, node: "ServingNode") -> None:
         self.pid = self.device = 0
         self.hung, self.kind = False, ""
-        self.was_killed = self.compiling = False
+        self.was_killed = self.crashed = self.compiling = False
         self.suspects, self.ending = Suspects(), "it has died"
         self.encoding_until = -math.inf
         self.images: dict[int, tuple[ImageSpan, ...]] = {}

@@ -1,21 +1,20 @@
-"""Decides how a node loads a model that has failed there. It has no I/O and no clock.
+"""Decides how a node loads a model whose load has failed there. It has no I/O and no clock.
 
 Each fallback is the first of these that is left:
 
 1. Leave out the suspected fast paths: the one whose validation broke a load, or all that were used.
 2. Use the device's next executor, if that has not refused the model. The node then publishes a
    `Downgrade`, so that the next plan counts on that one's sizes, which may be larger.
-3. Undo these fallbacks, as they have not helped. The cause is a request, the device, or the files.
+3. Undo these fallbacks, as they have not helped. The cause is the device or the files.
 
-A failed load leads to a fallback at once. A stage that has served must fail twice. A full disk
-leads to none.
+Only a failed load leads to a fallback, and not if the disk was full. What fails while a stage
+serves may be the fault of one request, which must not change how the model runs for others.
 
 A fast path is an optional kernel or mode. A `FastPath` record names something that is not used, and
 says why; here it also describes an executor that was passed over.
 """
 
 import errno
-import math
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -32,9 +31,6 @@ from pxd.cluster.records import (
     FastPath,
 )
 from pxd.planning.model import MAX_REFUSAL
-
-REPEAT_WINDOW_S = 900.0
-"""Failures so close together count as repeated."""
 
 _DISK_FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 """Python, compilers and native libraries all quote these system messages."""
@@ -58,7 +54,7 @@ class Selection(NamedTuple):
 
 
 class ExecutorFailure(NamedTuple):
-    """A failure that the executor itself may have caused, with the fast paths to suspect."""
+    """A failed load that the executor itself may have caused, with the fast paths to suspect."""
 
     cause: FailureCause
     detail: str
@@ -73,8 +69,6 @@ class _History:
     disabled_paths: dict[str, FastPath] = field(default_factory=dict)  # the fast paths to leave out
     executor_failure: FastPath | None = None  # set while the preferred executor is avoided
     downgrade_reason: str = ""  # the reason to publish
-    failed_at: float = -math.inf
-    exhausted_at: float = -math.inf
 
 
 class Fallbacks:
@@ -130,24 +124,15 @@ class Fallbacks:
         return Selection(fallback, passed_over=(history.executor_failure,), left_out=left_out)
 
     def record_failure(
-        self, model: ModelPlan, selection: Selection, failure: ExecutorFailure, now: float
+        self, model: ModelPlan, selection: Selection, failure: ExecutorFailure
     ) -> Outcome:
-        """Record the failure of a stage loaded with `selection`, and decide what to do next."""
+        """Record the failure of a load with `selection`, and decide what to do next."""
         if any(message in failure.detail for message in _DISK_FULL):
             return "retry"
         history = self._get_history(model)
         self._histories[model.name] = history
         cause = failure.cause
         detail = failure.detail[:MAX_FAST_PATH_REASON]
-        # These two causes end a load. A "trial" is the validation of a fast path.
-        has_served = cause not in ("trial", "load")
-        if has_served:
-            previous_failure = history.failed_at
-            history.failed_at = now
-            if now - previous_failure > REPEAT_WINDOW_S:
-                return "retry"
-        if cause == "steps" and self.is_exhausted(model, now):
-            return "retry"  # Otherwise one client could keep the stage loading.
         # 1. Leave out the suspects that this load had not left out already.
         if suspects := [name for name in failure.suspects if name not in selection.code_path_key]:
             history.disabled_paths |= {name: FastPath(name, detail, cause) for name in suspects}
@@ -163,12 +148,7 @@ class Fallbacks:
             name: path for name, path in history.disabled_paths.items() if path.cause == "trial"
         }
         history.executor_failure = None
-        history.exhausted_at = now
         return "exhausted"
-
-    def is_exhausted(self, model: ModelPlan, now: float) -> bool:
-        """Whether all fallbacks have failed lately."""
-        return now - self._get_history(model).exhausted_at <= REPEAT_WINDOW_S
 
     def record_loaded(self, model: ModelPlan, selection: Selection) -> None:
         """Note that a stage is ready. If the preferred executor runs it, end the downgrade."""

@@ -30,7 +30,8 @@ def classify_step_error(error: Exception) -> NackCode:
 def is_out_of_memory(error: Exception) -> bool:
     if isinstance(error, MemoryError):
         return True
-    message = str(error).lower()
-    return isinstance(error, RuntimeError) and any(
-        phrase in message for phrase in _OUT_OF_MEMORY_PHRASES
-    )
+    return isinstance(error, RuntimeError) and mentions_out_of_memory(str(error))
+
+
+def mentions_out_of_memory(message: str) -> bool:
+    return any(phrase in message.lower() for phrase in _OUT_OF_MEMORY_PHRASES)

@@ -3,9 +3,12 @@
 The remedies, from the mildest to the most drastic:
 
 1. Ask the leader to split the model at another layer.
-2. Fall back: load it with fewer optional optimizations ("fast paths"), or with another executor.
+2. After a failed load, fall back: to fewer fast paths, or to another executor.
 3. Stop using the GPU.
 4. Restart, and quarantine the model on this node if it keeps failing.
+
+An executor that passed its validation and then crashes is only restarted. The crash counts against
+the requests that were running (`RetryBudget`).
 """
 
 import logging
@@ -15,7 +18,6 @@ import trio
 
 from pxd.cluster.records import (
     MAX_REJECTED_CUTS,
-    FailureCause,
     RejectedCut,
 )
 from pxd.executors.client.fallbacks import ExecutorFailure, Outcome, Selection
@@ -28,6 +30,7 @@ from pxd.executors.protocol import (
     StageInfo,
     StageRejected,
 )
+from pxd.executors.worker.step_errors import mentions_out_of_memory
 from pxd.models.catalog import suggest_other_format
 from pxd.models.errors import ModelError
 from pxd.serving.lost_gpus import mark_gpu_lost
@@ -48,16 +51,10 @@ class LoadAttempt(msgspec.Struct):
     """None until the process has started."""
     info: StageInfo | None = None
     """None until the layers are loaded."""
-    step_error: str | None = None
-    """Why a step has failed since the last health check, if one has."""
 
     @property
-    def active_fast_paths(self) -> tuple[str, ...]:
-        """The names of the fast paths that the executor uses."""
-        if self.info is None:
-            return ()
-        # A path has a `reason` only if it is disabled.
-        return tuple(path.name for path in self.info.fast_paths if not path.reason)
+    def crashed_while_serving(self) -> bool:
+        return self.info is not None and self.process is not None and self.process.crashed
 
 
 class FailureHandler:
@@ -90,13 +87,15 @@ class FailureHandler:
         if failed_health_check:
             self._host.cluster.faults.add(model.name, "health-check", reason)
         outcome: Outcome = "retry"
+        if attempt and attempt.crashed_while_serving:
+            return outcome, reason
         if isinstance(error, StageRejected) and self._report_rejected_cut():
             return outcome, reason
 
-        if attempt:
-            failure = _diagnose(attempt, error, failed_health_check=failed_health_check)
+        if attempt and attempt.info is None:
+            failure = _diagnose_failed_load(attempt, error, failed_health_check=failed_health_check)
             if failure is not None:
-                outcome = self.try_fallback(attempt, failure)
+                outcome = self._try_fallback(attempt, failure)
         if outcome == "fall-back":
             return outcome, reason
 
@@ -115,10 +114,11 @@ class FailureHandler:
             backoff.record_failure(
                 model.name, now, reason, limit, lacks_files=isinstance(error, ModelError)
             )
-        other_files_may_help = outcome == "exhausted" and not isinstance(error, NoMemory)
-        if other_files_may_help:
-            backoff.set_advice(model.name, self._advice)
-            return outcome, self.append_advice(reason)
+        if outcome == "exhausted":
+            record = self._host.cluster.record
+            advice = suggest_other_format(model.name, record, is_gguf=model.spec.cost.gguf)
+            backoff.set_advice(model.name, advice)
+            return outcome, f"{reason[:MAX_DETAIL]}; {advice}"
         backoff.set_advice(model.name, "")
         return outcome, reason
 
@@ -139,11 +139,10 @@ class FailureHandler:
         self._host.cluster.update(rejected_cuts=tuple(sorted(rejected)))
         return True
 
-    def try_fallback(self, attempt: LoadAttempt, failure: ExecutorFailure) -> Outcome:
+    def _try_fallback(self, attempt: LoadAttempt, failure: ExecutorFailure) -> Outcome:
         """Report a failure to `Fallbacks`, which decides how to load the model next time."""
         model = self._assignment.model
-        now = trio.current_time()
-        outcome = self._host.fallbacks.record_failure(model, attempt.selection, failure, now)
+        outcome = self._host.fallbacks.record_failure(model, attempt.selection, failure)
         if outcome == "fall-back":
             without = ", ".join(failure.suspects) or attempt.selection.executor
             log.warning(
@@ -151,25 +150,12 @@ class FailureHandler:
             )
         return outcome
 
-    def append_advice(self, reason: str) -> str:
-        """Return a failure's reason, with advice for the user if no fallback is left."""
-        if not self._host.fallbacks.is_exhausted(self._assignment.model, trio.current_time()):
-            return reason
-        return f"{reason[:MAX_DETAIL]}; {self._advice}"
 
-    @property
-    def _advice(self) -> str:
-        model = self._assignment.model
-        return suggest_other_format(
-            model.name, self._host.cluster.record, is_gguf=model.spec.cost.gguf
-        )
-
-
-def _diagnose(
+def _diagnose_failed_load(
     attempt: LoadAttempt, error: Exception, *, failed_health_check: bool
 ) -> ExecutorFailure | None:
     """Return a failure's cause and the fast paths to suspect; None if no fallback can help."""
-    if isinstance(error, ModelError):
+    if isinstance(error, ModelError | NoMemory) or mentions_out_of_memory(str(error)):
         return None
     process = attempt.process
     detail = str(error) or type(error).__name__
@@ -179,15 +165,7 @@ def _diagnose(
             return None
         detail = process.ending
 
-    if process and attempt.info:
-        # The executor failed while it served.
-        if failed_health_check:
-            return ExecutorFailure("health-check", detail, attempt.active_fast_paths)
-        cause: FailureCause = "hang" if process.hung else "crash"
-        return ExecutorFailure(cause, detail, attempt.active_fast_paths)
-
-    # The executor failed while it loaded.
-    if process is None or failed_health_check or isinstance(error, NoMemory | GpuUnusable):
+    if process is None or failed_health_check or isinstance(error, GpuUnusable):
         return ExecutorFailure("load", detail)
     # A trial is the validation of a fast path during the load.
     suspects = process.suspects

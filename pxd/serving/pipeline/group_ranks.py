@@ -177,7 +177,7 @@ class _Rank(Stage, ABC):
             self.supervisor.on_step_starting(has_tokens=True)
             return
         if event.own_failure is not None:
-            self.supervisor.on_step_failed(event.own_failure, event.reason)
+            self.supervisor.on_step_failed(event.own_failure)
         self._break_link(event.reason, has_failed=event.own_failure is not None)
 
     def _get_rank_name(self, rank: int) -> str:

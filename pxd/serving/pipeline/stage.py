@@ -32,7 +32,7 @@ from pxd.executors.protocol import (
 from pxd.p2p.network import NetworkError
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter
-from pxd.serving.pipeline.supervisor import EXECUTOR_FAULT_CODES, Supervisor
+from pxd.serving.pipeline.supervisor import Supervisor
 from pxd.wire import (
     Buffer,
     Nack,
@@ -158,7 +158,7 @@ class Stage:
         step, arrived_at = self._running.popleft()
         now = trio.current_time()
         if isinstance(result, Nack):
-            self.supervisor.on_step_failed(result.code, result.reason)
+            self.supervisor.on_step_failed(result.code)
         elif not isinstance(result, ExecutorError) and not self._host.has_encoded_image_since(
             arrived_at
         ):
@@ -176,10 +176,7 @@ class Stage:
             if step.pipeline != self.assignment.pipeline.id:
                 await self._nack(step, "unknown-pipeline", "this stage serves another pipeline now")
             elif isinstance(result, Nack):
-                reason = result.reason
-                if result.code in EXECUTOR_FAULT_CODES:
-                    reason = self.supervisor.failure_handler.append_advice(reason)
-                await self._nack(step, result.code, reason, result.requests)
+                await self._nack(step, result.code, result.reason, result.requests)
             elif isinstance(result, ExecutorError):
                 await self._nack(step, "executor-failed", str(result))
             elif isinstance(result, Sampled):

@@ -55,6 +55,7 @@ class StageReporter:
             state="loading",
         )
         self.timings = StageTimings()
+        self.num_engine_failures = 0
         self._on_change = on_change
         self._failed_steps = Counter[NackCode]()
         self._measured_at = -math.inf
@@ -113,6 +114,7 @@ class StageReporter:
             slow=round(self.timings.slowdown, 1),
             out_of_memory=self._failed_steps["out-of-memory"],
             not_finite=self._failed_steps["not-finite"],
+            engine_failures=self.num_engine_failures,
             kv_pressure=head.kv.pressure if head.kv else 0,
             queued=head.queued,
             stalled=head.stalled,

@@ -5,7 +5,7 @@ and serve. Between steps, health checks repeat a test computation and compare th
 baseline from the load. A cycle ends in one of three ways:
 
 - Somebody calls `reload`. Nothing has failed, and the next cycle begins at once.
-- The executor fails, and `FailureHandler` finds a fallback, such as turning off an optimization.
+- The load fails, and `FailureHandler` finds a fallback, such as turning off an optimization.
   The next cycle begins at once.
 - After any other failure, the next cycle begins after a backoff.
 
@@ -37,7 +37,7 @@ from pxd.cluster.records import (
     LoadStep,
 )
 from pxd.executors.checks.health_check import matches_baseline
-from pxd.executors.client.fallbacks import ExecutorFailure, Selection
+from pxd.executors.client.fallbacks import Selection
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -153,10 +153,6 @@ class Supervisor:
         self._num_hangs = 0
         self.kv_resizer = KvCacheResizer(host, reporter, self)
 
-    @property
-    def failure_handler(self) -> FailureHandler:
-        return FailureHandler(self._host, self.assignment)
-
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
         """Serve this pipeline from now on, with the layers already loaded."""
         self.assignment = msgspec.structs.replace(self.assignment, model=model, pipeline=pipeline)
@@ -199,13 +195,13 @@ class Supervisor:
             self._health_check_timer.request_check(CHECK_EVERY_S)
             self._check_health_if_due()
 
-    def on_step_failed(self, code: NackCode, reason: str) -> None:
+    def on_step_failed(self, code: NackCode) -> None:
         """Count a failed step. If the executor may be at fault, check its health soon."""
         self._reporter.count_failed_step(code)
-        if code in EXECUTOR_FAULT_CODES and self._attempt is not None:
+        if code in EXECUTOR_FAULT_CODES:
             # A health check shows whether the device has failed, or only such steps do.
             self._health_check_timer.request_check(CHECK_AFTER_FAILURE_S)
-            self._attempt.step_error = reason or code
+            self._reporter.num_engine_failures += 1
 
     def reload_if_fallbacks_changed(self, why: str) -> None:
         """Reload if the fallbacks now select another executor or other fast paths."""
@@ -235,14 +231,6 @@ class Supervisor:
         if result.fault:
             self.health_check_error = result.fault
             self._serving_scope.cancel()
-            return
-        attempt = self._attempt
-        if attempt and attempt.step_error:
-            # The device is healthy, so a fast path or the executor may have caused the failure.
-            failure = ExecutorFailure("steps", attempt.step_error, attempt.active_fast_paths)
-            attempt.step_error = None
-            if self.failure_handler.try_fallback(attempt, failure) != "retry":
-                self.reload_if_fallbacks_changed("because its steps keep failing")
 
     async def run(self, workload: Workload) -> None:
         """Load, serve and restart, until cancelled."""
@@ -262,12 +250,11 @@ class Supervisor:
             died = isinstance(error, ExecutorDied)
             failed_health_check = self.health_check_error is not None
             reason = f"its engine died: {error}" if died and not failed_health_check else str(error)
-            outcome, reason = self.failure_handler.handle(
+            outcome, reason = FailureHandler(self._host, self.assignment).handle(
                 self._attempt, error, reason, failed_health_check=failed_health_check
             )
             self.health_check_error = None
             if outcome == "fall-back":
-                # Unlike a restart, this does not count against the requests that were running.
                 self._reload_reason = "with a fallback"
                 self._reporter.update(
                     state="loading", progress=0.0, reason="", capabilities=Capabilities()
@@ -276,7 +263,9 @@ class Supervisor:
                 continue
 
             was_stable = trio.current_time() - started_at > STABLE_AFTER_S
-            num_failures = 1 if was_stable else num_failures + 1
+            # A request that keeps crashing the executor must not lengthen the others' wait.
+            has_crashed = self._attempt is not None and self._attempt.crashed_while_serving
+            num_failures = 1 if was_stable or has_crashed else num_failures + 1
             backoff_s = BACKOFF_S[min(num_failures, len(BACKOFF_S)) - 1]
             pause = backoff_s if died else RETRY_FAILED_S
             log.error("stage %s: %s; restarting in %g s", self.assignment, reason, pause)
@@ -487,11 +476,14 @@ class Supervisor:
             exit_reason = await executor.wait_died()
             nursery.cancel_scope.cancel()
         if self.health_check_error:
+            self._reporter.num_engine_failures += 1
             self._host.baselines[self.assignment.load_key, selection.code_path_key] = (
                 info.findings.baseline
             )
             raise ExecutorDied(HEALTH_CHECK_PREFIX + self.health_check_error)
         if not self._reload_reason:
+            if not executor.was_killed:
+                self._reporter.num_engine_failures += 1
             raise ExecutorDied(exit_reason)
 
     async def _watch_files(self, weights: StageFiles) -> None:

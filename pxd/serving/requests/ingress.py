@@ -256,7 +256,10 @@ class ChatIngress:
             prompt = _keep_last_message(prompt)
         prompt, generation = apply_model_settings(prompt, generation, settings)
         check_task(
-            model.name, tokenizer.vocabulary.embedding.task, get_requested_task(prompt, generation)
+            model.name,
+            tokenizer.vocabulary.embedding.task,
+            get_requested_task(prompt, generation),
+            is_gguf=model.spec.cost.gguf,
         )
         prompt = self._omit_unsupported_images(model, prompt)
 

@@ -181,7 +181,8 @@ class ModelLoader:
             raise LoadForbidden(f"{name} is not loaded, and this API key may not load models")
         for stored in stored_models(self._cluster.live_records()):
             if stored.name == name:
-                check_capability(name, stored.capabilities, capability)
+                is_gguf = stored.details.format == "gguf"
+                check_capability(name, stored.capabilities, capability, is_gguf=is_gguf)
 
     def _release_idle_models(self) -> None:
         """End `LINGER_S` early for models without requests: their client may have switched

@@ -2,7 +2,6 @@
 
 import os
 import sys
-import threading
 
 
 def abort_in_trial() -> None:
@@ -11,23 +10,21 @@ def abort_in_trial() -> None:
     Validator.check_batched_decoding = lambda *_: os.abort()
 
 
-def break_flash_attention(fault: str) -> None:
+def break_flash_attention() -> None:
     from pxd.executors.llama_cpp.context import LlamaContext
 
     decode = LlamaContext.decode
 
     def faulty(context, batch, **options):
         if context._options.flash_attention and batch.positions.max() > 200:
-            if fault == "hang":
-                threading.Event().wait()
-            raise RuntimeError("the kernel takes at most 200 keys")
+            os.abort()
         return decode(context, batch, **options)
 
     LlamaContext.decode = faulty
 
 
 if "pxd.executors.worker" in sys.orig_argv:
-    if (fault := os.environ["INJECTED_FAULT"]) == "abort" and "mlx" in sys.orig_argv:
+    if os.environ["INJECTED_FAULT"] == "trial" and "mlx" in sys.orig_argv:
         abort_in_trial()
     elif "llama.cpp" in sys.orig_argv:
-        break_flash_attention(fault)
+        break_flash_attention()

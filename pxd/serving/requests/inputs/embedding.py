@@ -1,7 +1,8 @@
 """Checks that a model can do what a request asks for, and tokenizes texts to embed or to rerank.
 
 An `EncoderTask` is "embedding", "rerank", or "" for text generation. It describes both what a model
-is made for and what a request asks. The two must match, except that a text model can also embed.
+is made for and what a request asks. The two must match, except that a text model in safetensors can
+also embed. One in GGUF cannot, as with `llama-server`: some architectures abort llama.cpp.
 """
 
 from collections.abc import Collection
@@ -36,9 +37,9 @@ def get_requested_task(prompt: Prompt, generation: Generation) -> EncoderTask:
     return "embedding" if generation.embeds else ""
 
 
-def check_task(model: str, task: EncoderTask, requested: EncoderTask) -> None:
+def check_task(model: str, task: EncoderTask, requested: EncoderTask, *, is_gguf: bool) -> None:
     """Check that a model made for `task` can do what is `requested`. Raises `InvalidRequest`."""
-    embeds_with_decoder = task == "" and requested == "embedding"
+    embeds_with_decoder = task == "" and requested == "embedding" and not is_gguf
     if task != requested and not embeds_with_decoder:
         raise InvalidRequest(
             f"{model} {_MODEL_PURPOSES[task]}. {_REFUSALS[requested]}; choose another model",
@@ -47,7 +48,9 @@ def check_task(model: str, task: EncoderTask, requested: EncoderTask) -> None:
         )
 
 
-def check_capability(model: str, capabilities: Collection[str], requested: str) -> None:
+def check_capability(
+    model: str, capabilities: Collection[str], requested: str, *, is_gguf: bool
+) -> None:
     """Like `check_task`, for a model on disk, so that it is not loaded in vain.
 
     Empty `capabilities` are unknown, and pass.
@@ -57,6 +60,7 @@ def check_capability(model: str, capabilities: Collection[str], requested: str) 
             model,
             encoder_task_from_capabilities(capabilities),
             encoder_task_from_capabilities([requested]),
+            is_gguf=is_gguf,
         )
 
 

@@ -8,7 +8,7 @@ import pytest
 from pxd.chat.embedding_inputs import InputTokens
 from pxd.models.pooling import EmbeddingConfig
 from pxd.serving.requests.generation import Generation, InvalidRequest
-from pxd.serving.requests.inputs.embedding import encode_embedding_input
+from pxd.serving.requests.inputs.embedding import check_task, encode_embedding_input
 
 CLS, SEP = 101, 102
 
@@ -37,3 +37,9 @@ async def test_ids_are_truncated_like_their_text() -> None:
 async def test_the_ids_of_other_tokenizers_are_refused(template: str) -> None:
     with pytest.raises(InvalidRequest, match="check_embedding_ctx_length=False"):
         await encoded(9906, 1917, template=template)
+
+
+def test_a_gguf_model_embeds_only_if_it_is_made_for_that() -> None:
+    check_task("m", "embedding", "embedding", is_gguf=True)
+    with pytest.raises(InvalidRequest, match="does not support embeddings"):
+        check_task("m", "", "embedding", is_gguf=True)
