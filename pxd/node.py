@@ -57,13 +57,14 @@ from pxd.serving.device_speeds import correct_devices
 from pxd.serving.keep_awake import keep_awake
 from pxd.serving.leader import Leader
 from pxd.serving.lost_gpus import retry_lost_gpus
-from pxd.serving.memory_offer import keep_memory_offer_updated
+from pxd.serving.memory_offer import MemoryOffers
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
+from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.operations.leave import ActiveRequests, GracefulShutdown
 from pxd.serving.operations.logs import NodeLogs
@@ -72,6 +73,7 @@ from pxd.serving.operations.operations import Operations
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.restart import Restarter
 from pxd.serving.operations.served_models import ServedModels, choice_from_state
+from pxd.serving.pipeline.stage_host import BUSY_S
 from pxd.serving.plan_sync import PlanSync
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.ingress import ChatIngress
@@ -219,7 +221,10 @@ class Node:
         )
         self._context_watcher = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
+        offers = MemoryOffers(cluster, settings, devices)
+        self.data_plane.stages.before_load = offers.before_load
         self._loops = (
+            offers.run,
             Leader(self.network, cluster, specs, self.plans).run,
             SelfTest(cluster, self.data_plane, tokenizers).run,
         )
@@ -357,8 +362,16 @@ class Node:
         if sys.platform == "darwin":
             stages = self.data_plane.stages
             nursery.start_soon(keep_awake, lambda: self.clients.count > 0 or stages.is_busy())
-            if self.settings.memory is None:
-                nursery.start_soon(keep_memory_offer_updated, self.cluster)
+
+    async def restart_when_idle(self) -> None:
+        """Restart between requests, unless the node could not start again."""
+        while self.clients.count or self.data_plane.stages.is_busy():
+            with trio.move_on_after(BUSY_S):
+                await self.cluster.changed.event.wait()
+        try:
+            await self.operations.restarter.restart(None, now=False)
+        except NodeCallError as error:
+            log.warning("%s", error)
 
     async def _stop_if_identity_is_cloned(self) -> None:
         """Stop once another machine turns out to run with this node's key."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import trio
 
 import pxd
-from pxd import identity
+from pxd import hardware, identity
 from pxd.cluster.records import Device
 from pxd.executors.client.devices import load_cached_devices, measure_devices, query_free_memory
 from pxd.executors.client.executor_choice import add_preferred_executor
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("pxd.node")
 
 TRIM_EVERY_S = 10.0
+DRIVER_CHECK_S = 30.0
 
 
 class _NodeResources(NamedTuple):
@@ -43,6 +44,8 @@ class _NodeResources(NamedTuple):
     devices: tuple[Device, ...]
     executors: ReadyExecutors
     unused_gpu_reasons: list[str]
+    num_gpus: int
+    """How many had a working driver before the devices were measured."""
 
 
 async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -> bool:
@@ -130,6 +133,8 @@ class _Daemon:
                 )
                 self._node = node
                 node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
+                if resources.unused_gpu_reasons:
+                    tasks.start_soon(_restart_for_late_driver, node, resources.num_gpus)
                 await node.run(self._on_started)
             if node.after_stop != "new-identity":
                 return
@@ -148,6 +153,7 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
 
     node_identity = startup.load_identity(settings)
     unused_gpu_reasons: list[str] = []
+    num_gpus = _count_working_gpus()
     if not are_devices_known:
         measured = await measure_devices(settings, unused_gpu_reasons.append)
         devices = _apply_executor_choice(measured, settings)
@@ -155,7 +161,22 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
     executors = _prepare_executors(devices, settings, nursery)
     memory.release()
     nursery.start_soon(_trim_memory_regularly)
-    return _NodeResources(node_identity, devices, executors, unused_gpu_reasons)
+    return _NodeResources(node_identity, devices, executors, unused_gpu_reasons, num_gpus)
+
+
+def _count_working_gpus() -> int:
+    maker, gpus = hardware.find_gpus()
+    return 0 if maker == "NVIDIA" and not hardware.nvidia_driver() else len(gpus)
+
+
+async def _restart_for_late_driver(node: "Node", num_gpus: int) -> None:
+    """Restart once a further GPU works, as a node's devices are fixed at its start."""
+    while True:
+        await trio.sleep(DRIVER_CHECK_S)
+        if await trio.to_thread.run_sync(_count_working_gpus) > num_gpus:
+            log.info("a GPU's driver has come up; restarting to use it")
+            await node.restart_when_idle()
+            return
 
 
 async def _trim_memory_regularly() -> None:

@@ -16,6 +16,8 @@ MAX_SOFTWARE = 64
 MAX_CAUSE_ITEMS = 16
 """How many models, pipelines, or stages of a pipeline a cause names."""
 
+MachineName = Annotated[str, msgspec.Meta(max_length=64)]
+
 StageCondition = Literal[
     "dead",
     "left",
@@ -36,7 +38,7 @@ class StageStatus(msgspec.Struct, frozen=True, array_like=True):
     """Layers [start, end) on one device. `machine` is its node's name, empty if that is unknown."""
 
     state: StageCondition
-    machine: Annotated[str, msgspec.Meta(max_length=64)]
+    machine: MachineName
     start: Count
     end: Count
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
@@ -76,6 +78,7 @@ CauseCode = Literal[
     "turn",  # The model waits for its turn after `Cause.models`.
     "unload",  # It waits for `Cause.models` to be unloaded.
     "replaced",  # `Cause.models` are replacing it.
+    "slow-repair",  # It waits for `Cause.machines`, without which it would be degraded.
     # The stages in `Cause.pipelines` are not ready.
     "stages",
     # The model does not fit; `Cause.shortage` has the details.
@@ -101,6 +104,8 @@ class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
 
     code: CauseCode
     models: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()
+    machines: Annotated[tuple[MachineName, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()
+    """The offline machines on which the model has served."""
     shortage: Shortage | None = None
     support: Supports = ()
     pipelines: Annotated[tuple[Stages, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()

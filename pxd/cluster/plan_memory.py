@@ -42,10 +42,11 @@ def split_into_ranks(
 
     `sizes` are those of the unsharded model.
     """
-    offers = model.basis.inputs.offers if model.basis else ()
     # All ranks of a group have the same executor and kind of device.
     device_id = stage.device_id
-    offer = next((offer for offer in offers if offer.id == device_id), DeviceOffer(device_id, 0))
+    offer = next(
+        (offer for offer in model.offers if offer.id == device_id), DeviceOffer(device_id, 0)
+    )
     if sizes is not None:
         sizes = sizes.with_layout(stage.layout, offer.memory_kind)
     if not stage.other_ranks:
@@ -149,7 +150,7 @@ def bytes_reserved_by_pipelines(
     Only KV counts if the model's sizes are unknown."""
     reservations = BytesByDevice()
     unsharded = get_stage_sizes(model)
-    offers = {offer.id: offer for offer in model.basis.inputs.offers} if model.basis else {}
+    offers = {offer.id: offer for offer in model.offers}
     stages = (stage for pipeline in pipelines for stage in pipeline.stages)
     ranks = (rank for stage in stages for rank in split_into_ranks(model, unsharded, stage))
     for stage, sizes in ranks:

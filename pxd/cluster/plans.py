@@ -14,10 +14,12 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.cluster.causes import Cause, Support
+from pxd.cluster.causes import Cause, MachineName, Support
+from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_spec import ModelSpec
 from pxd.planning.model import (
     NO_LAYOUT,
+    DeviceOffer,
     EncoderTask,
     Layout,
     ModelCost,
@@ -47,6 +49,7 @@ SPARE_PREFIX = "spare-"
 
 
 MAX_PENDING = 32
+MAX_BASELINES = 256
 MAX_SLOWDOWN = 1000.0
 
 
@@ -238,6 +241,8 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Why it has no pipelines, unless it is stopped."""
     basis: ReplanInputs | None = None
     """The planner's inputs, from which the memory of its stages follows."""
+    former_offers: Annotated[tuple[DeviceOffer, ...], msgspec.Meta(max_length=1024)] = ()
+    """The devices of retiring and spare stages that `basis` lacks, as after a drain."""
     full_context: Count = 0
     """The tokens that a request can have. Other models may have to give back memory for that."""
     retiring: Annotated[tuple[PipelinePlan, ...], msgspec.Meta(max_length=1024)] = ()
@@ -255,6 +260,11 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def layers(self) -> int:
         return self.spec.cost.layers
+
+    @property
+    def offers(self) -> tuple[DeviceOffer, ...]:
+        """The devices as its stages were sized for them."""
+        return self.basis.inputs.offers + self.former_offers if self.basis else ()
 
     @property
     def variant_id(self) -> str:
@@ -297,6 +307,23 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
         return sorted(frozenset.intersection(*nodes)) if nodes else []
 
 
+class Baseline(msgspec.Struct, frozen=True, kw_only=True):
+    """How a model has served with these files and options. Later plans are held to it."""
+
+    revision: Revision
+    options: ModelOptions
+    context: Count
+    """The most tokens that it has had, up to an agent's."""
+    pipeline: Identifier
+    """Its last pipeline that was not degraded. The next three fields describe that."""
+    host_layers: Count
+    machines: Annotated[dict[Identifier, MachineName], msgspec.Meta(max_length=1024)]
+    """Their names by peer id, since records are dropped."""
+    session_s: Annotated[float, msgspec.Meta(ge=0)]
+    is_degraded: bool = False
+    """Whether its present pipelines are several times slower."""
+
+
 class Plan(msgspec.Struct, frozen=True):
     """The leader's decision on where every model runs."""
 
@@ -306,6 +333,11 @@ class Plan(msgspec.Struct, frozen=True):
     """Why models that requests wait for are not loaded."""
     members: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=1024)] = ()
     """The nodes that the leader could reach. All others keep the plan that they hold."""
+    baselines: Annotated[dict[Name, Baseline], msgspec.Meta(max_length=MAX_BASELINES)] = {}
+
+    def served_context(self, name: str) -> int:
+        """Return the tokens of context that a model must not lose; 0 if it has not served."""
+        return self.baselines[name].context if name in self.baselines else 0
 
     def model(self, name: str) -> ModelPlan | None:
         """Return the model with exactly that name."""

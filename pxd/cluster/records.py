@@ -86,7 +86,9 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     uuid: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """A GPU's UUID or PCI address, to ask NVIDIA's driver for free memory. Not gossiped."""
     free: Count | None = None
-    """The bytes that llama.cpp found free on a GPU when the node started. It is not gossiped."""
+    """The bytes that other programs leave of a GPU; None if unknown. It is not gossiped."""
+    is_shared: bool = False
+    """Whether other programs hold much of this GPU's memory."""
     lost: bool = False
     """Whether new executors no longer find this GPU."""
 

@@ -76,8 +76,7 @@ def _round_up_to_bucket(tokens: int) -> int:
 
 def context_limit(model: ModelPlan, pipeline: PipelinePlan) -> int:
     """The longest context that a pipeline gets, however much memory is free."""
-    offers = model.basis.inputs.offers if model.basis else ()
-    in_ram = {offer.id for offer in offers if offer.kind in SYSTEM_RAM_DEVICES}
+    in_ram = {offer.id for offer in model.offers if offer.kind in SYSTEM_RAM_DEVICES}
     takes_ram = model.spec.cost.gguf and any(stage.device_id in in_ram for stage in pipeline.stages)
     if takes_ram and not model.options.context:
         return min(model.max_context, MAX_RAM_CONTEXT)

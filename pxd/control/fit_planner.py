@@ -7,6 +7,8 @@ on demand, and may be unloaded to make room.
 from collections.abc import Mapping
 from functools import cached_property
 
+from msgspec.structs import replace
+
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models, planned_context
 from pxd.cluster.plans import ModelPlan
@@ -35,11 +37,31 @@ class FitPlanner:
     """
 
     def __init__(self, requests: Mapping[str, PlanRequest], snapshot: Snapshot) -> None:
-        self._requests = requests
+        self._requests = dict(requests)
         self._snapshot = snapshot
         self._pinned = dict.fromkeys(requests.keys() & snapshot.choice.names, SHORTEST_CONTEXT)
         self._plan_cache: dict[object, dict[str, ModelPlan]] = {}
         self._max_context_cache: dict[str, int] = {}
+        # One model's new minimum may leave too little for another.
+        while any(self._keep_served_context(name) for name in requests):
+            pass
+
+    def _keep_served_context(self, name: str) -> bool:
+        """Make a model's served context its minimum if a new pipeline could get less (rule 9).
+
+        Otherwise it may lend that memory, as a long request gets it back. Returns whether the
+        minimum has changed.
+        """
+        request = self._requests[name]
+        served = self._snapshot.served_context(name)
+        raised = with_min_context(request, served)
+        if raised == request:
+            return False
+        taken = self._bytes_of_other_pinned(name)
+        if longest_context(replace(request, current_plan=None), taken) >= served:
+            return False
+        self._requests[name] = raised
+        return True
 
     def fits(self, contexts: ContextByModel, *, keep_others: bool = False) -> bool:
         """Return whether these models fit, each with at least the given context.
@@ -83,11 +105,15 @@ class FitPlanner:
         """Return a model's context in tokens if all other models free what memory they can; 0 if
         the model does not fit even then."""
         if name not in self._max_context_cache:
-            pinned = (request for key, request in self._requests.items() if key in self._pinned)
-            others = [request for request in pinned if request.model.name != name]
-            taken = bytes_reserved_by_models(plan_with_min_context(others))
+            taken = self._bytes_of_other_pinned(name)
             self._max_context_cache[name] = longest_context(self._requests[name], taken)
         return self._max_context_cache[name]
+
+    def _bytes_of_other_pinned(self, name: str) -> BytesByDevice:
+        """Return the memory that the other pinned models do not give up."""
+        pinned = (request for key, request in self._requests.items() if key in self._pinned)
+        others = [request for request in pinned if request.model.name != name]
+        return bytes_reserved_by_models(plan_with_min_context(others))
 
     def explain_no_fit(self, name: str) -> Cause:
         """Why a model does not fit even if all others on demand are unloaded."""

@@ -38,7 +38,6 @@ class OfferSummary(NamedTuple):
     """The properties of a device whose change justifies planning from scratch."""
 
     device_id: str
-    memory: int
     max_layers: int | None
     tflops_and_bandwidth: tuple[float, float] | None
     """None while the device is slower than usual, since its speed then keeps changing."""
@@ -155,11 +154,11 @@ def without_machine(inputs: PlanInputs, machine: str) -> PlanInputs:
 
 
 def offers_key(inputs: PlanInputs) -> OffersKey:
-    """Summarize the devices. While the result stays the same, no plan from scratch is needed."""
+    """Summarize the devices, except for their memory, which changes with other programs."""
     summaries = []
     for offer in inputs.offers:
         speed = None if offer.slow else (offer.tflops, offer.bandwidth)
-        summaries.append(OfferSummary(offer.id, offer.memory, offer.max_layers, speed))
+        summaries.append(OfferSummary(offer.id, offer.max_layers, speed))
     return frozenset(summaries)
 
 

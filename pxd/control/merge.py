@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import pipeline_kv_capacity
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
+from pxd.cluster.plans import Baseline, ModelPlan, PipelinePlan, Plan
 from pxd.control.fit_planner import MAX_LOADED_MODELS
 from pxd.control.snapshot import Snapshot
 from pxd.planning.replan import select_disjoint
@@ -39,8 +39,19 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
     models = [model for model in models if not _is_abandoned(model, snapshot)]
     # Earlier models get their memory first.
     models.sort(key=lambda model: not _loaded_pipelines(model, members))
+    baselines = _merge_baselines([latest, *earlier])
     # `pending` is dropped: a model that failed on one side may be serving on the other.
-    return Plan(latest.epoch, tuple(models[:MAX_MERGED_MODELS]))
+    return Plan(latest.epoch, tuple(models[:MAX_MERGED_MODELS]), baselines=baselines)
+
+
+def _merge_baselines(plans: Sequence[Plan]) -> dict[str, Baseline]:
+    """Take each model's shortest context, which the owner may have chosen on that side."""
+    merged: dict[str, Baseline] = {}
+    for plan in plans:
+        for name, baseline in plan.baselines.items():
+            versions = (merged.get(name, baseline), baseline)
+            merged[name] = min(versions, key=lambda version: (version.context, version.session_s))
+    return merged
 
 
 def _is_abandoned(model: ModelPlan, snapshot: Snapshot) -> bool:
@@ -93,8 +104,9 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     # ones retire.
     candidates = [pipeline for version in compatible for pipeline in version.pipelines]
     candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
+    fast = _drop_degraded_pipelines(best.name, candidates, snapshot)
     placements = select_disjoint(
-        pipeline.placement for pipeline in _drop_undersized_pipelines(best, candidates, snapshot)
+        pipeline.placement for pipeline in _drop_undersized_pipelines(best, fast, snapshot)
     )
     retiring = [pipeline for version in compatible for pipeline in version.retiring]
     retiring += [
@@ -112,6 +124,20 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     if merged.pipelines:
         return replace(merged, state="planned", cause=None)
     return merged
+
+
+def _drop_degraded_pipelines(
+    name: str, pipelines: list[PipelinePlan], snapshot: Snapshot
+) -> list[PipelinePlan]:
+    """Leave out a side's slow repair, if another side has brought a pipeline back (rule 10)."""
+    degraded_ids: set[str] = set()
+    for plan in filter(None, (snapshot.plan, *snapshot.diverged_plans)):
+        model = plan.model(name)
+        if model and name in plan.baselines and plan.baselines[name].is_degraded:
+            degraded_ids.update(pipeline.id for pipeline in model.pipelines)
+    others = [pipeline for pipeline in pipelines if pipeline.id not in degraded_ids]
+    can_serve = any(pipeline_status(pipeline, snapshot.members).is_loaded for pipeline in others)
+    return others if can_serve else pipelines
 
 
 def _drop_undersized_pipelines(

@@ -1,18 +1,21 @@
 """Decides how many replicas a model should have, and whether it may be planned from scratch.
 
-A busy pipeline is not moved unless the user asks for it (rule 6 of README.md). Pipelines that have
-lost a node are always repaired, and idle ones move only for a clear gain: see
+A busy pipeline is moved only if the user asks for it, or if it has had to do without a much faster
+device (rules 6, 10 and 11 of README.md). Idle ones move for a clear gain: see
 `pxd.planning.replan`.
 """
 
+import math
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from pxd.cluster.partial_copies import copies_of
 from pxd.cluster.pipeline_status import head_report, pipeline_status
+from pxd.cluster.plan_memory import bytes_reserved_by_models, planned_context
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import StageReport
+from pxd.control.baselines import session_seconds
 from pxd.control.inputs import (
     find_surviving_stages,
     offers_key,
@@ -20,8 +23,10 @@ from pxd.control.inputs import (
     schedulable_nodes,
     uses_missing_device,
 )
+from pxd.control.several_models import PlanRequest, plan_models, with_min_context
 from pxd.control.snapshot import FullReplan, ReconcilerState, Snapshot
 from pxd.control.timers import Timers
+from pxd.planning.model import AGENT_CONTEXT
 from pxd.planning.result import MAX_STORED_RANGES, PlanInputs, ReplanInputs, Spare
 from pxd.wire import MAX_REPLICAS
 
@@ -30,6 +35,11 @@ IDLE_S = 30.0
 lose its prefix cache."""
 AWAY_S = 30.0
 """How long a node may be away before a plan from scratch leaves it out."""
+RETURN_GAIN = 2.0
+IDLE_RETURN_GAIN = 1.3
+"""How many times faster a session must get for a busy or an idle model to return to a device."""
+BETWEEN_REQUESTS_S = 120.0
+"""How long a model waits for a pause between its requests, to use memory that has become free."""
 CROWDED_S = 5.0
 """How long a model's pipelines must be crowded for it to get another one."""
 CROWDED_REQUESTS = 4
@@ -187,7 +197,7 @@ def _check_full_replan_due(
     """Update the model's entry in `state.full_replans`, and return whether to plan from scratch."""
     name = current.name
     num_other_models = _count_other_models(name, snapshot)
-    last_replan = _update_last_replan(current, num_other_models, state)
+    last_replan = _update_last_replan(basis.inputs, current, num_other_models, state)
 
     # This comes before any return, because a timer is reset unless it is polled in every call.
     device_ids = {offer.id for offer in basis.inputs.offers}
@@ -200,6 +210,8 @@ def _check_full_replan_due(
         return False
     if options_changed:
         return True
+    if _should_return(basis, current, last_replan, snapshot, timers):
+        return True
     if is_loading(current, snapshot) or may_device_return:
         return False
     # While a lost node is away, the other stages are spares. Waiting requests resume on them.
@@ -211,20 +223,72 @@ def _check_full_replan_due(
     nodes_changed = last_replan.was_repaired or offers_key(basis.inputs) != last_replan.offers_key
     is_other_waiting = any(use.waiting for other, use in snapshot.uses.items() if other != name)
     was_memory_freed = num_other_models < last_replan.max_other_models and not is_other_waiting
-    return has_extra_replicas or nodes_changed or was_memory_freed
+    lacks_context = planned_context(current) < min(AGENT_CONTEXT, current.max_context)
+    may_grow = lacks_context and _has_gained_memory(basis.inputs, last_replan)
+    return has_extra_replicas or nodes_changed or was_memory_freed or may_grow
+
+
+def _should_return(
+    basis: ReplanInputs,
+    current: ModelPlan,
+    last_replan: FullReplan,
+    snapshot: Snapshot,
+    timers: Timers,
+) -> bool:
+    """Whether a machine or memory is back, without which the model is much slower."""
+    name = current.name
+    baseline = snapshot.baselines.get(name)
+    is_degraded = baseline is not None and baseline.is_degraded
+    if not is_degraded and not _has_gained_memory(basis.inputs, last_replan):
+        return False
+    min_gain = IDLE_RETURN_GAIN if is_idle(name, snapshot, timers) else RETURN_GAIN
+    if _estimate_gain(basis, current, snapshot) < min_gain:
+        return False
+    if is_degraded or not snapshot.usage_of(name).running:
+        return True
+    return timers.has_lasted(("return", name), BETWEEN_REQUESTS_S)
+
+
+def _has_gained_memory(inputs: PlanInputs, since: FullReplan) -> bool:
+    return any(offer.memory > since.memory.get(offer.id, offer.memory) for offer in inputs.offers)
+
+
+def _estimate_gain(basis: ReplanInputs, current: ModelPlan, snapshot: Snapshot) -> float:
+    """How many times faster a plan from scratch is, if all other models stay as they are."""
+    if not current.pipelines:
+        return 0.0
+    current_s = min(session_seconds(current, pipeline) for pipeline in current.pipelines)
+    baseline = snapshot.baselines.get(current.name)
+    if baseline and baseline.host_layers and baseline.pipeline == current.pipelines[0].id:
+        # Its experts are still in RAM, though the plan's offers may have room for them by now.
+        current_s = baseline.session_s
+    others = (model for model in snapshot.models if model.name != current.name)
+    request = PlanRequest(
+        replace(current, pipelines=(), retiring=(), spares=()),
+        ReplanInputs(inputs=basis.inputs, max_pipelines=1, on_disk=basis.on_disk),
+    )
+    request = with_min_context(request, snapshot.served_context(current.name))
+    [fresh] = plan_models([request], bytes_reserved_by_models(others))
+    if not fresh.pipelines or current_s == math.inf:
+        return 0.0
+    return current_s / session_seconds(fresh, fresh.pipelines[0])
 
 
 def _update_last_replan(
-    current: ModelPlan, num_other_models: int, state: ReconcilerState
+    inputs: PlanInputs, current: ModelPlan, num_other_models: int, state: ReconcilerState
 ) -> FullReplan:
-    """Return the record of the model's last plan from scratch, with its model count updated."""
+    """Return the record of the model's last plan from scratch, with what has changed since."""
     last_replan = state.full_replans.get(current.name)
     if last_replan is None:
         # A new leader learns from its predecessor's plan which devices were tried.
-        tried = offers_key(current.basis.inputs) if current.basis else frozenset()
-        last_replan = FullReplan(tried, num_other_models)
+        tried = current.basis.inputs if current.basis else replace(inputs, offers=())
+        last_replan = FullReplan(offers_key(tried), _memory_by_device(tried), num_other_models)
     elif num_other_models > last_replan.max_other_models:
         last_replan = replace(last_replan, max_other_models=num_other_models)
+    memory = dict(last_replan.memory)
+    for offer in inputs.offers:
+        memory[offer.id] = min(offer.memory, memory.get(offer.id, offer.memory))
+    last_replan = replace(last_replan, memory=memory)
     state.full_replans[current.name] = last_replan
     return last_replan
 
@@ -232,7 +296,14 @@ def _update_last_replan(
 def _note_full_replan(
     name: str, inputs: PlanInputs, snapshot: Snapshot, state: ReconcilerState
 ) -> None:
-    state.full_replans[name] = FullReplan(offers_key(inputs), _count_other_models(name, snapshot))
+    num_other_models = _count_other_models(name, snapshot)
+    state.full_replans[name] = FullReplan(
+        offers_key(inputs), _memory_by_device(inputs), num_other_models
+    )
+
+
+def _memory_by_device(inputs: PlanInputs) -> dict[str, int]:
+    return {offer.id: offer.memory for offer in inputs.offers}
 
 
 def _count_other_models(name: str, snapshot: Snapshot) -> int:

@@ -4,7 +4,7 @@ A variant is a way to load a model, here with or without that encoder. Stages of
 no use to another. A pinned model is one that the owner chose to keep loaded.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
@@ -12,11 +12,17 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.partial_copies import lacks_vision_encoder
 from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan
+from pxd.control.baselines import max_repair_session_s
 from pxd.control.describe import Description
 from pxd.control.groups import get_tp_constraints
 from pxd.control.inputs import inputs_from_members, members_supporting, with_fixed_layers
 from pxd.control.moves import build_replan_inputs
-from pxd.control.several_models import PlanRequest, keep_existing_pipelines, plan_models
+from pxd.control.several_models import (
+    PlanRequest,
+    keep_existing_pipelines,
+    plan_models,
+    with_min_context,
+)
 from pxd.control.snapshot import ReconcilerState, Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.result import PlanInputs, ReplanInputs
@@ -34,7 +40,11 @@ def build_plan_requests(
         for name, description in described.items()
         if description.cause is None
     }
-    return _choose_variants(variants, snapshot.choice.names)
+    return _choose_variants(variants, snapshot)
+
+
+def _with_served_context(request: PlanRequest, snapshot: Snapshot) -> PlanRequest:
+    return with_min_context(request, snapshot.served_context(request.model.name))
 
 
 def _build_variant_requests(
@@ -68,7 +78,8 @@ def _build_variant_requests(
                 stored=basis.stored,
             )
             requests.append(PlanRequest(variant, from_scratch, grouping=tp_constraints))
-    return requests
+    max_session_s = max_repair_session_s(name, snapshot, timers)
+    return [replace(request, max_session_s=max_session_s) for request in requests]
 
 
 def _list_variants(name: str, description: Description, snapshot: Snapshot) -> list[ModelPlan]:
@@ -121,7 +132,7 @@ def _build_inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
 
 
 def _choose_variants(
-    variants: Mapping[str, list[PlanRequest]], pinned: Collection[str]
+    variants: Mapping[str, list[PlanRequest]], snapshot: Snapshot
 ) -> dict[str, PlanRequest]:
     """Choose one variant of each model.
 
@@ -134,6 +145,7 @@ def _choose_variants(
         loaded = [request for request in requests if request.current_plan]
         chosen[name] = loaded[0] if loaded else requests[0]
 
+    pinned = snapshot.choice.names
     pinned_first = sorted(variants, key=lambda name: name not in pinned)
     for name in pinned_first:
         has_choice = len(variants[name]) > 1
@@ -143,8 +155,9 @@ def _choose_variants(
         if not _may_switch_variant(chosen[name], is_text_only=chosen[name] is text_only):
             continue
         other_pinned = [chosen[other] for other in chosen if other in pinned and other != name]
-        num_unplaced = _count_unplaced([*other_pinned, with_vision])
-        if num_unplaced > 0 and _count_unplaced([*other_pinned, text_only]) < num_unplaced:
+        num_unplaced = _count_unplaced([*other_pinned, _with_served_context(with_vision, snapshot)])
+        without_vision = [*other_pinned, _with_served_context(text_only, snapshot)]
+        if num_unplaced > 0 and _count_unplaced(without_vision) < num_unplaced:
             chosen[name] = text_only
         else:
             chosen[name] = with_vision

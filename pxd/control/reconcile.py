@@ -21,8 +21,9 @@ from pxd.cluster.diverged_plans import must_reissue, reachable_members
 from pxd.cluster.pipeline_status import is_recovering
 from pxd.cluster.plan_acceptance import find_model_plan_error
 from pxd.cluster.plan_memory import BytesByDevice, usable_bytes
-from pxd.cluster.plans import MAX_PENDING, Epoch, ModelPlan, Plan
+from pxd.cluster.plans import MAX_BASELINES, MAX_PENDING, Baseline, Epoch, ModelPlan, Plan
 from pxd.control.allocated_context import round_up_context, with_allocated_context
+from pxd.control.baselines import update_baselines, with_absent_machines
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
 from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
@@ -31,7 +32,7 @@ from pxd.control.merge import merge_plans
 from pxd.control.plan_requests import build_plan_requests
 from pxd.control.residency import Residents, choose_residents
 from pxd.control.rollout import add_ending_models, roll_out
-from pxd.control.snapshot import Decision, ReconcilerState, Snapshot, SpecQuery
+from pxd.control.snapshot import Decision, ReconcilerState, Snapshot
 from pxd.control.standby import assign_standby_nodes
 from pxd.control.timers import Timers
 from pxd.wire import MAX_REASON
@@ -48,7 +49,11 @@ def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decisio
         placements=dict(state.placements), full_replans=dict(state.full_replans)
     )
     merged = replace(snapshot, plan=merge_plans(snapshot))
-    models, pending, queries = _plan_models(merged, state, timers)
+    described = {name: describe(name, merged) for name in _list_wanted_models(merged)}
+    baselines = update_baselines(described, merged, timers)
+    if merged.plan:
+        merged = replace(merged, plan=replace(merged.plan, baselines=baselines))
+    models, pending = _plan_models(described, merged, state, timers)
     # Nodes would refuse a flawed plan (rule 1). That is a bug, and may stem from what was kept of
     # earlier plans, so plan those models again from scratch.
     invalid_names = {model.name for model in models if find_model_plan_error(model)}
@@ -56,19 +61,20 @@ def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decisio
         others = tuple(model for model in merged.models if model.name not in invalid_names)
         state.placements.clear()
         without_invalid = replace(merged, plan=replace(merged.plan, models=others))
-        models, pending, queries = _plan_models(without_invalid, state, timers)
+        models, pending = _plan_models(described, without_invalid, state, timers)
     models = [_fail_if_invalid(model) for model in models]
     state.timer_starts = timers.start_times
-    return Decision(
-        _build_plan_if_changed(snapshot, models, pending), state, timers.wake_at, queries
+    queries = frozenset(
+        query for description in described.values() for query in description.queries
     )
+    plan = _build_plan_if_changed(snapshot, models, pending, baselines)
+    return Decision(plan, state, timers.wake_at, queries)
 
 
 def _plan_models(
-    snapshot: Snapshot, state: ReconcilerState, timers: Timers
-) -> tuple[list[ModelPlan], dict[str, Cause], frozenset[SpecQuery]]:
-    """Return the models' plans, why other models are pending, and the specs to ask nodes for."""
-    described = {name: describe(name, snapshot) for name in _list_wanted_models(snapshot)}
+    described: Mapping[str, Description], snapshot: Snapshot, state: ReconcilerState, timers: Timers
+) -> tuple[list[ModelPlan], dict[str, Cause]]:
+    """Return the models' plans, and why other models are pending."""
     undescribed = {
         name: description.cause for name, description in described.items() if description.cause
     }
@@ -87,10 +93,11 @@ def _plan_models(
     models = roll_out(models, snapshot, timers, is_pinned_waiting=is_pinned_waiting)
     models = assign_standby_nodes(models, snapshot)
     _update_state(state, models, described)
-    queries = frozenset(
-        query for description in described.values() for query in description.queries
-    )
-    return _finalize(models, residents.contexts, snapshot), residents.pending, queries
+    pending = {
+        name: with_absent_machines(cause, name, snapshot)
+        for name, cause in residents.pending.items()
+    }
+    return _finalize(models, residents.contexts, snapshot), pending
 
 
 def _list_wanted_models(snapshot: Snapshot) -> list[str]:
@@ -156,6 +163,7 @@ def _finalize(
         replace(
             with_allocated_context(model, snapshot.model(model.name), needs.get(model.name, 0)),
             source=sources.get(model.name, ""),
+            cause=model.cause and with_absent_machines(model.cause, model.name, snapshot),
             resumes=is_recovering(model, snapshot.model(model.name), snapshot.members),
         )
         for model in divide_kv(models, usable_bytes(records) - scratch_bytes)
@@ -192,7 +200,10 @@ def _fail_if_invalid(model: ModelPlan) -> ModelPlan:
 
 
 def _build_plan_if_changed(
-    snapshot: Snapshot, models: Sequence[ModelPlan], pending: Mapping[str, Cause]
+    snapshot: Snapshot,
+    models: Sequence[ModelPlan],
+    pending: Mapping[str, Cause],
+    baselines: Mapping[str, Baseline],
 ) -> Plan | None:
     """Return the plan to publish, or None if the current plan can stay in force."""
 
@@ -205,12 +216,17 @@ def _build_plan_if_changed(
         tuple(models),
         pending={name: pending[name] for name in sorted(pending)[:MAX_PENDING]},
         members=reachable_members(snapshot.members),
+        baselines={name: baselines[name] for name in sorted(baselines)[:MAX_BASELINES]},
     )
     if current is None or must_reissue(current, epoch, snapshot.members):
         return plan
     new_models = [_strip_volatile_fields(model) for model in plan.models]
     old_models = [_strip_volatile_fields(model) for model in current.models]
-    if new_models == old_models and plan.pending == current.pending:
+    if (
+        new_models == old_models
+        and plan.pending == current.pending
+        and plan.baselines == current.baselines
+    ):
         return None
     return plan
 
@@ -224,4 +240,10 @@ def _strip_volatile_fields(model: ModelPlan) -> ModelPlan:
     is_unanswered = model.cause and any(
         support.problem == "no-answer" for support in model.cause.support
     )
-    return replace(model, basis=None, resumes=False, cause=None if is_unanswered else model.cause)
+    return replace(
+        model,
+        basis=None,
+        former_offers=(),
+        resumes=False,
+        cause=None if is_unanswered else model.cause,
+    )

@@ -35,8 +35,10 @@ FAILED_S = 5.0
 """How long a load must have failed before that counts: the cause may be a node that has died."""
 RETRY_S = 30.0
 """For how long requests get the cause of a failed load, before the next one tries again."""
-NO_FIT_S = 30.0
+NO_FIT_S = 120.0
 """How long a model keeps its stages for a node without which it no longer fits."""
+CONTESTED_NO_FIT_S = 30.0
+"""Replaces `NO_FIT_S` while a drain or another model waits."""
 
 
 class Residents(msgspec.Struct, frozen=True):
@@ -196,11 +198,13 @@ class _Residency:
         nodes = {node for pipeline in model.all_pipelines for node in pipeline.nodes}
         nodes.intersection_update(members)
         # A drained node was taken out on purpose.
-        if not self._snapshot.usage_of(name).is_busy and any(
-            members[node].record.drained for node in nodes
-        ):
+        is_draining = any(members[node].record.drained for node in nodes)
+        if is_draining and not self._snapshot.usage_of(name).is_busy:
             return False
-        return not self._timers.has_lasted(("no fit", name), NO_FIT_S)
+        uses = self._snapshot.uses
+        is_contested = is_draining or any(uses[other].waiting for other in uses if other != name)
+        wait_s = CONTESTED_NO_FIT_S if is_contested else NO_FIT_S
+        return not self._timers.has_lasted(("no fit", name), wait_s)
 
     def _context_in_use(self, name: str) -> int:
         """Return the tokens of its current context that a model's requests need (rule 5)."""

@@ -86,6 +86,7 @@ def roll_out(
     """
     members = snapshot.members
     models = [_with_loaded_variant(model, snapshot.model(model.name)) for model in models]
+    models = [_with_former_offers(model, snapshot.model(model.name)) for model in models]
     # Memory goes to the new pipelines first, then to retiring ones, and last to spares.
     ledger = _MemoryLedger(members)
     for model in models:
@@ -211,6 +212,17 @@ def _reserve_spares(
             spares[spare.device_and_layers] = spare
             layers_by_device[spare.device_id] = num_layers
     return tuple(spares.values())
+
+
+def _with_former_offers(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
+    """Remember the devices that have left the planner's inputs, so that their stages keep their
+    sizes. Otherwise a drain that is refused would empty a cache."""
+    if old is None or model.basis is None:
+        return model
+    nodes = {spare.node for spare in old.spares}.union(*(line.nodes for line in old.all_pipelines))
+    offered = {offer.id for offer in model.basis.inputs.offers}
+    former = (offer for offer in old.offers if offer.node in nodes and offer.id not in offered)
+    return msgspec.structs.replace(model, former_offers=tuple(former))
 
 
 def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:

@@ -54,7 +54,7 @@ from pxd.planning.layout_choice import choose_layout, max_context_beside_layout
 from pxd.planning.model import StageAllocation, parse_device_id
 from pxd.planning.planner import allocate_stage
 from pxd.planning.problem import Problem
-from pxd.planning.replan import can_serve, choose_replan_context, replan
+from pxd.planning.replan import can_serve, choose_replan_context, rated_session_seconds, replan
 from pxd.planning.result import ClusterPlan, ReplanInputs, Spare
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import TpConstraints
@@ -78,6 +78,8 @@ class PlanRequest(msgspec.Struct, frozen=True):
     """Its entry in the cluster's current plan, unless that is for other weights or options."""
     grouping: TpConstraints | None = None
     """The limits on tensor-parallel (TP) groups. None unless a node has `--tp`."""
+    max_session_s: float = math.inf
+    """The model waits for a lost machine rather than take a pipeline that is this slow."""
 
 
 def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> list[ModelPlan]:
@@ -118,7 +120,11 @@ def _blame_other_models(
 ) -> ModelPlan:
     """If a model did not fit but would fit alone, name the other models in its `cause`."""
     others = tuple(other.model.name for other in all_requests if other is not request)
-    if plan.cause is None or not others or not can_hold_model(request.basis.inputs):
+    if plan.cause is None or plan.cause.shortage is None:
+        return plan
+    if request.max_session_s < math.inf and (cause := _plan_model(request, BytesByDevice()).cause):
+        return replace(plan, cause=cause)  # It would wait for its lost machine in any case.
+    if not others or not can_hold_model(request.basis.inputs):
         return plan
     cause = replace(plan.cause, code="crowded", models=others[:MAX_CAUSE_ITEMS])
     return replace(plan, cause=cause)
@@ -324,6 +330,13 @@ def _plan_model_cached(
         shortage = with_vision_saving(cluster_plan.shortage, basis.inputs, plan.spec.cost)
         cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
         return replace(plan, state="waiting", cause=cause)
+    if request.max_session_s < math.inf:
+        session_s = min(
+            rated_session_seconds(basis.inputs, pipeline.placement, plan.max_context)
+            for pipeline in cluster_plan.pipelines
+        )
+        if session_s >= request.max_session_s:
+            return replace(plan, state="waiting", cause=Cause("slow-repair"))
     return _with_pipelines(plan, cluster_plan, request.current_plan)
 
 

@@ -11,7 +11,7 @@ from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plans import ModelPlan, Plan
+from pxd.cluster.plans import Baseline, ModelPlan, Plan
 from pxd.cluster.records import ModelChoice
 from pxd.control.inputs import OffersKey
 from pxd.planning.model import Placement
@@ -51,6 +51,13 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         """The models of the plan in force."""
         return self.plan.models if self.plan else ()
 
+    @property
+    def baselines(self) -> Mapping[str, Baseline]:
+        return self.plan.baselines if self.plan else {}
+
+    def served_context(self, name: str) -> int:
+        return self.plan.served_context(name) if self.plan else 0
+
     def model(self, name: str) -> ModelPlan | None:
         return self.plan.model(name) if self.plan else None
 
@@ -62,6 +69,8 @@ class FullReplan(msgspec.Struct, frozen=True):
     """The nodes for which a model was last planned from scratch."""
 
     offers_key: OffersKey
+    memory: Mapping[str, int]
+    """The fewest bytes that each device has offered since then."""
     max_other_models: int
     """The most other models that have been loaded at once since then."""
     was_repaired: bool = False

@@ -13,8 +13,8 @@ from pxd.cluster.plans import ModelPlan, Standby
 from pxd.control.disk_limit import storable_layers
 from pxd.control.inputs import with_memory_taken, without_machine
 from pxd.control.snapshot import Snapshot
-from pxd.planning.context import make_plan_settings
-from pxd.planning.model import parse_device_id
+from pxd.planning.context import can_hold_model, make_plan_settings
+from pxd.planning.model import AGENT_CONTEXT, parse_device_id
 from pxd.planning.replan import choose_replan_context, replan
 from pxd.planning.result import PlanInputs, ReplanInputs
 
@@ -28,12 +28,12 @@ def assign_standby_nodes(models: Sequence[ModelPlan], snapshot: Snapshot) -> lis
 
 
 def takeover_inputs(
-    inputs: PlanInputs, model: ModelPlan, models: Sequence[ModelPlan]
+    inputs: PlanInputs, model: ModelPlan, models: Sequence[ModelPlan], served_context: int
 ) -> PlanInputs:
     """Return the inputs for replanning a model after the loss of a machine.
 
-    The model may use all memory but that of the other pinned models' first pipelines, and a shorter
-    context unless `--context` forbids that.
+    The model may use all memory but that of the other pinned models' first pipelines, and must keep
+    its `served_context`.
     """
     pinned = (other for other in models if not other.on_demand and other.name != model.name)
     taken = sum(
@@ -41,7 +41,11 @@ def takeover_inputs(
         BytesByDevice(),
     )
     inputs = with_memory_taken(inputs, taken)
-    return replace(inputs, settings=make_plan_settings(inputs.model, model.options.context))
+    settings = make_plan_settings(inputs.model, model.options.context)
+    # A model that is still loading will have served with what it is planned for.
+    planned = min(model.basis.inputs.settings.min_kv_tokens, AGENT_CONTEXT) if model.basis else 0
+    min_tokens = max(settings.min_kv_tokens, served_context or planned)
+    return replace(inputs, settings=replace(settings, min_kv_tokens=min_tokens))
 
 
 def _choose_standby(
@@ -52,12 +56,14 @@ def _choose_standby(
         return ()
     if model.basis is None or not model.critical_nodes:
         return ()
+    inputs = takeover_inputs(model.basis.inputs, model, models, snapshot.served_context(model.name))
+    if not any(can_hold_model(without_machine(inputs, node)) for node in model.critical_nodes):
+        return ()
     current = snapshot.model(model.name)
     if current and current.standby and _layout_key(snapshot.models) == _layout_key(models):
         return current.standby  # New speed measurements alone must not start downloads.
 
     on_disk = set(model.basis.on_disk)
-    inputs = takeover_inputs(model.basis.inputs, model, models)
     inputs = _limit_candidates(inputs, model.critical_nodes, on_disk)
     standby: dict[str, Standby] = {}
     for lost_node in model.critical_nodes:

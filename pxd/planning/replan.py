@@ -20,8 +20,10 @@ Terms:
   which their stages end (`ends`), and the `seconds` of a session.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -39,9 +41,9 @@ from pxd.planning.layout_choice import make_room_for_layout
 from pxd.planning.loaded_stages import join_loaded_stages
 from pxd.planning.model import Placement, covers_all_layers, node_ids_of
 from pxd.planning.planner import build_cluster_plan, divide_into_pipelines, plan_fixed_layers
-from pxd.planning.problem import Problem
-from pxd.planning.result import ClusterPlan, ReplanInputs
-from pxd.planning.session import TimedPipeline, as_placement, sessions_per_hour
+from pxd.planning.problem import Problem, with_rated_speeds
+from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs
+from pxd.planning.session import SessionTimer, TimedPipeline, as_placement, sessions_per_hour
 from pxd.planning.spares import LoadedRanges
 from pxd.planning.stored_layers import follow_disks
 from pxd.planning.tensor_parallel.groups import devices_of
@@ -515,6 +517,19 @@ def can_serve(problem: Problem, placement: Placement) -> bool:
             return False
         previous_end = end
     return True
+
+
+@lru_cache(maxsize=128)
+def rated_session_seconds(inputs: PlanInputs, placement: Placement, context: int) -> float:
+    """Estimate a session of `context` tokens; infinite if `placement` cannot serve.
+
+    Unlike a plan's own estimate, this compares across plans: it depends neither on the context
+    that they reserve, nor on which stages have been timed.
+    """
+    problem = Problem(with_rated_speeds(inputs))
+    if not can_serve(problem, placement):
+        return math.inf
+    return float(SessionTimer(problem, context=context).time_placement(placement).seconds)
 
 
 def _claim_equivalent_nodes(

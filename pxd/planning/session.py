@@ -77,11 +77,12 @@ class SessionTimer:
     the first of them, each takes as long as the slowest stage or link.
     """
 
-    def __init__(self, problem: Problem, batch: int = 0) -> None:
-        """`batch` is the max tokens of a pass; 0 for `PREFILL_CHUNK`."""
+    def __init__(self, problem: Problem, batch: int = 0, *, context: int = 0) -> None:
+        """`batch` is the max tokens of a pass; 0 for `PREFILL_CHUNK`. The session is for
+        `context` tokens; 0 for those that the problem reserves."""
         batch = batch or PREFILL_CHUNK
         self._problem = problem
-        self.session = session = Session.scaled_to(problem.sizes.min_kv_tokens)
+        self.session = session = Session.scaled_to(context or problem.sizes.min_kv_tokens)
         self.num_chunks = math.ceil(session.prompt / batch)
         self.chunk_tokens = math.ceil(session.prompt / self.num_chunks)
         self.chunk_times = problem.prefill_times(self.chunk_tokens, session.prompt / 2)

@@ -5,7 +5,9 @@ from typing import assert_never
 
 from pxd.cluster.causes import Cause, StageStatus, Support
 from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plans import Plan
 from pxd.cluster.records import FormerMember
+from pxd.control.baselines import DEGRADED_SLOWDOWN, REPAIR_WAIT_S, find_absent_machines
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list
@@ -34,6 +36,11 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
             return f"it is waiting for {others} to unload"
         case "replaced":
             return f"it will be unloaded once {others} is loaded"
+        case "slow-repair":
+            return (
+                f"it is waiting for {format_list(cause.machines)} to return, because it would be "
+                f"much slower otherwise. Requests wait up to {REPAIR_WAIT_S:g} s for that"
+            )
         case "stages":
             return " | ".join(map(explain_stages, cause.pipelines))
         case "no-executor":
@@ -65,6 +72,27 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
             return cause.detail
         case _:
             assert_never(cause.code)
+
+
+def explain_degraded(model: str, plan: Plan | None, members: Members) -> str:
+    """Say why a model runs several times slower than it did; empty if it does not."""
+    baseline = plan.baselines.get(model) if plan else None
+    if baseline is None or not baseline.is_degraded:
+        return ""
+    reasons = [f"{name} is offline" for name in find_absent_machines(baseline, members)]
+    reasons += _explain_excluded_nodes(model, members)
+    why = "; ".join(reasons) or f"memory is short on {format_list(baseline.machines.values())}"
+    return (
+        f"degraded, at least {DEGRADED_SLOWDOWN:g} times slower by estimate: {why}. It moves back "
+        "by itself"
+    )
+
+
+def suggest_shorter_context(cause: Cause | None, model: str) -> str:
+    """Name the command with which a model fits as things are; empty if there is none."""
+    if cause is None or cause.shortage is None or not cause.shortage.fitting_context:
+        return ""
+    return f"`pxd set {model} --context {cause.shortage.fitting_context}` would fit"
 
 
 def explain_stages(stages: Iterable[StageStatus]) -> str:
@@ -146,20 +174,21 @@ def _explain_stage(stage: StageStatus) -> str:
             return f"{name}, {layers}: {stage.detail}"
 
 
-def explain_missing_memory(cause: Cause | None, members: Members) -> str:
+def explain_missing_memory(cause: Cause | None, model: str, members: Members) -> str:
     """Say how much memory is missing; empty unless the cause is a shortage."""
     names = {node: member.record.name for node, member in members.items()}
     if cause is None or cause.shortage is None:
         return ""
     is_limited = any(member.record.max_layers is not None for member in members.values())
     layer_limit = "`--max-layers` or free disk space" if is_limited else "free disk space"
-    return explain_shortage(cause.shortage, names, layer_limit)
+    return explain_shortage(cause.shortage, names, layer_limit, f"pxd set {model} --context")
 
 
 def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
-    shortage = explain_missing_memory(cause, members)
+    shortage = explain_missing_memory(cause, model, members)
+    absent = [f"{name} is offline" for name in cause.machines]
     return "; ".join(
-        filter(None, (cause.detail, shortage, *_explain_excluded_nodes(model, members)))
+        filter(None, (*absent, cause.detail, shortage, *_explain_excluded_nodes(model, members)))
     )
 
 
@@ -180,4 +209,13 @@ def _explain_excluded_nodes(model: str, members: Members) -> list[str]:
         for _, member in sorted(members.items())
         if member.record.drained and member.is_live
     ]
-    return quarantined + lost_gpus + drained
+    return quarantined + lost_gpus + drained + explain_shared_gpus(members)
+
+
+def explain_shared_gpus(members: Members) -> list[str]:
+    return [
+        f"other programs use much of the GPU {device.name} on {record.name}"
+        for record in schedulable_nodes(members)
+        for device in record.devices
+        if device.is_shared
+    ]

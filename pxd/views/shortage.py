@@ -10,12 +10,15 @@ from pxd.views.formats import GIB, format_list
 
 
 def explain_shortage(
-    shortage: Shortage, names: Mapping[str, str], layer_limit: str = "`--max-layers`"
+    shortage: Shortage,
+    names: Mapping[str, str],
+    layer_limit: str = "`--max-layers`",
+    context_option: str = "--context",
 ) -> str:
     """Say what is missing, and which options would help. `names` maps node ids to names."""
     clauses = [_explain_missing(shortage, names.get(shortage.node, shortage.node), layer_limit)]
     if shortage.fitting_context:
-        clauses.append(f"`--context {shortage.fitting_context}` would fit")
+        clauses.append(f"`{context_option} {shortage.fitting_context}` would fit")
     if shortage.fits_without_vision:
         clauses.append("it would fit with `--no-vision`")
     elif shortage.vision_bytes:

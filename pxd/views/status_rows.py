@@ -96,6 +96,7 @@ class StatusRows(StatusText):
             *map(Note, self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
             Note(sanitize(reason), "reason"),
+            Note(sanitize(model.degraded), "warning"),
             Note(sanitize(model.context_note), "warning" if model.context_warning else "info"),
             *(Note(sanitize(lack)) for lack in model.lacks),
             Note(sanitize(model.warning), "warning"),

@@ -88,7 +88,13 @@ class StatusText:
         The headline says "Healthy" only if there is nothing else to report.
         """
         errors = [*self._model_clauses("failed", "no_memory", "interrupted")]
-        notices = [*self._machine_clauses(), *self._model_clauses("loading", "waiting", "stopping")]
+        models = (*self._status.models, *self._status.pending)
+        degraded = [short_model_name(model.name) for model in models if model.is_degraded]
+        notices = [
+            *_make_clause(degraded, "is degraded", "are degraded"),
+            *self._machine_clauses(),
+            *self._model_clauses("loading", "waiting", "stopping"),
+        ]
         if self._status.epoch is None:
             notices.append("the cluster is forming")
         if not errors and not notices:
@@ -105,7 +111,11 @@ class StatusText:
     def _model_clauses(self, *states: ModelState) -> Iterator[str]:
         models = (*self._status.models, *self._status.pending)
         for state in states:
-            names = [short_model_name(model.name) for model in models if model.state == state]
+            names = [
+                short_model_name(model.name)
+                for model in models
+                if model.state == state and not model.is_degraded
+            ]
             yield from _make_clause(names, *_STATE_PHRASES[state])
 
     def _machine_clauses(self) -> Iterator[str]:
@@ -253,7 +263,7 @@ class StatusText:
 
 def format_model_state(model: ModelView) -> str:
     """Return the short label of a model's state."""
-    return MODEL_STATES[model.state]
+    return "degraded" if model.is_degraded else MODEL_STATES[model.state]
 
 
 def describe_model_state(model: ModelView) -> str:

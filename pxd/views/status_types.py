@@ -254,6 +254,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Old pipelines, which serve until their replacements are ready."""
     warning: str = ""
     """What seems wrong with the model's output."""
+    degraded: str = ""
+    """Why it runs several times slower than it did; empty if it does not."""
     speculation: SpeculationView | None = None
     """None unless the model has an MTP head, or prompt lookup has saved steps."""
     context: int = 0
@@ -300,6 +302,11 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_group(self) -> bool:
         return any(stage.ranks for placement in self.pipelines for stage in placement)
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether it serves much slower than it did, or waits so that it need not."""
+        return self.cause == "slow-repair" or (self.state == "serving" and bool(self.degraded))
 
     @property
     def is_blocked(self) -> bool:

@@ -1,5 +1,5 @@
-"""Runs `reconcile` through random histories of requests, commands, joins, deaths and partitions,
-and checks the rules of pxd/control/README.md at every step. There is no trio here, and no waiting.
+"""Runs `reconcile` through random histories of requests, commands, joins, deaths, partitions and
+other programs' memory, and checks the rules of pxd/control/README.md at every step.
 
 `python -m tests.control.histories 3000` runs so many; a second number is the first seed.
 """
@@ -38,6 +38,9 @@ KV_GIB, SPARE_GIB = 1.0, 0.3
 LOAD_S, MAX_RUN_S, KEEP_ALIVE_S = 2.0, 12.0, 60.0
 MAX_WAIT_S, MAX_OWNER_WAIT_S = 150.0, 12.0
 EVENTS = 10
+REPAIR_WAIT_S = 90.0
+MUCH_SLOWER = 5.0
+"""By the crude measure of `step_seconds`. The planner's estimate then surely differs threefold."""
 
 
 @dataclass(eq=False)
@@ -79,6 +82,8 @@ class History:
         self.loading: dict[tuple[object, ...], float] = {}
         self.disturbed_at = self.joined_at = -math.inf
         """When a machine last went, or a command last changed what is wanted."""
+        self.served: dict[str, int] = {}
+        """The context with which each model has served since the owner's last command."""
         self.log: list[str] = []
         for _ in range(self.rng.randint(1, 3)):
             self.join()
@@ -87,6 +92,7 @@ class History:
         events = [self.ask] * 6 + [self.join, self.pin, self.pin, self.unpin, self.die]
         events += [self.drain, self.speed_up, self.set_options, self.pull, self.elect]
         events += [self.leave_and_return] * 2
+        events += [self.change_memory, self.sleep_under_load, self.take_and_free_memory]
         for _ in range(EVENTS):
             event = self.rng.choice(events)
             self.log.append(f"{self.now:.1f} {event.__name__} {event()}")
@@ -113,11 +119,14 @@ class History:
         if not absent:
             return None
         name, gib = self.rng.choice(absent), self.rng.choice((2, 3, 4, 6, 9, 16))
-        device = Device(tflops=self.rng.choice((1, 4)), bandwidth=50, offer=gib * GIB)
+        speed = self.rng.choice((1, 1, 10))
+        device = Device(
+            tflops=self.rng.choice((1, 2)) * speed, bandwidth=20 * speed, offer=gib * GIB
+        )
         limit = self.rng.choice((None, None, None, 2))
         record = NodeRecord(id=name, name=name, devices=(device,), max_layers=limit)
         self.members[name], self.joined_at = Member(record, "alive", self.now, 0), self.now
-        return name, gib, limit
+        return name, gib, limit, speed
 
     def die(self) -> object:
         if name := self.disturb(self.machines):
@@ -136,7 +145,76 @@ class History:
             self.update(name, devices=(faster,))
         return self.machines[:1]
 
+    def change_memory(self) -> object:
+        name = self.disturb(self.machines)
+        gib = self.rng.choice((0, 2.5, 3.5, 5.5, 9))
+        if name:
+            self.offer(name, int(gib * GIB))
+        return name, gib
+
+    def sleep_under_load(self) -> object:
+        """Rule 10: a model waits for its fastest machine, and returns to it though it is busy."""
+        if not (model := self.serve_alone()):
+            return None
+        name = self.fastest_machine(model)
+        slow_s = MUCH_SLOWER * self.step_seconds(model.name)
+        asleep = self.members[name]
+        old_plan = self.plan
+        loading = {key: began for key, began in self.loading.items() if name in key}
+        self.members[name] = replace(asleep, state="dead")
+        self.work(model.name, REPAIR_WAIT_S - 1)
+        assert self.step_seconds(model.name) < slow_s, "rule 10: a slow repair does not wait"
+        self.work(model.name, self.rng.choice((0.5, 2.0, 30.0)))
+        if self.step_seconds(model.name) >= slow_s:
+            assert self.plan.baselines[model.name].is_degraded, "rule 10: status says nothing"
+        self.members[name] = asleep
+        self.loading |= loading
+        self.decide((old_plan,))
+        self.work(model.name, 3 * LOAD_S)
+        assert 0 < self.step_seconds(model.name) < slow_s, "rule 10: a slow repair stays"
+        return model.name, name
+
+    def take_and_free_memory(self) -> object:
+        """Rule 11: a model that loaded without a device's memory returns between two requests."""
+        if not (model := self.serve_alone()):
+            return None
+        name = self.fastest_machine(model)
+        slow_s = MUCH_SLOWER * self.step_seconds(model.name)
+        memory = self.members[name].record.memory
+        self.offer(name, 0)
+        if self.rng.random() < 0.5:
+            self.pull(model.name)
+        self.work(model.name, 10.0)
+        has_more_context = planned_context(self.plan.model(model.name)) > planned_context(model)
+        self.offer(name, memory)
+        self.work(model.name, 10.0)
+        self.disturbed_at = self.now
+        self.pass_time(3 * LOAD_S)
+        is_fast = 0 < self.step_seconds(model.name) < slow_s
+        assert is_fast or has_more_context, "rule 11: freed memory stays unused"
+        return model.name, name
+
+    def serve_alone(self) -> ModelPlan | None:
+        """Pin one model and let all else end. Return its plan, if that has one pipeline."""
+        name = self.disturb(["red", "green", "blue"])
+        self.served = {}
+        self.choice = ModelChoice(self.choice.stamp + 1, "leader", (name,))
+        self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S)
+        model = self.plan.model(name)
+        return (
+            model if model.pipelines and not model.options.replicas and not model.spares else None
+        )
+
+    def work(self, name: str, seconds: float) -> None:
+        """Keep a model busy without a pause."""
+        request = Request(name, 1024, math.inf, self.now)
+        self.requests.append(request)
+        self.disturbed_at = self.now + seconds
+        self.pass_time(seconds)
+        self.requests = [other for other in self.requests if other is not request]
+
     def pin(self) -> object:
+        self.served = {}
         name, before = self.disturb([*SIZES]), self.choice.names
         others = tuple(each for each in before if each != name)
         only = self.rng.random() < 0.5
@@ -145,18 +223,21 @@ class History:
         return names
 
     def unpin(self) -> object:
+        self.served = {}
         name = self.disturb([*self.choice.names])
         self.choice = replace(self.choice, names=tuple(n for n in self.choice.names if n != name))
         return name
 
     def set_options(self) -> object:
+        self.served = {}
         name, context = self.disturb([*SIZES]), self.rng.choice((None, 2048, CONTEXT))
         values = {"context": context, "replicas": self.rng.choice((None, 1, 2, "all"))}
         self.settings = self.settings.with_changes(self.now, name, values, {})
         return name, values
 
-    def pull(self) -> object:
-        name = self.disturb([*SIZES])
+    def pull(self, name: str = "") -> object:
+        self.served = {}
+        name = self.disturb([name] if name else [*SIZES])
         stamp = next_stamp(self.now, self.settings.names)
         entry = ModelEntry(stamp=stamp, name=name, current=str(stamp))
         self.settings = self.settings.with_entry(entry)
@@ -193,6 +274,7 @@ class History:
         away.tracker = copy.copy(self.tracker)
         away.requests = []
         away.log = []
+        away.served = dict(self.served)
         for machine in self.machines:
             side = self if machine == name else away
             side.members[machine] = replace(side.members[machine], state="dead")
@@ -204,6 +286,9 @@ class History:
         self.members[name] = away.members[name]
         self.loading |= {key: began for key, began in away.loading.items() if name in key}
         self.requests += away.requests
+        self.served = {
+            model: min(tokens, away.served.get(model, 0)) for model, tokens in self.served.items()
+        }
         self.term = max(self.term, away.term) + 1
         self.disturbed_at = self.now
         contexts = {
@@ -252,6 +337,27 @@ class History:
         member = self.members[name]
         self.members[name] = replace(member, record=replace(member.record, **changes))
 
+    def offer(self, name: str, memory: int) -> None:
+        [device] = self.members[name].record.devices
+        self.update(name, devices=(replace(device, offer=memory),))
+
+    def bandwidth(self, name: str) -> float:
+        return self.members[name].record.devices[0].bandwidth
+
+    def fastest_machine(self, model: ModelPlan) -> str:
+        return max(sorted(model.pipelines[0].nodes), key=self.bandwidth)
+
+    def step_seconds(self, name: str) -> float:
+        """Roughly a decode step on a model's slowest pipeline; 0 if it has none."""
+        layer_gib = SIZES[name] / LAYERS
+        times = []
+        for line in self.plan.model(name).pipelines:
+            layers = sum(
+                (stage.end - stage.start) / self.bandwidth(stage.node) for stage in line.stages
+            )
+            times.append(layers * layer_gib + 0.005 * len(line.stages))
+        return max(times, default=0.0)
+
     def status(self, name: str) -> ModelStatus:
         model = self.plan and self.plan.model(name)
         return model_status(model, self.members) if model else unplanned_status(name, self.plan)
@@ -293,6 +399,7 @@ class History:
             self.log.append(f"{self.now:.1f}    {_summary(decision.plan)}")
             self.check(snapshot, decision.plan)
             self.plan = decision.plan
+        self.check_contexts(snapshot)
         asked, self.specs = self.specs, {query: _spec(query) for query in decision.queries}
         return bool(decision.plan or self.specs.keys() - asked.keys())
 
@@ -379,15 +486,38 @@ class History:
         for name in {*names}:
             asked = (each.tokens for each in self.requests if requests and each.model == name)
             tokens = max([1024, self.settings.for_model(name).context or 0, *asked])
+            tokens = max(tokens, self.plan.served_context(name))
             total += SIZES[name] + KV_GIB * tokens / CONTEXT + SPARE_GIB
         records = (self.members[name].record for name in self.machines)
         return any(not r.drained and not r.max_layers and total * GIB <= r.memory for r in records)
 
     def check_wait(self, request: Request) -> None:
+        cause = self.status(request.model).cause
+        if cause and cause.code == "slow-repair":
+            assert self.now <= max(self.disturbed_at + REPAIR_WAIT_S, request.since), "rule 10"
+            request.since = self.disturbed_at + REPAIR_WAIT_S
         waited = self.now - max(request.since, self.disturbed_at)
         assert waited <= MAX_WAIT_S, f"rule 4: a request to {request.model} gets no turn"
         if self.choice.names == (request.model,):
             assert waited <= MAX_OWNER_WAIT_S, f"rule 3: {request.model} waits for a guest"
+
+    def check_contexts(self, before: Snapshot) -> None:
+        """Rule 9: a model that stays in use never gets less context than it has served with."""
+        for name in list(self.served):
+            if not self.plan.model(name) and not before.usage_of(name).is_busy:
+                del self.served[name]
+        is_settled = self.now > self.disturbed_at + MAX_RUN_S
+        for model in self.models:
+            if not model.pipelines:
+                continue
+            served = self.served.get(model.name, 0)
+            context = max(model.full_context, planned_context(model))
+            assert context >= served, f"rule 9: {model.name} had {served} tokens"
+            baseline = self.plan.baselines.get(model.name)
+            is_degraded = baseline and baseline.is_degraded
+            is_ready = len(self.status(model.name).ready_pipeline_ids) == len(model.all_pipelines)
+            if is_settled and is_ready and model == before.model(model.name) and not is_degraded:
+                self.served[model.name] = max(served, model.basis.inputs.settings.min_kv_tokens)
 
     def check(self, before: Snapshot, plan: Plan) -> None:
         assert find_plan_error(plan) == "", "rule 1"
@@ -425,7 +555,9 @@ class History:
                 if other.pipelines or other.name in self.choice.names
             )
             is_asked = old.options != new.options or (old.on_demand and is_context_reclaimed)
-            assert stays or is_asked, f"rule 6: {name} moves while it works"
+            # Rules 10 and 11.
+            is_degraded = name in before.baselines and before.baselines[name].is_degraded
+            assert stays or is_asked or is_degraded, f"rule 6: {name} moves while it works"
 
 
 def _summary(plan: Plan) -> str:

@@ -173,7 +173,7 @@ class Leader:
                     held = self._held(stage, pipeline)
                     report = held or StageReport(
                         capabilities=Capabilities(
-                            kv_tokens=1024, takes_images=not model.why_no_images
+                            kv_tokens=stage.context or 1024, takes_images=not model.why_no_images
                         ),
                         model=model.name,
                         pipeline=pipeline.id,

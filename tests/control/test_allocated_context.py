@@ -116,3 +116,16 @@ async def test_a_stage_has_its_layout_beside_the_listed_context(clock: MockClock
     leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=context),))
     await settled_context(leader)
     assert leader.model().pipelines == (before,)
+
+
+async def test_a_refused_drain_changes_no_stage_and_nobody_stands_by(clock: MockClock) -> None:
+    leader = Leader(Models(gguf_model), a=8.5, b=8.5)
+    for name in "ab":
+        leader.device(name, Device(tflops=1.0, executors=(LLAMA_CPP,), gguf_overhead=1 << 27))
+    assert await settled_context(leader) == 65_536
+    assert not leader.model().standby
+    pipelines = leader.model().pipelines
+    leader.record("b", drained=True)
+    await leader.run_for(200)
+    assert leader.model().retiring == pipelines
+    assert "`pxd set sums --context " in leader.reason()

@@ -157,7 +157,8 @@ async def test_a_new_leader_keeps_the_plan_and_asks_only_those_left_out(clock: M
         network = leader.hub.network("a again")
         leader.planner = LeaderLoop(network, leader.view, own, leader.sync)  # type: ignore[arg-type]
         await leader.run_for(100)
-        assert (len(leader.plans), own.calls, able.calls) == (1, 2, 1)
+        assert all(plan.models[0].pipelines == leader.model().pipelines for plan in leader.plans)
+        assert (own.calls, able.calls) == (2, 1)
 
 
 async def test_a_node_that_cannot_answer_is_asked_again(clock: MockClock) -> None:

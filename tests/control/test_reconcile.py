@@ -82,7 +82,8 @@ async def test_speeds_measured_while_serving_change_no_plan(clock: MockClock) ->
         member.record = msgspec.structs.replace(member.record, stages=(report,), links=links)
     leader.changed.notify()
     await leader.run_for(60)
-    assert len(leader.plans) == 1
+    assert len(leader.plans) == 2, "the second only adds the baseline"
+    assert leader.model().pipelines == (pipeline,)
 
 
 async def test_a_shortage_is_a_plan_that_says_what_is_missing(clock: MockClock) -> None:
@@ -106,7 +107,7 @@ async def test_a_new_leader_plans_what_is_served_without_describing_the_model(
     leader.sync.offer(msgspec.structs.replace(before.plan, epoch=Epoch(2, "b", 1)))
     leader.obey()
     await leader.run_for(120)
-    assert len(leader.plans) == 1
+    assert all(plan.models[0].pipelines == before.plan.models[0].pipelines for plan in leader.plans)
     leader.cluster.members["b"].state = "dead"
     leader.changed.notify()
     await leader.run_for(120)
@@ -124,7 +125,7 @@ async def test_what_is_served_is_the_model_and_not_what_the_leader_has_by_that_n
     leader.sync.offer(msgspec.structs.replace(before.plan, epoch=Epoch(2, "b", 1)))
     leader.obey()
     await leader.run_for(120)
-    assert len(leader.plans) == 1
+    assert all(plan.models[0].pipelines == leader.model().pipelines for plan in leader.plans)
 
 
 async def test_a_leader_describes_a_model_that_nobody_serves(clock: MockClock) -> None:

@@ -71,7 +71,7 @@ async def test_status_says_which_machines_a_model_could_not_lose(clock: MockCloc
     await settled(leader)
 
     def essential() -> list[EssentialNode]:
-        return find_essential_nodes(leader.model(), leader.plan.models, leader.cluster.members)
+        return find_essential_nodes(leader.model(), leader.plan, leader.cluster.members)
 
     assert essential() == [EssentialNode("a", "memory")]
     leader.add("c", 16)

@@ -1,49 +1,66 @@
-"""A Mac's offer follows its other programs."""
+"""A node's offers follow its other programs."""
+
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
-import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd import hardware
 from pxd.cluster.records import Device, StageReport
 from pxd.executors.loading import stage_memory
+from pxd.memory_budget import GPU_MARGIN
 from pxd.serving import memory_offer
-from pxd.serving.memory_offer import CHECK_S, compute_next_offer, keep_memory_offer_updated
-from tests.serving.harness import ServingCluster
+from pxd.serving.memory_offer import MemoryOffers
+from pxd.settings import Settings
+from tests.control.leader import Leader, Models, description
 
 GIB = 1 << 30
+SETTINGS = Settings(data_dir=Path(), name="a")
 
 
-@pytest.mark.parametrize(
-    ("usable", "reserved", "expected"),
-    [(30, 0, 21), (16.5, 0, 16), (10, 0, 10), (1, 0, 8), (10, 13, 13), (10, 20, 16)],
-)
-def test_an_offer_is_steady_and_leaves_models_their_memory(
-    usable: float, reserved: int, expected: int
-) -> None:
-    offer = compute_next_offer(
-        16 * GIB, 32 * GIB, int(usable * GIB), reserved * GIB, limit=21 * GIB
-    )
-    assert offer == expected * GIB
-
-
-async def test_the_record_follows_even_beside_a_failed_stage(
+async def test_a_macs_offer_follows_large_changes_within_its_limits(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hardware, "memory_total", lambda: 32 * GIB)
-    monkeypatch.setattr(memory_offer, "_measure_resident_bytes", lambda: GIB)
-    async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
-        failed = StageReport(model="m", pipeline="p", start=0, end=4, state="failed")
-        cluster.update("a", devices=(Device(kind="metal", offer=8 * GIB),), stages=(failed,))
-        view = cluster.nodes["a"].view
-        nursery.start_soon(keep_memory_offer_updated, view)
-        for free in (19, 11):
-            monkeypatch.setattr(hardware, "memory_available", lambda free=free: free * GIB)
-            with trio.fail_after(100 * CHECK_S):
-                await cluster.until(
-                    lambda free=free: view.record.devices[0].offer == (free + 1) * GIB
-                )
-        nursery.cancel_scope.cancel()
+    mac = Device(kind="metal", memory_limit=21 * GIB, offer=16 * GIB)
+    leader = Leader(Models(description), a=16)
+    leader.record("a", devices=(mac,))
+    offers = MemoryOffers(leader.view, SETTINGS, [mac])
+    for usable, expected in [(16.5, 16), (30, 21), (10, 10), (1, 8)]:
+        monkeypatch.setattr(memory_offer, "_measure_usable_ram", lambda _, gib=usable: gib * GIB)
+        await offers.before_load()
+        assert leader.view.record.memory == expected * GIB
+
+
+async def test_a_card_offers_what_is_free_and_what_its_stages_hold(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    card = Device(kind="cuda", memory=24 * GIB, free=24 * GIB, offer=24 * GIB - GPU_MARGIN)
+    leader = Leader(Models(lambda: description(6, GIB)), a=24)
+    leader.record("a", devices=(card,))
+    offers = MemoryOffers(leader.view, SETTINGS, [card])
+
+    async def offer_gib(free_gib: int) -> float:
+        async def query(_: Sequence[Device]) -> list[Device]:
+            return [replace(card, free=free_gib * GIB)]
+
+        monkeypatch.setattr(memory_offer, "query_free_memory", query)
+        await offers.before_load()
+        return (leader.view.record.memory + GPU_MARGIN) / GIB
+
+    assert await offer_gib(1) == 1
+    assert await offer_gib(16) == 16
+    await leader.run_for(60)
+    leader.obey()
+    assert await offer_gib(10) == 16, "the model has taken 6 GiB"
+    assert await offer_gib(18) == 24
+    assert await offer_gib(4) == 24, "a loaded model is left alone"
+    second = StageReport(model="m", pipeline="p", start=0, end=4, state="loading")
+    leader.record("a", stages=(*leader.view.record.stages, second))
+    assert await offer_gib(4) == 10
+    assert await offer_gib(0) > 6, "the model keeps what it reserves"
 
 
 def test_promised_memory_need_not_be_free(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -119,10 +119,17 @@ async def measure_devices(
 
 
 async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
-    """Ask llama.cpp how much is free now on each of its GPUs, and set `Device.free`."""
-    updated = list(devices)
+    """Set `Device.free` to what is free now on each GPU, or to None if nothing tells."""
+    updated = [replace(device, free=None) for device in devices]
 
     async def ask(index: int, gpu: Device) -> None:
+        # Unlike llama.cpp, NVIDIA's tool needs none of the GPU's memory to answer.
+        free = await trio.to_thread.run_sync(hardware.gpu_memory_free, gpu.uuid, -1)
+        if free >= 0:
+            updated[index] = replace(gpu, free=free)
+            return
+        if not gpu.can_run_format(gguf=True):
+            return
         try:
             with trio.fail_after(FREE_MEMORY_TIMEOUT_S):
                 async with open_executor(
@@ -131,12 +138,12 @@ async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
                     updated[index] = replace(gpu, free=await executor.free_gpu_memory())
         except (ExecutorError, ExecutorDied, trio.TooSlowError) as error:
             why = str(error) or "it does not answer"
-            log.warning("cannot read the free memory of the GPU %s: %s", gpu.name, why)
+            log.debug("cannot read the free memory of the GPU %s: %s", gpu.name, why)
 
     async with trio.open_nursery() as nursery:
         for index, device in enumerate(devices):
             # A carve-out is memory that is set aside for an integrated GPU.
-            if device.can_run_format(gguf=True) and (device.has_own_memory or device.carve_out):
+            if device.has_own_memory or device.carve_out:
                 nursery.start_soon(ask, index, device)
     return tuple(updated)
 

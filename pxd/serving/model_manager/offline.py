@@ -10,7 +10,7 @@ from pxd.cluster.records import FormerMember
 from pxd.serving.cluster import Cluster
 from pxd.settings import DEMO_MODEL
 from pxd.store.stored import stored_models
-from pxd.views.causes import explain_offline
+from pxd.views.causes import explain_offline, suggest_shorter_context
 
 
 class MissingMachines(NamedTuple):
@@ -56,6 +56,8 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
             reason = f"has layers on {explain_offline(holders)}"
     elif _lacks_memory_of(holders, cluster, name):
         reason = f"does not fit without {explain_offline(holders)}"
+        if advice := suggest_shorter_context(status.cause, name):
+            reason += f"; {advice}"
     else:
         return None
     lost_at = max((member.at for member in holders if member.state != "unseen"), default=0.0)

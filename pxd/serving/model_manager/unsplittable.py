@@ -28,6 +28,6 @@ def check_fits_unsplit(name: str, spec: ModelSpec, context: int, members: Member
     inputs = inputs_from_members(name, spec.cost, members, context)
     if inputs.offers and not can_hold_model(inputs):
         shortage = explain_missing_memory(
-            Cause("no-memory", shortage=find_shortage(inputs)), members
+            Cause("no-memory", shortage=find_shortage(inputs)), name, members
         )
         raise ModelError(f"{spec.why_unsplit}; {shortage}. `pxd search` lists models that fit")

@@ -6,7 +6,7 @@ A stage is a range of a model's layers on one device, or on a tensor-parallel (T
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
@@ -118,6 +118,8 @@ class StageContext(ABC):
         self.requires_self_test = False
         """Whether new pipelines that begin here take no requests until they pass a self-test."""
         self.backoff = CrashLoopBackoff()
+        self.before_load: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Makes sure that the plan is one for the memory that is free now."""
         self.fallbacks = Fallbacks(
             parse_fast_paths(settings.disable), speculates=settings.speculate != "off"
         )

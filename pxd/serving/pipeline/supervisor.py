@@ -43,6 +43,7 @@ from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
     LoadSpec,
+    NoMemory,
     StageInfo,
     ValidationResults,
 )
@@ -237,7 +238,6 @@ class Supervisor:
         num_failures = 0
         while True:
             started_at = trio.current_time()
-            self._attempt = None
             try:
                 await self._load_and_serve(workload)
                 continue  # A reload.
@@ -291,6 +291,7 @@ class Supervisor:
 
     async def _load_and_serve(self, workload: Workload) -> None:
         """Run one cycle. Return if the stage is to be reloaded, and raise if it has failed."""
+        self._attempt = None
 
         def progress(step: LoadStep, done: float, activity: str) -> None:
             self._report_progress(step, done * FETCH_SHARE, activity)
@@ -299,6 +300,8 @@ class Supervisor:
         async with self._host.models.open_stage(
             self.assignment.model, stage.start, stage.end, progress, reread=self._may_be_corrupt
         ) as weights:
+            await self._host.before_load()
+            self._report_progress("load", FETCH_SHARE)
             await self._run_executor(workload, weights)
 
     async def _run_executor(self, workload: Workload, weights: StageFiles) -> None:
@@ -381,6 +384,7 @@ class Supervisor:
             self.reload("because its files were changed", corrupt=True)
             return None
         self._check_fault_is_gone(selection, info)
+        self._check_context_is_kept(info)
         if not matches_baseline(info.findings.baseline, stored_results.baseline):
             # Something has changed that the key does not cover: a driver, or data on a bad disk.
             log.warning("stage %s computes different values than at its last load", self.assignment)
@@ -446,6 +450,14 @@ class Supervisor:
             left_out=selection.left_out,
             is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
         )
+
+    def _check_context_is_kept(self, info: StageInfo) -> None:
+        """Raise `NoMemory` if a lack of free memory would shorten the model's context."""
+        plan = self._host.cluster.plan
+        served = plan.served_context(self.assignment.model.name) if plan else 0
+        # A cache that is allocated all at once has been held to `LoadSpec.min_context`.
+        if info.clipped and info.allocated_bytes is None and info.capabilities.kv_tokens < served:
+            raise NoMemory(f"too little memory is free for its context of {served:,} tokens")
 
     def _check_fault_is_gone(self, selection: Selection, info: StageInfo) -> None:
         """After a failed health check, raise `ExecutorDied` if the new process is wrong too."""

@@ -10,7 +10,7 @@ from pxd.control.inputs import (
 )
 from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.serving.vision_support import explain_no_images
-from pxd.views.causes import explain_unsupported_nodes
+from pxd.views.causes import explain_shared_gpus, explain_unsupported_nodes
 from pxd.wire import COLLECTIVE_NAMES
 
 
@@ -21,8 +21,15 @@ def list_limitations(model: ModelPlan, members: Members) -> list[str]:
         *_describe_image_limitations(model, members),
         *_describe_missing_features(model, members),
         *_describe_offloaded_experts(model, members),
+        *(explain_shared_gpus(members) if _uses_cpu(model) else ()),
         *_describe_failed_collectives(model),
     ]
+
+
+def _uses_cpu(model: ModelPlan) -> bool:
+    cpus = {offer.id for offer in model.offers if offer.kind == "cpu"}
+    stages = (stage for pipeline in model.pipelines for stage in pipeline.stages)
+    return any(stage.host_layers or stage.device_id in cpus for stage in stages)
 
 
 def _describe_image_limitations(model: ModelPlan, members: Members) -> list[str]:

@@ -4,11 +4,9 @@ A *standby* keeps the files of some layers on disk, to take over quickly. A mach
 if the others lack either the memory or the files to serve the model without it.
 """
 
-from collections.abc import Sequence
-
 from pxd.cluster.partial_copies import has_all_layers
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plans import ModelPlan
+from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import ModelOnDisk
 from pxd.control.inputs import (
     inputs_from_members,
@@ -34,9 +32,7 @@ def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
     return views
 
 
-def find_essential_nodes(
-    model: ModelPlan, models: Sequence[ModelPlan], members: Members
-) -> list[EssentialNode]:
+def find_essential_nodes(model: ModelPlan, plan: Plan, members: Members) -> list[EssentialNode]:
     """Return the machines whose loss the others could not make up for by themselves."""
     if model.basis is None:
         return []
@@ -45,7 +41,7 @@ def find_essential_nodes(
     inputs = inputs_from_members(model.name, model.basis.inputs.model, capable_members)
     if not (model.on_demand or model.encoder):
         inputs = with_fixed_layers(inputs, members)
-    inputs = takeover_inputs(inputs, model, models)
+    inputs = takeover_inputs(inputs, model, plan.models, plan.served_context(model.name))
     copies = _find_stored_copies(model, members)
     essential = []
     for node_id in model.critical_nodes:

@@ -49,7 +49,7 @@ from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.serving.status.too_small import find_undersized_nodes
 from pxd.serving.vision_support import explain_no_images
 from pxd.units import GIB
-from pxd.views.causes import explain_cause, explain_missing_memory
+from pxd.views.causes import explain_cause, explain_degraded, explain_missing_memory
 from pxd.views.groups import explain_no_group
 from pxd.views.status_types import (
     DeviceView,
@@ -189,17 +189,18 @@ def _format_faults(record: NodeRecord) -> list[str]:
 def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> list[ModelView]:
     """Add to a plan's views the measured speeds, the machines that a model could not lose, and the
     price of an agent's context. Call it in a thread: it runs the planner."""
-    models = plan.models if plan else ()
+    if plan is None:
+        return views
     return [
         msgspec.structs.replace(
             view,
             metrics=[] if model.encoder else collect_pipeline_speeds(model, members),
-            cannot_lose=find_essential_nodes(model, models, members),
+            cannot_lose=find_essential_nodes(model, plan, members),
             agent_context_price=estimate_context_price(
                 model, plan, members, AGENT_CONTEXT, view.context
             ),
         )
-        for view, model in zip(views, models, strict=True)
+        for view, model in zip(views, plan.models, strict=True)
     ]
 
 
@@ -267,7 +268,7 @@ def model_views(
                 state=state,
                 reason=explain_cause(status.cause, model.name, members),
                 cause=status.cause.code if status.cause else None,
-                shortage=explain_missing_memory(status.cause, members),
+                shortage=explain_missing_memory(status.cause, model.name, members),
                 layers=model.layers,
                 context=limits.advertised,
                 max_context=model.max_context,
@@ -289,6 +290,7 @@ def model_views(
                 spares=_spare_views(model, members),
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
                 warning=_self_test_warnings(model, members),
+                degraded=explain_degraded(model.name, plan, members),
                 standby=standby_views(model, members),
                 why_no_group=explain_no_group(grouping.why_no_group, names),
                 speculation=_speculation_view(model, members),

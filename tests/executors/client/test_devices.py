@@ -172,7 +172,7 @@ async def test_a_cpu_without_pytorch_has_the_speed_of_llama_cpp(box: Box) -> Non
     assert (cpu.executors, cpu.tflops) == (("llama.cpp", "mlx"), 1)
 
 
-def test_a_gpu_offers_what_its_driver_says_is_free(
+async def test_a_gpu_offers_what_its_driver_says_is_free(
     box: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = box.directory / "nvidia-smi"
@@ -180,7 +180,7 @@ def test_a_gpu_offers_what_its_driver_says_is_free(
     command.chmod(0o755)
     monkeypatch.setenv("PATH", str(box.directory))
     gpu = Device(kind="cuda", memory=24 * GIB, uuid="GPU-f00")
-    [offered] = assign_memory_offers(box.settings(), [gpu])
+    [offered] = assign_memory_offers(box.settings(), await query_free_memory([gpu]))
     assert (offered.offer, offered.uuid) == (23_000 << 20, "")
     [spark] = assign_memory_offers(
         box.settings(), [Device(kind="cuda", memory=64 * GIB, integrated=True)]
