@@ -15,7 +15,8 @@ from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer, format_of
 
 MEANT = {"path": "a.py", "text": "x = 1"}
 SCHEMA = {"properties": {key: {"type": "string"} for key in MEANT}, "required": list(MEANT)}
-TOOLS = [Tool("save", parameters=SCHEMA)]
+WITH_OPTION = SCHEMA | {"properties": {key: {"type": "string"} for key in (*MEANT, "mode")}}
+TOOLS = [Tool("save", parameters=SCHEMA), Tool("edit", parameters=WITH_OPTION)]
 TAG_FAMILIES = ["qwen3-xml", "glm", "deepseek-v4", "minimax"]
 FAMILIES = [*TAG_FAMILIES, "gemma4", "qwen3-hermes", "mistral", "deepseek"]
 
@@ -90,6 +91,45 @@ def test_markers_in_a_value_arrive(family: str, value: str) -> None:
         call=write(family),
     )
     assert parse(family, write(family, text=text)) == ("", "", [MEANT | {"text": text}])
+
+
+@pytest.mark.parametrize("family", ["qwen3-xml", "glm", "deepseek-v4"])
+@pytest.mark.parametrize(
+    "value",
+    [
+        "a{close}b",
+        "1{close}\n</list>\n",
+        "<parameter>\n1\n</parameter>",
+        '<parameter name="a" type="b">\n1\n</parameter>',
+        '<parameter name="mode">int</parameter>',
+    ],
+)
+def test_xml_arrives_though_an_optional_argument_is_unused(family: str, value: str) -> None:
+    text = value.format(close=format_of(family).tags.end)
+    output = write(family, text=text).replace("save", "edit")
+    assert parse(family, output) == ("", "", [MEANT | {"text": text}])
+
+
+@pytest.mark.parametrize("family", TAG_FAMILIES)
+def test_last_value_of_several_lines_may_stay_open(family: str) -> None:
+    text = "if a < b:\n    pass"
+    output = write(family, text=text).replace(text + format_of(family).tags.end, text)
+    assert parse(family, output) == ("", "", [MEANT | {"text": text}])
+
+
+@pytest.mark.parametrize(
+    ("right", "slip"),
+    [
+        ("</parameter>\n</function>", "</function>\n</parameter>"),
+        ("1\n</parameter>", "1\n</parameter> </parameter>"),
+        ("1\n</parameter>", "1\n</parameter/>\n</parameter>"),
+        ("</tool_call>", "</tool_call>\nDone.</parameter>"),
+        ("=text", "=name=text"),
+    ],
+)
+def test_ambiguous_slip_gives_no_call(right: str, slip: str) -> None:
+    output = write("qwen3-xml").replace(right, slip)
+    assert parse("qwen3-xml", output) == ("", output, [])
 
 
 @pytest.mark.parametrize("family", [*TAG_FAMILIES, "gemma4"])

@@ -11,7 +11,6 @@ is no call:
 """
 
 from collections import Counter
-from collections.abc import Iterator
 from difflib import SequenceMatcher
 from itertools import pairwise
 from typing import Any
@@ -28,7 +27,7 @@ from pxd.chat.tools.marker_patterns import (
     trailing_space_to_regex,
 )
 from pxd.chat.tools.python_calls import UnterminatedArgument
-from pxd.chat.tools.tool_formats import TAG, ToolCallFormat, first_marker
+from pxd.chat.tools.tool_formats import TAG, TAG_GROUP, ToolCallFormat, first_marker
 
 _MIN_SIMILARITY = 0.8
 """How much of a closing tag a misspelt one must have, by `SequenceMatcher.ratio`."""
@@ -46,10 +45,14 @@ class TagReader:
         self._closer = tags.end.strip()
         self._gap = tags.end.removesuffix(tags.end.lstrip())
         """The white space between a value and its closing tag."""
+        border = tags.end + tags.separator + tags.begin
+        self._between = border.removeprefix(tags.end.rstrip()).removesuffix(tags.begin.lstrip())
+        """The text between a closing tag and the next opening tag."""
         before_key, _, after_key = tags.begin.strip().partition("{key}")
-        # These are empty unless the marker consists of several tags.
+        # This is empty unless the marker consists of several tags.
         self._last_tag_of_opener = tuple(TAG.findall(after_key)[-1:])
-        self._first_tag_of_closer = tuple(TAG.findall(self._closer)[:-1])
+        unfinished = self._gap + self._closer[:-1]
+        self._broken_closers = (*TAG.findall(self._closer)[:-1], unfinished, f"{unfinished}/>")
         self._words = set(_WORD.findall(self._closer.lower()))
 
         # "<parameter", with which the tags of an XML file may begin too.
@@ -67,6 +70,11 @@ class TagReader:
         closer = marker_to_regex(tags.end)
         self._first_opener = regex.compile(SPACE + opener)
         self._any_tag = regex.compile(f"(?P<closer>{closer})|{opener}")
+        # What the closing tag would close in a file, such as `<parameter id="1">`.
+        element = regex.escape(self._closer.replace("/", "").removesuffix(">"))
+        self._tag_in_value = regex.compile(
+            rf"{self._any_tag.pattern}|{element}(?:\s[^<>]{{0,{_MAX_TAG}}}+)?(?<!/)>"
+        )
         self._separator = regex.compile(f"{SPACE}(?:{marker_to_regex(tags.separator)})?{SPACE}")
         self._closers = regex.compile(closer)
 
@@ -75,6 +83,11 @@ class TagReader:
         self._call_end = regex.compile(f"{end}(?:{SPACE}{end})?")
         self._empty_body = regex.compile(SPACE + (marker_to_regex(first_marker(call_end)) or end))
         self._exact_end = regex.compile(closer + SPACE + end)
+        end_tags = TAG_GROUP.findall(tool_format.call_end + tool_format.section_end)
+        self._end_tag = regex.compile(any_of(map(marker_to_regex, end_tags)))
+        self._own_closing_tags = regex.compile(
+            rf"(?:{SPACE}(?:{closer}|{self._end_tag.pattern})){{0,8}}+\s*+"
+        )
         self._closing_tags = regex.compile(
             rf"(?:{SPACE}{closing_tags_to_regex(tool_format)}){{0,8}}+\s*+"
         )
@@ -102,9 +115,12 @@ class TagReader:
         ends = [opener.start() for opener in openers[1:]] + [body_end]
         texts = {}
         for opener, value_end in zip(openers, ends, strict=True):
-            texts[_get_key(opener)] = self._read_value(text[opener.end() : value_end], opener)
+            value = text[opener.end() : value_end]
+            texts[_get_key(opener)] = self._read_value(value, opener, context.boundary)
         if len(texts) < len(openers):
             raise ValueError("an argument is repeated")
+        if any("=" in key for key in texts.keys() - context.tool.types.keys()):
+            raise ValueError("an attribute has run into a key")
         # If no tag says that the call is complete, an optional argument may be lacking too.
         has_end = bool(masked[body_end:].strip())
         expected = context.tool.required if has_end else context.tool.types.keys()
@@ -121,6 +137,8 @@ class TagReader:
         is_past_first_end = first_end and first_end.end() < last_closer
         if is_past_first_end and self._further_call.search(text, first_end.end(), last_closer):
             raise ValueError("either a value goes on, or a damaged call follows")
+        if not call_ends and self._end_tag.search(text, 0, last_closer):
+            raise UnterminatedArgument  # Or the closing tags are out of order.
         if last_closer and self._closing_tags.fullmatch(text, last_closer):
             has_closing_tags = boundary == "marker" and text[last_closer:].strip()
             if call_ends or has_closing_tags or boundary == "end of turn":
@@ -158,18 +176,15 @@ class TagReader:
                 depth = 0
             elif is_well_formed:
                 depth += 1
-        keys_in_values = key_counts.keys() - map(_get_key, openers)
-        if any(key in tool.types or not tool.types for key in keys_in_values):
-            raise ValueError("a tag may be an argument or text")
         return openers
 
-    def _read_value(self, text: str, opener: regex.Match[str]) -> str:
+    def _read_value(self, text: str, opener: regex.Match[str], boundary: Boundary) -> str:
         """Return the value in `text`, which is all between its `opener` and what comes next."""
         closed = text.rstrip().removesuffix(self._tags.separator.strip()).rstrip()
         if closed.endswith(self._closer):
             value = self._drop_doubled_closer(closed.removesuffix(self._closer))
         else:
-            value = self._close_value(text)
+            value = self._close_value(text, boundary)
         is_doubled = value.lstrip().startswith((opener[0].strip(), *self._last_tag_of_opener))
         if is_doubled or (opener["space"] is None and value.startswith(">")):
             raise ValueError("an opening tag is doubled")
@@ -185,20 +200,21 @@ class TagReader:
     def _drop_doubled_closer(self, text: str) -> str:
         """Return the value in `text`, which a closing tag has followed."""
         value = text.removesuffix(self._gap)
-        if value.rstrip().endswith(self._first_tag_of_closer):
+        if value.rstrip().endswith(self._broken_closers):
             raise ValueError("a part of a closing tag may be doubled")
-        for closer in self._find_stray_closers(value):
+        _, closers = self._find_unmatched_tags(value)
+        for closer in closers:
             follows_space = value.endswith(" ", 0, closer.start())
-            if follows_space or not self._closing_tags.fullmatch(value, closer.end()):
+            if follows_space or not self._own_closing_tags.fullmatch(value, closer.end()):
                 continue
             # Only a line of its own tells such a tag from the end of a value.
-            if not self._gap or value[closer.end() :].strip():
+            if not self._gap or value[closer.end() :] not in ("", self._gap):
                 raise ValueError("a closing tag may be doubled")
             if closer.start() > 0 and closer.end() == len(value):
                 return value[: closer.start()].removesuffix(self._gap)
         return value
 
-    def _close_value(self, text: str) -> str:
+    def _close_value(self, text: str, boundary: Boundary) -> str:
         """Return the value in `text`, whose closing tag is misspelt or missing."""
         value, begin, rest = text.rstrip().rpartition(self._gap + self._closer[0])
         tag = self._closer[0] + rest
@@ -210,8 +226,11 @@ class TagReader:
             if not is_unclear and not closes_element:
                 return value
         value = text.removesuffix("\n") if self._tags.begin.startswith("\n") else text
-        # Without a tag, nothing says where a longer text ends, or with which white space.
-        if not value or "\n" in value or value != value.strip() or self._has_markup(value):
+        head, _, last_line = value.rpartition("\n")
+        # Without a tag, nothing says whose white space it is, or that a longer text has ended.
+        if not value or value != value.strip() or self._has_markup(last_line):
+            raise UnterminatedArgument
+        if head and (boundary != "end of turn" or self._closer[:-1] in head):
             raise UnterminatedArgument
         return value
 
@@ -221,33 +240,51 @@ class TagReader:
             part in text.lower() for part in (self._closer[0], self._closer[-1], *self._words)
         )
 
-    def _find_stray_closers(self, value: str) -> Iterator[regex.Match[str]]:
-        """Yield the closing tags that stand as the template's do, and close nothing in `value`."""
-        depth = 0
-        for tag in self._any_tag.finditer(value):
+    def _find_unmatched_tags(
+        self, value: str
+    ) -> tuple[list[regex.Match[str]], list[regex.Match[str]]]:
+        """Return the unmatched opening tags, and closing tags that stand as the template's do."""
+        openers = []
+        closers = []
+        for tag in self._tag_in_value.finditer(value):
             if not tag["closer"]:
-                depth += 1
-            elif depth:
-                depth -= 1
+                openers.append(tag)
+            elif openers:
+                openers.pop()
             elif tag.start() == 0 or value.endswith(self._gap, 0, tag.start()):
-                yield tag
+                closers.append(tag)
+        return openers, closers
 
     def _check_nothing_is_swallowed(self, texts: dict[str, str], tool: Signature) -> None:
-        """Raise if an argument whose opening tag is lost may follow a closing tag in a value."""
-        closers = [closer for text in texts.values() for closer in self._find_stray_closers(text)]
-        if not closers:
+        """Raise if an unmatched tag in a value may be the border to an argument that is missing."""
+        missing = (tool.types.keys() | tool.required) - texts.keys()
+        if tool.types and not missing:
             return
-        lacks_text = not tool.types or not tool.text_keys <= texts.keys()
-        lacks_any = not tool.types.keys() <= texts.keys()
-        if not tool.required <= texts.keys():
-            raise ValueError("a value may have swallowed a required argument")
-        for closer in closers:
-            rest = closer.string[closer.end() : closer.end() + _MAX_TAG]
-            if not rest.strip() or regex.match(r""" \w|[,.;:)`'"]""", rest):
-                continue  # The tag is a word in a sentence.
-            is_literal = regex.match(r"(?i)\s*+(?:[-\d\[{]|true|false)", rest)
-            if lacks_text or (lacks_any and (is_literal or self._has_markup(rest))):
-                raise ValueError("a value may have swallowed an argument")
+        lacks_required = bool(missing & tool.required)
+        lacks_text = not tool.types or bool(missing & tool.text_keys)
+        tag_words = missing | self._words
+        for value in texts.values():
+            openers, closers = self._find_unmatched_tags(value)
+            keys = {_get_key(opener) for opener in openers if opener["key"]}
+            if any(key in missing or not tool.types for key in keys if key not in texts):
+                raise ValueError("a tag may be an argument or text")
+            for closer in closers:
+                rest = value[closer.end() : closer.end() + _MAX_TAG]
+                if lacks_required or self._may_be_argument(rest, tag_words, may_be_text=lacks_text):
+                    raise ValueError("a value may have swallowed an argument")
+
+    def _may_be_argument(self, rest: str, tag_words: set[str], *, may_be_text: bool) -> bool:
+        """Whether the `rest` after a closing tag may be an argument with a damaged or lost tag."""
+        if not rest.strip() or regex.match(r""" \w|[,.;:)`'"]""", rest):
+            return False  # The closing tag is a word in a sentence.
+        line = rest.lstrip().partition("\n")[0]
+        if tag_words.intersection(regex.findall(r"[\w-]+", line) + _WORD.findall(line)):
+            return True
+        # One slip does not lose several tags, or the line break before them.
+        if "</" in self._tags.begin or not rest.startswith(self._between):
+            return False
+        is_literal = bool(regex.match(r"(?i)[-\d\[{]|true|false", line))
+        return is_literal or (may_be_text and not line.startswith("</"))
 
     def _convert(
         self, texts: dict[str, str], openers: list[regex.Match[str]], context: CallContext
