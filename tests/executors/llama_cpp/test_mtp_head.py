@@ -9,7 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from pxd.weights.gguf import read_header
 from tests.markers import extended_except
+from tests.simulated_card.card import SimulatedCard, skip_without_card
 
 pytest.importorskip("llama_cpp")
 
@@ -20,7 +22,6 @@ from pxd.executors.worker.mtp import MAX_MTP_BATCH, MtpDrafter
 from pxd.models.describe import describe_files
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
-from pxd.weights.gguf import read_header
 from pxd.wire import MAX_MTP_TOKENS, Drafts, SamplingParams
 from tests.executors.llama_cpp.tiny import FAMILIES, MTP, VOCAB_SIZE, WIDTH, tiny_gguf
 from tests.executors.scheduled import GREEDY, ScheduledPipeline
@@ -162,3 +163,17 @@ def test_the_last_stage_gets_the_embeddings_and_memory_for_the_head(tmp_path: Pa
     cost = combine_costs(describe(path), None)
     beside = cost.non_layer_bytes(embedding=False) - cost.lm_head_bytes
     assert beside > sum(tensors[name].nbytes for name in head)
+
+
+def test_the_heads_experts_are_in_ram_if_all_others_are(tmp_path: Path) -> None:
+    skip_without_card()
+    file = with_head(tmp_path, "qwen35moe")
+    path = directory_of(file, tmp_path)
+    card = SimulatedCard(tmp_path / "card")
+    with card.plugged_in():
+        pipeline = ScheduledPipeline.load(path, WHOLE, ("llama.cpp",), host_layers=LAYERS)
+    assert pipeline.infos[0].capabilities.has_mtp
+    tensors = read_header(file).tensors
+    on_host = (name for name in tensors if "_exps" in name or "token_embd" in name)
+    pinned = [event.size for event in card.new_events() if event.name == "pinned"]
+    assert sum(tensors[name].nbytes for name in on_host) in pinned
