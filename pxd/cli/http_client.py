@@ -60,7 +60,7 @@ def _read_error(response: http.client.HTTPResponse, url: str) -> DaemonError:
         error = json.loads(body)["error"]
         remedy = _API_KEY_HINT if error["code"] == "invalid_api_key" else ""
         return DaemonError(f"{error['message']}{remedy}", error["code"], retry_after)
-    except (ValueError, TypeError, KeyError):
+    except (ValueError, RecursionError, TypeError, KeyError):
         text = f"{url} returned HTTP {response.status}; is it a pxd node?"
         return DaemonError(text, None, retry_after)
 
@@ -232,5 +232,5 @@ class Client:
             if has_output:
                 raise StreamFailed(f"lost the connection during the response: {error}") from error
             raise
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise StreamFailed(f"the node sent an invalid response: {error}") from error

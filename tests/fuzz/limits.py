@@ -10,7 +10,8 @@ from pathlib import Path
 from tests.fuzz.target import Target
 
 BASE_CPU_S = 0.5
-CPU_S_PER_BYTE = 20e-6
+CPU_S_PER_BYTE = 50e-6
+"""Three times what the slowest linear case takes: an output of nothing but markers."""
 BASE_MEMORY_BYTES = 32 << 20
 MEMORY_PER_BYTE = 100
 """Python needs about half of this for the objects of a text such as `[[],[],...]`."""

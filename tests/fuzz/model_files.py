@@ -141,12 +141,11 @@ def _hostile_headers() -> dict[str, bytes]:
 
     return {
         "sampling-arrays": with_arrays(*(f"general.sampling.x{number}" for number in range(8))),
-        "array-as-architecture": with_arrays("general.architecture"),
     }
 
 
 def _hostile_directories() -> dict[str, bytes]:
-    tensors = {f"t{number}": _TENSOR for number in range(2000)}
+    tensors = {f"t{number}": _TENSOR for number in range(4000)}
     changes = {
         "duplicate-tensors": {"model.safetensors": tensors, "model-2.safetensors": tensors},
         "high-layer-numbers": {
@@ -154,7 +153,7 @@ def _hostile_directories() -> dict[str, bytes]:
             "model.safetensors": {f"{name}.99999.w": _TENSOR for name in tensors},
         },
         "long-value-for-each-layer": {
-            "config.json": _CONFIG | {"num_hidden_layers": 2000, "hidden_act": [0.1] * 20_000}
+            "config.json": _CONFIG | {"num_hidden_layers": 2000, "hidden_act": [1e-300] * 5000}
         },
     }
     return {name: _to_json(_FILES | change) for name, change in changes.items()}

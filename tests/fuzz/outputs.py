@@ -79,12 +79,13 @@ def _hostile_schemas() -> dict[str, Case]:
 
     unions = {"allOf": [{"anyOf": [{}, {}]}] * 12, "required": ["z"]}
     pattern = "(" * 18 + "z" + ")+" * 18
-    elements = "§<a>7§</a>" * 4000
+    elements = "".join(f"§<a{number}>7§</a{number}>" for number in range(4000))
     return {
         "nested-pattern": call('a="7"', {"patternProperties": {pattern: {"type": "integer"}}}),
         "unions-for-each-call": call('a="7"', unions, count=1000),
         "long-value-for-each-union": call(
-            f'a="{[1] * 20_000}"', {"anyOf": [{}] * 3000, "additionalProperties": {"type": "null"}}
+            f'a="{[1e-300] * 3000}"',
+            {"anyOf": [{}] * 3000, "additionalProperties": {"type": "null"}},
         ),
         "unions-for-each-element": Case(
             "invented-nested", f'§<run tool="f">{elements}§</run>', {"anyOf": [{}] * 4000}

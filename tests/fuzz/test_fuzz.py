@@ -11,7 +11,7 @@ from tests.fuzz.mutate import Mutator
 from tests.fuzz.targets import Target, all_targets
 
 INPUTS = 400
-CPU_SLACK = 3.0
+CPU_SLACK = 2.0
 """The suite must also pass on slow machines."""
 TARGETS = all_targets()
 
@@ -47,6 +47,16 @@ def test_nothing_but_a_refusal(target: Target) -> None:
 def test_earlier_findings_stay_mended(target: Target, data: bytes) -> None:
     warm_up(target)
     parse_within_limits(target, data, CPU_SLACK)
+
+
+@pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
+def test_deep_nesting_is_at_worst_refused(target: Target) -> None:
+    """Random changes take minutes to get this deep in every parser."""
+    warm_up(target)
+    nested_json = b'{"x":' + b"[" * 5000 + b"]" * 5000 + b"}"
+    nested_msgpack = b"\x81\xa1x" + b"\x91" * 5000 + b"\0"
+    for data in (nested_json, nested_msgpack):
+        parse_within_limits(target, data, CPU_SLACK)
 
 
 def test_a_hang_is_found() -> None:
