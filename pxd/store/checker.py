@@ -8,7 +8,6 @@ If it does not, the file is *refuted*, and no stage uses it. The same node then 
 file. The proof from that shows which chunks are wrong, and only those are dropped.
 """
 
-import hashlib
 import logging
 import math
 import time
@@ -24,7 +23,7 @@ from pxd.store.core.chunks import mask_of
 from pxd.store.core.manifest import File
 from pxd.store.disk.blob import Blob
 from pxd.store.disk.disk import Disk, describe_origin
-from pxd.store.disk.hashing import DIGEST_BYTES
+from pxd.store.disk.hashing import RunningHash
 from pxd.store.disk.space import translate_disk_errors
 from pxd.store.inventory import proof_state
 from pxd.store.sync import MAX_SILENT_FAILURES, TURN_S, Attempt, Sync
@@ -48,19 +47,10 @@ class _Pass:
     def __init__(self) -> None:
         self.attempt = Attempt()
         self.num_mismatches = 0
-        self.restart()
-
-    def restart(self) -> None:
-        self.whole = hashlib.sha256()
-        self.digests = bytearray()
-
-    @property
-    def num_chunks(self) -> int:
-        return len(self.digests) // DIGEST_BYTES
+        self.hash = RunningHash()
 
     async def add(self, batch: Batch) -> None:
-        await trio.to_thread.run_sync(self.whole.update, batch.data)
-        self.digests += batch.digests
+        await trio.to_thread.run_sync(self.hash.add, batch.data, batch.digests)
         self.attempt.advance("")
 
 
@@ -79,7 +69,7 @@ class Checker:
     def proven_fraction(self, revision: str) -> float:
         blobs = self._disk.blobs_of(revision)
         done = sum(blob.file.num_chunks for blob in blobs if blob.proof == "proven")
-        done += sum(self._passes[blob].num_chunks for blob in blobs if blob in self._passes)
+        done += sum(self._passes[blob].hash.num_chunks for blob in blobs if blob in self._passes)
         return min(1.0, done / max(1, sum(blob.file.num_chunks for blob in blobs)))
 
     async def run(self) -> None:
@@ -107,7 +97,7 @@ class Checker:
 
     def _progress(self) -> object:
         states = [(blob.proof, blob.is_verified, blob.path) for blob in self._disk.blobs.values()]
-        return states, sum(work.num_chunks for work in self._passes.values())
+        return states, sum(work.hash.num_chunks for work in self._passes.values())
 
     async def _check(self, revision: str) -> None:
         copy = self._disk.copies.get(revision)
@@ -138,7 +128,7 @@ class Checker:
 
     async def _prove(self, blob: Blob, file: File, offers: Offers, *, use_hub: bool) -> None:
         work = self._passes[blob]
-        remaining = mask_of(range(work.num_chunks, file.num_chunks))
+        remaining = mask_of(range(work.hash.num_chunks, file.num_chunks))
         masks = {}
         if blob.proof != "refuted":
             peers = self._sources.choose_peers(file, offers, use_hub=False)
@@ -152,7 +142,7 @@ class Checker:
         try:
             with translate_disk_errors(file.name):
                 await self._sources.stream(blob, file, masks | {HUB: remaining}, work.add, TURN_S)
-                if work.num_chunks == file.num_chunks:
+                if work.hash.num_chunks == file.num_chunks:
                     await self._conclude(blob, file, work)
         except ModelError as error:
             if str(error) != str(work.attempt.error):
@@ -160,11 +150,11 @@ class Checker:
             work.attempt.fail(error)
 
     async def _conclude(self, blob: Blob, file: File, work: _Pass) -> None:
-        if work.whole.hexdigest() == file.sha256:
-            await trio.to_thread.run_sync(blob.accept_proof, bytes(work.digests))
+        if work.hash.whole.hexdigest() == file.sha256:
+            await trio.to_thread.run_sync(blob.accept_proof, bytes(work.hash.digests))
             log.info("%s matches its SHA-256", describe_origin(file))
             return
-        work.restart()
+        work.hash = RunningHash()
         work.num_mismatches += 1
         await trio.to_thread.run_sync(blob.refute)
         if work.num_mismatches >= MAX_MISMATCHES:

@@ -381,7 +381,7 @@ class Sync:
         pieces = []
 
         async def write(batch: Batch) -> None:
-            await trio.to_thread.run_sync(blob.write, batch.run, batch.data, batch.digests)
+            await trio.to_thread.run_sync(blob.write, batch.run, batch.data)
             verb = "downloading" if batch.source == HUB else "fetching"
             attempt.advance(f"{verb} from {self._cluster.name_of(batch.source)}")
 

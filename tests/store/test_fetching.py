@@ -254,3 +254,12 @@ async def test_a_stage_notices_only_writes_that_change_its_bytes(
         assert files.have_changed(is_loaded=True)
         file.unlink()
         assert files.have_changed(is_loaded=False)
+
+
+async def test_a_pull_ends_only_once_a_damaged_download_is_repaired(
+    clock: MockClock, home: Home
+) -> None:
+    original = home.upload()
+    home.hub.damaged_offset = IN_LAST_LAYER
+    await home.anna.pull()
+    assert intact_layers(await home.anna.store.metadata(MODEL), original) == ALL

@@ -33,7 +33,7 @@ from pxd.models.stamps import FileStamp, stamp_of
 from pxd.store.core.chunks import CHUNK_BYTES, mask_of, runs_of, split_run
 from pxd.store.core.manifest import File
 from pxd.store.disk import writes
-from pxd.store.disk.hashing import DIGEST_BYTES, FileHasher, HashedFile, hash_chunks
+from pxd.store.disk.hashing import DIGEST_BYTES, FileHasher, HashedFile, RunningHash, hash_chunks
 from pxd.wire import DECODE_ERRORS, Buffer
 
 log = logging.getLogger("pxd.store")
@@ -67,6 +67,7 @@ class Blob:
         """Makes a write and the renewal of the mark one step."""
         self._verify_lock = threading.Lock()
         self._is_deleted = False
+        self._arrived = RunningHash()
         self.num_faults = 0
         """How often bytes that may have been in use turned out wrong."""
         self.proof: ProofState = self._read_proof_state()
@@ -160,8 +161,9 @@ class Blob:
                 self._write_journal(self._all, hashed.digests)
         self._hasher.forget(hashed.path)
 
-    def write(self, run: range, data: Buffer, digests: bytes) -> None:
-        """Store chunks. Raises `ChecksumError` if their `digests` differ from the proof."""
+    def write(self, run: range, data: Buffer) -> None:
+        """Store chunks. Raises `ChecksumError` if they differ from the proof."""
+        digests = hash_chunks(data)
         with self._own_write():
             if not self._own_chunks:
                 writes.delete(self._journal)  # It may have outlived its data.
@@ -171,14 +173,19 @@ class Blob:
             if self._contradicts_proof(run, digests):
                 raise ChecksumError(f"damaged bytes of {self.file.name}")
             self._write_journal(run, digests)
+        # A file that arrives from front to back need not be read again for its proof.
+        arrived = self._arrived
+        if self.proof != "proven" and run.start == arrived.num_chunks:
+            arrived.add(data, digests)
+            if arrived.whole.hexdigest() == self.file.sha256:
+                self.accept_proof(bytes(arrived.digests))
 
     def write_whole(self, data: Buffer) -> None:
         """Store a small file. Raises `ChecksumError`."""
         if hashlib.sha256(data).hexdigest() != self.file.sha256:
             raise ChecksumError(f"{self.file.name} does not match its published SHA-256")
-        digests = hash_chunks(data)
-        self.accept_proof(digests)
-        self.write(self._all, data, digests)
+        self.accept_proof(hash_chunks(data))
+        self.write(self._all, data)
 
     def drop(self, mask: int) -> None:
         """Free the space of chunks."""
@@ -277,6 +284,7 @@ class Blob:
             self._check_own_chunks(_differing_chunks(journal, digests), digests)
             writes.replace_file(self._proof, digests + _seal(self.file, digests))
             self.proof = "proven"
+            self._arrived = RunningHash()
 
     def refute(self) -> None:
         """Note that some chunk in the cluster is wrong. Only a proof can tell which."""

@@ -26,7 +26,7 @@ from pxd.store.disk import space, views, writes
 from pxd.store.disk.blob import Blob
 from pxd.store.disk.capabilities import read_capabilities
 from pxd.store.disk.details import read_details
-from pxd.store.disk.hashing import FileHasher, HashedFile, hash_chunks
+from pxd.store.disk.hashing import FileHasher, HashedFile
 from pxd.wire import DECODE_ERRORS, MAX_COUNT
 
 log = logging.getLogger("pxd.store")
@@ -218,8 +218,7 @@ def _write_head(blob: Blob, head: bytes) -> None:
         return
     for run in runs_of(blob.file.header_chunks & ~blob.present):
         offset, size = blob.file.span(run)
-        data = head[offset : offset + size]
-        blob.write(run, data, hash_chunks(data))
+        blob.write(run, head[offset : offset + size])
 
 
 def describe_origin(file: File) -> str:

@@ -23,19 +23,34 @@ def hash_chunks(data: Buffer) -> bytes:
     return b"".join(hashlib.sha256(chunk).digest() for chunk in chunks)
 
 
+class RunningHash:
+    """The SHA-256 and the chunks' digests of a file's beginning."""
+
+    def __init__(self) -> None:
+        self.whole = hashlib.sha256()
+        self.digests = bytearray()
+
+    @property
+    def num_chunks(self) -> int:
+        return len(self.digests) // DIGEST_BYTES
+
+    def add(self, data: Buffer, digests: bytes = b"") -> None:
+        """Append chunks. Pass their `digests` if they are known."""
+        self.whole.update(data)
+        self.digests += digests or hash_chunks(data)
+
+
 def hash_file(path: Path, on_read: Callable[[int], None]) -> tuple[str, bytes]:
     """Return a file's SHA-256 and the digests of its chunks. Nothing else hashes a user's weights.
 
     `on_read` gets the size of each block. Raises `OSError`.
     """
-    whole = hashlib.sha256()
-    digests = bytearray()
+    running = RunningHash()
     with path.open("rb") as file:
         while data := file.read(READ_BYTES):
-            whole.update(data)
-            digests += hash_chunks(data)
+            running.add(data)
             on_read(len(data))
-    return whole.hexdigest(), bytes(digests)
+    return running.whole.hexdigest(), bytes(running.digests)
 
 
 class HashedFile(NamedTuple):

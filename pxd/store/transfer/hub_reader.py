@@ -26,7 +26,7 @@ class HubReader:
         self._digest = digest
         self._response = ExitStack()
         self._body: Iterator[bytes] = iter(())
-        self._buffer = bytearray()
+        self._buffer = memoryview(b"")
         self._buffer_offset = 0  # where in the file the buffer begins
         self._response_end = 0  # where in the file the response ends; 0 if none is open
         self.supports_ranges = True
@@ -39,16 +39,18 @@ class HubReader:
             HubUnavailable: Another try may succeed.
             ModelError: The hub refuses the file.
         """
-        data = bytearray()
+        pieces = []
+        start = offset
         with translate_hub_errors(self._hub.repository):
-            while len(data) < size:
-                start = offset + len(data)
+            while start < offset + size:
                 if not self._buffer_offset <= start < self._response_end:
                     self._request(start, max(offset + size, read_ahead_to))
-                data += self._consume(start, min(offset + size, self._response_end))
-        return bytes(data)
+                if piece := self._consume(start, min(offset + size, self._response_end)):
+                    pieces.append(piece)
+                    start += len(piece)
+        return b"".join(pieces)
 
-    def _consume(self, start: int, end: int) -> bytearray:
+    def _consume(self, start: int, end: int) -> memoryview:
         """Advance through the response by at most one network read, and no further than the file
         offset `end`. Return the bytes passed, except for those before the file offset `start`.
 
@@ -56,13 +58,13 @@ class HubReader:
         [150, 200). `_consume(300, 400)` drops the whole buffer and returns nothing.
         """
         if not self._buffer:
-            self._buffer += next(self._body, b"")
+            self._buffer = memoryview(next(self._body, b""))
         if not self._buffer:
             raise HubUnavailable("the connection to Hugging Face broke off")
         num_skipped = start - self._buffer_offset
         num_consumed = min(len(self._buffer), end - self._buffer_offset)
         data = self._buffer[num_skipped:num_consumed]
-        del self._buffer[:num_consumed]
+        self._buffer = self._buffer[num_consumed:]
         self._buffer_offset += num_consumed
         if self._buffer_offset == self._response_end:
             next(self._body, None)  # Exhaust the response, so that its connection can be reused.
@@ -70,7 +72,7 @@ class HubReader:
 
     def close(self) -> None:
         self._response.close()
-        self._buffer.clear()
+        self._buffer = memoryview(b"")
         self._response_end = 0
 
     def _find_in_latest_commit(self) -> HubPath:

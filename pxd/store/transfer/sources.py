@@ -17,7 +17,6 @@ from pxd.store.cluster_view import ClusterView
 from pxd.store.core.chunks import CHUNK_BYTES, runs_of, split_run
 from pxd.store.core.manifest import File, Manifest
 from pxd.store.disk.blob import Blob, proof_size, unseal_proof
-from pxd.store.disk.hashing import hash_chunks
 from pxd.store.threads import in_thread
 from pxd.store.transfer.chunk_receiver import ChunkReceiver
 from pxd.store.transfer.hub_reader import HubReader
@@ -54,6 +53,7 @@ class Batch(NamedTuple):
     run: range
     data: bytes
     digests: bytes
+    """Known only for what comes from this disk."""
     source: str
     """A node's id, or `HUB`."""
 
@@ -215,7 +215,7 @@ class Sources:
         data = await self._read_peer(node, blob.file, *blob.file.span(run))
         if len(run) == CHUNKS_PER_BATCH:
             self._seconds_per_chunk[node] = (trio.current_time() - started_at) / len(run)
-        return Batch(run, data, await in_thread(hash_chunks, data), node)
+        return Batch(run, data, b"", node)
 
     async def _read_peer(
         self, peer: str, file: File, offset: int, size: int, *, of_proof: bool = False
@@ -277,8 +277,7 @@ class _HubStream:
                     self._error = error
         if self._error and not chunks:
             raise self._error
-        data = b"".join(chunks)
-        return Batch(run[: len(chunks)], data, hash_chunks(data), HUB)
+        return Batch(run[: len(chunks)], b"".join(chunks), b"", HUB)
 
     def close(self) -> None:
         with self._lock:
