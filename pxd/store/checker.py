@@ -100,16 +100,20 @@ class Checker:
         return states, sum(work.hash.num_chunks for work in self._passes.values())
 
     async def _check(self, revision: str) -> None:
-        copy = self._disk.copies.get(revision)
+        if (copy := self._disk.copies.get(revision)) is None:
+            return
         blobs = self._disk.blobs_of(revision)
         for blob in blobs:
             if not blob.is_verified:
                 await in_thread(blob.verify)
+        files = {file.sha256: file for file in copy.manifest.files}
+        # The user may have pulled a second copy, and then deleted the first.
+        lost = (files[blob.file.sha256] for blob in blobs if blob.lost)
+        await self._sync.find_locally([file for file in lost if file.is_weights])
         unproven = [blob for blob in blobs if blob.present and blob.proof != "proven"]
-        if copy is None or not unproven:
+        if not unproven:
             return
         offers = await self._sources.find_offers([blob.file.sha256 for blob in unproven])
-        files = {file.sha256: file for file in copy.manifest.files}
         records = self._cluster.live_records()
         copies = (held for record in records for held in record.models if held.revision == revision)
         # What no node wants, such as an unused vision encoder, has to come from the hub.

@@ -259,10 +259,15 @@ class Pulls:
         is_away = any(
             model.name == name for gone in cluster.record.former_members for model in gone.models
         )
-        can_go_back = revision != old.current and (is_away or is_complete(old.current, records))
-        keep_old = can_go_back and not request.replace
+        current = old.current
+        has_old_files = is_away or is_complete(current, records)
+        if not has_old_files and is_complete(old.served, records):
+            # An update that still awaits its test is all there is to go back to.
+            old = updates.end_test(old, old.served, "")
+            has_old_files = True
+        keep_old = has_old_files and revision != old.current and not request.replace
         await self._check_room(old, revision, shares, keep_old=keep_old)
-        if (latest := cluster.model_settings.entry_of(name)) and latest.current != old.current:
+        if (latest := cluster.model_settings.entry_of(name)) and latest.current != current:
             raise ModelError("it was updated or removed meanwhile; try again")
         entry = updates.begin_update(
             old, self._stamp(), source, revision, shares, keep_old=keep_old, is_here=is_here

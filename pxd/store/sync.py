@@ -208,7 +208,7 @@ class Sync:
             disk.refresh(revision)
         try:
             self._label_copies(situation)
-        except OSError as error:
+        except (ModelError, OSError) as error:
             log.info("cannot note which models this node has: %s", error)
         decision = decide(situation, disk.holdings())
         removed = {entry.name for entry in situation.entries if not entry.current}
@@ -270,7 +270,7 @@ class Sync:
                 raise ModelError(error)
             return
         files = {file.sha256: file for file in manifest.files if missing[file.sha256]}
-        if await self._find_locally(list(files.values())):
+        if await self.find_locally(list(files.values())):
             return
         offers = await self._sources.find_offers(files)
         # Metadata is small, and may use the reserve.
@@ -283,13 +283,13 @@ class Sync:
         disk = self._disk
         await self.change_disk(lambda: disk.save(disk.copies.get(want.revision, Copy(manifest))))
 
-    async def _find_locally(self, files: list[File]) -> bool:
+    async def find_locally(self, files: list[File]) -> bool:
         """Use the files that other programs have on this machine. Return whether there are any."""
         blobs = self._disk.blobs
         has_found = False
         for file in files:
-            if hashed := await in_thread(find_on_this_machine, file, self._disk.hasher):
-                blob = blobs[file.sha256]
+            hashed = await in_thread(find_on_this_machine, file, self._disk.hasher)
+            if hashed and (blob := blobs.get(file.sha256)):
                 if file.is_weights:
                     await in_thread(blob.borrow, hashed)
                 else:

@@ -9,7 +9,9 @@ from trio.testing import MockClock
 from pxd.cluster.model_choice import ChoiceError
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.stamps import FileStamp
 from pxd.p2p.network import CallFailed
+from pxd.settings import DataFiles
 from pxd.store.checker import SCRUB_POLL_S
 from pxd.store.core.chunks import CHUNK_BYTES
 from pxd.store.transfer.protocol import READ, ReadRequest
@@ -141,7 +143,7 @@ async def test_bit_rot_is_found_and_repaired(
 ) -> None:
     monkeypatch.setattr("pxd.store.checker.SCRUB_AFTER_S", -1e10)
     monkeypatch.setattr("pxd.store.sync.RESCAN_S", 300)
-    monkeypatch.setattr("pxd.store.disk.blob.Blob._stamps", lambda _: ((1, 1, 1, 1),) * 2)
+    monkeypatch.setattr("pxd.store.disk.blob.Blob._stamps", lambda _: (FileStamp(1, 1, 1, 1),) * 2)
     monkeypatch.setattr(trio.from_thread, "run", lambda *_: None)
     original = home.upload()
     await home.pin(HALVES)
@@ -263,3 +265,29 @@ async def test_a_pull_ends_only_once_a_damaged_download_is_repaired(
     home.hub.damaged_offset = IN_LAST_LAYER
     await home.anna.pull()
     assert intact_layers(await home.anna.store.metadata(MODEL), original) == ALL
+
+
+async def test_a_disk_that_was_unplugged_keeps_its_layers(clock: MockClock, home: Home) -> None:
+    await home.ben.stop()
+    mount = home.ben.files.root / "big"
+    mount.mkdir()
+    home.ben.files = DataFiles(home.ben.files.root, str(mount))
+    await home.ben.start()
+    original = home.upload()
+    await home.pin(HALVES)
+    home.hub.fails_after = 0
+    unplugged = mount.rename(mount.with_name("unplugged"))
+    await trio.sleep(15)
+    assert not home.ben.copy().layer_ranges
+    unplugged.rename(mount)
+    await trio.sleep(30)
+    assert home.ben.copy().layer_ranges == ((2, 4),)
+    assert intact_layers(await home.ben.load(), original) == {2, 3}
+
+
+async def test_a_deleted_blob_is_fetched_again(clock: MockClock, home: Home) -> None:
+    original = home.upload()
+    await home.pin(HALVES)
+    [file] = (await home.ben.load()).glob("*.safetensors")
+    file.resolve().unlink()
+    assert intact_layers(await home.ben.load(), original) == {2, 3}

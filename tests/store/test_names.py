@@ -204,3 +204,23 @@ async def test_a_store_can_be_moved_to_another_disk(clock: MockClock, home: Home
     shutil.rmtree(old.store)
     await home.ben.start()
     assert intact_layers(await home.ben.load(), original) == {2, 3}
+
+
+async def test_a_copied_file_is_used_once_the_first_is_gone(clock: MockClock, home: Home) -> None:
+    await home.anna.pull(write_random(home.root / "a/tiny"))
+    await home.anna.pull(shutil.copytree(home.root / "a", home.root / "b") / "tiny")
+    shutil.rmtree(home.root / "a")
+    await trio.sleep(30)
+    assert home.anna.copy("tiny").is_whole
+
+
+async def test_an_untested_update_outlasts_the_next_pull(clock: MockClock, home: Home) -> None:
+    home.cache(home.upload())
+    await home.anna.pull()
+    home.upload(seed=1)
+    await update(home)
+    shutil.rmtree(home.root / "cache")
+    home.upload(seed=2)
+    home.hub.fails_after = home.hub.sent + CHUNK_BYTES
+    await update(home)
+    assert home.anna.copy().is_whole

@@ -72,9 +72,8 @@ class Blob:
         """How often bytes that may have been in use turned out wrong."""
         self.proof: ProofState = self._read_proof_state()
         self._own_chunks = 0
-        for run in split_run(self._all, DIGESTS_PER_READ):
-            listed = _differing_chunks(self._read_digests(self._journal, run), None)
-            self._own_chunks |= listed << run.start
+        self._inodes: list[int] = []
+        """Of the data and the journal that `_own_chunks` describes."""
         self._mark = _read_mark(self._mark_path) or _Mark()
         self._loan = _read_mark(self._loan_path)
         self.is_borrowed = False
@@ -116,8 +115,12 @@ class Blob:
         """Notice what other programs have done to the files. This reads no data."""
         with self._lock:
             stamps = self._stamps()
-            if stamps[0] is None:
-                self._own_chunks = 0
+            # Files also come back, as when their disk was unplugged for a while.
+            inodes = [stamp.inode for stamp in stamps if stamp]
+            if inodes != self._inodes:
+                with suppress(OSError):  # The next call tries again.
+                    self._own_chunks = self._read_journal() if all(stamps) else 0
+                    self._inodes = inodes
             is_borrowed = False
             is_marked = self._mark.stamps == stamps and self._mark.verified_at > 0
             is_verified = is_marked or not self._own_chunks
@@ -165,7 +168,7 @@ class Blob:
         """Store chunks. Raises `ChecksumError` if they differ from the proof."""
         digests = hash_chunks(data)
         with self._own_write():
-            if not self._own_chunks:
+            if not self.own_path.exists():
                 writes.delete(self._journal)  # It may have outlived its data.
             writes.write_at(self.own_path, self.file.size, run.start * CHUNK_BYTES, data)
         writes.flush(self.own_path)
@@ -313,6 +316,13 @@ class Blob:
     def _read_digests(self, path: Path, run: range) -> bytes:
         size = len(run) * DIGEST_BYTES
         return _read_at(path, run.start * DIGEST_BYTES, size).ljust(size, b"\0")
+
+    def _read_journal(self) -> int:
+        """Return the mask of the chunks that are listed as present."""
+        mask = 0
+        for run in split_run(self._all, DIGESTS_PER_READ):
+            mask |= _differing_chunks(self._read_digests(self._journal, run), None) << run.start
+        return mask
 
     def _write_journal(self, run: range, digests: bytes | None) -> None:
         """List chunks as present, or without `digests` as missing."""
