@@ -68,6 +68,12 @@ def has_leaving_node(pipeline: PipelinePlan, members: Members) -> bool:
     return any(members[node].record.leaving for node in pipeline.nodes if node in members)
 
 
+def has_rebuilding_stage(pipeline: PipelinePlan, members: Members) -> bool:
+    records = (members[node].record for node in pipeline.nodes if node in members)
+    reports = (report for record in records for report in record.stages)
+    return any(report.rebuilding and report.pipeline == pipeline.id for report in reports)
+
+
 def head_report(pipeline: PipelinePlan, members: Members) -> StageReport | None:
     """Return the report of the pipeline's first stage."""
     head = members.get(pipeline.head)

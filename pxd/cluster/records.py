@@ -210,6 +210,10 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The `StagePlan.context` that is in effect. It also lags behind a new plan."""
     layout: Layout = NO_LAYOUT
     """The `StagePlan.layout` that its executor was last given."""
+    allocated_bytes: Count = 0
+    """How much of `kv_bytes` a cache that cannot be resized has taken."""
+    rebuilding: bool = False
+    """That cache is about to be replaced with an empty one, so the head offloads it now."""
     restarts: Count = 0
     """How often its executor died."""
     hangs: Count = 0

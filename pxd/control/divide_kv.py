@@ -17,7 +17,6 @@ from pxd.cluster.plan_memory import (
     BytesByDevice,
     bytes_reserved_by_models,
     get_stage_sizes,
-    reserved_kv_bytes,
     shrink_to_reserved_kv,
     split_into_ranks,
 )
@@ -34,7 +33,7 @@ class _PipelineCache:
     """The KV cache of a pipeline; `tokens` is 0 while it has only what it reserves."""
 
     stages: list[list[tuple[StagePlan, StageSizes | None]]]
-    """The ranks of each stage."""
+    """The ranks of each stage, with the least `kv_bytes` that they get."""
     context: int
     is_preallocated: bool
     tokens: int = 0
@@ -50,16 +49,20 @@ class _PipelineCache:
 
 
 def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
-    """Return a rank's KV bytes for `tokens`, but no less than the planner reserved for it."""
-    return max(
-        reserved_kv_bytes(sizes, rank), sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0
-    )
+    """Return a rank's KV bytes for `tokens`, but no less than it has."""
+    return max(rank.kv_bytes, sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0)
 
 
-def divide_kv(models: Sequence[ModelPlan], usable: BytesByDevice) -> list[ModelPlan]:
-    """Return the models with `kv_bytes` set on all stages. `usable` has each device's bytes."""
+def divide_kv(
+    models: Sequence[ModelPlan], usable: BytesByDevice, fixed: Sequence[ModelPlan] = ()
+) -> list[ModelPlan]:
+    """Return the models with `kv_bytes` set on all stages. `usable` has each device's bytes.
+
+    The stages in `fixed` first get the `kv_bytes` that they have there.
+    """
     free = usable - bytes_reserved_by_models(models)
     caches = _collect_caches(models)
+    free = _grant_fixed_caches(caches, fixed, free)
     all_caches = list(caches.values())
     free = _grow_caches(all_caches, free, num_contexts=1)
     # llama.cpp's caches get their second context first. They hold that memory already, and should
@@ -79,6 +82,21 @@ def divide_kv(models: Sequence[ModelPlan], usable: BytesByDevice) -> list[ModelP
         )
         for model in models
     ]
+
+
+def _grant_fixed_caches(
+    caches: dict[str, _PipelineCache], fixed: Sequence[ModelPlan], free: BytesByDevice
+) -> BytesByDevice:
+    """Raise the least `kv_bytes` of `caches` in place. Return the bytes left free."""
+    for pipeline in (pipeline for model in fixed for pipeline in model.pipelines):
+        if pipeline.id not in caches:
+            continue
+        for stage, ranks in zip(pipeline.stages, caches[pipeline.id].stages, strict=True):
+            rank, sizes = ranks[0]
+            extra_bytes = min(max(0, stage.kv_bytes - rank.kv_bytes), free[rank.device_id])
+            free = free - BytesByDevice({rank.device_id: extra_bytes})
+            ranks[0] = rank.with_kv_bytes([rank.kv_bytes + extra_bytes]), sizes
+    return free
 
 
 def _size_spares(
@@ -110,8 +128,9 @@ def _collect_caches(models: Sequence[ModelPlan]) -> dict[str, _PipelineCache]:
             continue
         for pipeline in model.all_pipelines:
             if covers_all_layers(pipeline.placement, sizes.model.layers):
+                stages = [shrink_to_reserved_kv(model, stage) for stage in pipeline.stages]
                 caches[pipeline.id] = _PipelineCache(
-                    stages=[split_into_ranks(model, sizes, stage) for stage in pipeline.stages],
+                    stages=[split_into_ranks(model, sizes, stage) for stage in stages],
                     context=round_up_to_blocks(model.max_context or DEFAULT_CONTEXT),
                     is_preallocated=sizes.model.gguf,
                 )

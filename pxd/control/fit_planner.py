@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models, planned_context
 from pxd.cluster.plans import ModelPlan
+from pxd.control.pinned_caches import has_fixed_cache, size_pinned_caches
 from pxd.control.several_models import (
     PlanRequest,
     longest_context,
@@ -93,8 +94,29 @@ class FitPlanner:
         # `taken` is either empty or the memory of all other models, so a bool identifies it.
         key = (tuple(settings), bool(taken))
         if key not in self._plan_cache:
-            self._plan_cache[key] = {plan.name: plan for plan in plan_models(requests, taken)}
+            plans = self._plan_pinned_first(requests, contexts, taken)
+            self._plan_cache[key] = {plan.name: plan for plan in plans}
         return self._plan_cache[key]
+
+    def _plan_pinned_first(
+        self, requests: list[PlanRequest], contexts: ContextByModel, taken: BytesByDevice
+    ) -> list[ModelPlan]:
+        """Plan the models on demand in the memory that `fixed_caches` leave."""
+        on_demand = [request for request in requests if request.model.name not in self._pinned]
+        fixed = self.fixed_caches(contexts) if on_demand else []
+        if not fixed:
+            return plan_models(requests, taken)
+        plans = plan_models(on_demand, taken + bytes_reserved_by_models(fixed, whole_cache=True))
+        # Further replicas and spares of the pinned models get what is left after that.
+        pinned = [request for request in requests if request.model.name in self._pinned]
+        return plan_models(pinned, taken + bytes_reserved_by_models(plans)) + plans
+
+    def fixed_caches(self, contexts: ContextByModel) -> list[ModelPlan]:
+        """Return what the pinned models keep; nothing if all can resize their caches."""
+        if not any(has_fixed_cache(self._requests[name].model) for name in self._pinned):
+            return []
+        pinned = {name: contexts.get(name, SHORTEST_CONTEXT) for name in self._pinned}
+        return size_pinned_caches(self.plan(pinned).values(), pinned, self._snapshot)
 
     def current_context(self, name: str) -> int:
         """Return a model's context in the current plan, in tokens; 0 if it is not planned."""
@@ -113,7 +135,11 @@ class FitPlanner:
         """Return the memory that the other pinned models do not give up."""
         pinned = (request for key, request in self._requests.items() if key in self._pinned)
         others = [request for request in pinned if request.model.name != name]
-        return bytes_reserved_by_models(plan_with_min_context(others))
+        taken = bytes_reserved_by_models(plan_with_min_context(others))
+        if others:
+            fixed = [model for model in self.fixed_caches({}) if model.name != name]
+            taken |= bytes_reserved_by_models(fixed, whole_cache=True)
+        return taken
 
     def explain_no_fit(self, name: str) -> Cause:
         """Why a model does not fit even if all others on demand are unloaded."""

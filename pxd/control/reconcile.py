@@ -97,7 +97,7 @@ def _plan_models(
         name: with_absent_machines(cause, name, snapshot)
         for name, cause in residents.pending.items()
     }
-    return _finalize(models, residents.contexts, snapshot), pending
+    return _finalize(models, residents.contexts, planner, snapshot), pending
 
 
 def _list_wanted_models(snapshot: Snapshot) -> list[str]:
@@ -153,11 +153,12 @@ def _make_placeholder_plan(name: str, description: Description) -> ModelPlan:
 
 
 def _finalize(
-    models: Sequence[ModelPlan], needs: ContextByModel, snapshot: Snapshot
+    models: Sequence[ModelPlan], needs: ContextByModel, planner: FitPlanner, snapshot: Snapshot
 ) -> list[ModelPlan]:
     """Give the memory that is left to the KV caches, and add what only nodes need to know."""
     records = [member.record for member in snapshot.members.values()]
     scratch_bytes = BytesByDevice({record.id: record.copy_bytes for record in records})
+    usable = usable_bytes(records) - scratch_bytes
     sources = {entry.name: entry.source for entry in snapshot.settings.names}
     return [
         replace(
@@ -166,7 +167,7 @@ def _finalize(
             cause=model.cause and with_absent_machines(model.cause, model.name, snapshot),
             resumes=is_recovering(model, snapshot.model(model.name), snapshot.members),
         )
-        for model in divide_kv(models, usable_bytes(records) - scratch_bytes)
+        for model in divide_kv(models, usable, planner.fixed_caches(needs))
     ]
 
 

@@ -162,7 +162,6 @@ class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):
     requests: int  # open requests
     held: Count = 0  # blocks of those requests
     kept: Count = 0  # blocks of requests that have ended
-    free_bytes: Count = 0  # of the device, if the cache was allocated all at once
 
 
 class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):

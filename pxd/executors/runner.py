@@ -250,7 +250,7 @@ class KVCache(Protocol):
         their memory is freed. Requests that have any in their tables are ended next."""
 
     def free_memory(self) -> int:
-        """Return the bytes left to allocate. Needed if `spec` has `sizes` or `allocated_bytes`."""
+        """Return the bytes left to allocate. Needed if `spec` has `sizes`."""
 
     def scratch(self) -> AbstractContextManager[int]:
         """Act as an empty cache within this context, without disturbing any request.

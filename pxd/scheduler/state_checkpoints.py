@@ -11,9 +11,9 @@ from collections.abc import Collection, Sequence
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash
 from pxd.wire import ImageSpan, find_split_bidirectional_span
 
-TAIL_TOKENS = 8
+TAIL_TOKENS = 4
 """The next turn may differ in this many last tokens of a prompt. They open the assistant's message,
-which templates render differently once they drop its reasoning. `llama-server` allows for four."""
+which templates render differently once they drop its reasoning. `llama-server` does the same."""
 
 MIN_GAP = 4
 """A checkpoint within a prompt must be this many blocks after the one before."""
@@ -56,9 +56,12 @@ def choose_save_positions(
         return []
     last_message = _find_last_message_start(tokens, message_end_ids, start)
     system_end = find_system_prompt_end(tokens, message_end_ids)
+    candidates = {last_message, matched}
+    if system_end <= last_message:  # Otherwise it is the last message, and ends near `end`.
+        candidates.add(system_end)
     chosen = []
     previous = start
-    for position in sorted({system_end, last_message, matched}):
+    for position in sorted(candidates):
         min_gap = LONG_TURN if start and 0 < system_end < position else MIN_GAP
         if previous + min_gap <= position < end:
             chosen.append(position)

@@ -57,14 +57,59 @@ async def test_lent_context_comes_back_only_when_a_request_needs_it(clock: MockC
 
 async def test_a_growing_conversation_takes_context_back_in_large_steps(clock: MockClock) -> None:
     leader = leader_on("cuda")
-    leader.choose("sums", "other")
+    leader.choose()
+    other = ModelDemand("other", 1, waiting=True, tokens=100)
+    leader.record("a", demands=(replace(other, name="sums"), other))
     shared = await settled_context(leader)
     contexts = set()
     for tokens in range(shared + 4096, shared + 16_384, 4096):
-        leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=tokens),))
+        leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=tokens), other))
         contexts.add(await settled_context(leader))
     assert len(contexts) == 1
     assert contexts.pop() > shared
+
+
+@pytest.mark.parametrize(("gib", "fits"), [(20, False), (23, False), (28, True)])
+async def test_a_pinned_model_lends_nothing_that_it_has_allocated(
+    clock: MockClock, gib: int, fits: bool
+) -> None:
+    leader = Leader(Models(gguf_model), a=gib)
+    leader.device("a", Device(kind="cuda", tflops=1.0, executors=(LLAMA_CPP,)))
+    await settled_context(leader)
+    [before] = leader.model().pipelines[0].stages
+    allocated = min(before.kv_bytes, 12 << 30)
+    [report] = leader.cluster.members["a"].record.stages
+    leader.record("a", stages=(replace(report, allocated_bytes=allocated),))
+    leader.record("a", demands=(ModelDemand("other", 1, waiting=True, tokens=CONTEXT),))
+    await settled_context(leader)
+    [after] = leader.model().pipelines[0].stages
+    assert after.kv_bytes >= allocated
+    assert after == replace(before, kv_bytes=after.kv_bytes)
+    if fits:
+        assert leader.model("other").pipelines
+    else:
+        assert leader.plan.pending["other"].code == "crowded"
+
+
+async def test_beside_a_pinned_model_that_fills_the_card_another_runs_on_the_cpu(
+    clock: MockClock,
+) -> None:
+    leader = leader_on("cuda")
+    [card] = leader.cluster.members["a"].record.devices
+    leader.record("a", devices=(replace(card, offer=15 << 30), replace(card, kind="cpu")))
+    await settled_context(leader)
+    before = leader.model().pipelines[0].stages[0]
+    leader.record("a", demands=(ModelDemand("other", 1, waiting=True, tokens=100),))
+    assert await settled_context(leader) == before.context
+    assert 1 in [stage.device for stage in leader.model("other").pipelines[0].stages]
+
+
+async def test_two_pinned_models_keep_their_shares(clock: MockClock) -> None:
+    leader = leader_on("cuda")
+    leader.choose("sums", "other")
+    shared = await settled_context(leader)
+    leader.record("a", demands=(ModelDemand("other", 1, waiting=True, tokens=CONTEXT),))
+    assert await settled_context(leader) == shared
 
 
 async def test_a_hybrid_lists_only_the_context_that_the_planner_can_grant(clock: MockClock) -> None:

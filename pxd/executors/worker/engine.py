@@ -305,10 +305,7 @@ class Engine:
             return MemoryReport(requests=0)
         cache = self.runner.kv_cache
         held, kept = cache.usage()
-        free_bytes = 0 if cache.spec.allocated_bytes is None else cache.free_memory()
-        return MemoryReport(
-            requests=len(self._requests), held=held, kept=kept, free_bytes=free_bytes
-        )
+        return MemoryReport(requests=len(self._requests), held=held, kept=kept)
 
     def probe(self) -> StepOutput:
         """Run `build_probe_step` like any other step, but isolated from all requests and their KV.

@@ -30,6 +30,7 @@ from pxd.cluster.pipeline_status import (
     Members,
     PipelineStatus,
     has_leaving_node,
+    has_rebuilding_stage,
     pipeline_status,
 )
 from pxd.cluster.plans import PipelinePlan
@@ -486,8 +487,10 @@ class Head:
 
     def on_change(self, members: Members) -> None:
         """Open or close the session as the stages' reports demand."""
-        self._offload_pacer.is_node_leaving = has_leaving_node(self.pipeline, members)
-        if self._offload_pacer.is_node_leaving:
+        is_leaving = has_leaving_node(self.pipeline, members)
+        is_rebuilding = has_rebuilding_stage(self.pipeline, members)
+        self._offload_pacer.is_cache_ending = is_leaving or is_rebuilding
+        if self._offload_pacer.is_cache_ending:
             self._wake.set()
         # Do not wait for the self-test, which needs a session itself.
         state = pipeline_status(self.pipeline, members, require_self_test=False)

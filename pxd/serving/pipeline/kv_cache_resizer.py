@@ -19,13 +19,11 @@ import trio
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
-    CacheTarget,
     ExecutorDied,
     ExecutorError,
     StageInfo,
 )
 from pxd.serving.pipeline.memory_budget import get_kv_cache_target
-from pxd.serving.pipeline.rebuild_policy import RebuildPolicy
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import METRICS_INTERVAL_S, StageReporter
 
@@ -82,7 +80,7 @@ class KvCacheResizer:
         if can_resize_in_place:
             await self._resize_as_needed(executor, info.clipped)
         else:
-            await self._rebuild_as_needed(executor, info)
+            await self._rebuild_as_needed(executor)
 
     async def _resize_as_needed(self, executor: WorkerExecutor, clipped: bool) -> None:
         """Resize the KV cache whenever the plan changes its budget.
@@ -138,11 +136,12 @@ class KvCacheResizer:
                 layout=stage.layout,
             )
 
-    async def _rebuild_as_needed(self, executor: WorkerExecutor, info: StageInfo) -> None:
+    async def _rebuild_as_needed(self, executor: WorkerExecutor) -> None:
         """Keep a KV cache that cannot be resized in step with the plan."""
         try:
             while True:
-                await self._wait_until_rebuild_is_due(executor, info)
+                await self._wait_until_rebuild_is_due(executor)
+                self._reporter.update(rebuilding=True)
                 await self._wait_for_offloading()
                 target = get_kv_cache_target(
                     self._host, self._assignment.model, self._assignment.stage
@@ -165,6 +164,8 @@ class KvCacheResizer:
                     kv_bytes=target.kv_bytes,
                     context=target.context,
                     layout=target.layout,
+                    allocated_bytes=info.allocated_bytes or 0,
+                    rebuilding=False,
                 )
         except ExecutorDied:
             return  # The supervisor notices it too.
@@ -172,25 +173,27 @@ class KvCacheResizer:
             log.warning("stage %s is reloading: %s", self._assignment, error)
             self._owner.reload("with another KV cache")
 
-    async def _wait_until_rebuild_is_due(self, executor: WorkerExecutor, info: StageInfo) -> None:
-        """Return once the KV cache has to be rebuilt; see `RebuildPolicy`."""
-        report = self._reporter.report
-        built_for = CacheTarget(report.kv_bytes, report.context)
-        memory = await executor.memory()
-        policy = RebuildPolicy(info, built_for, memory.free_bytes)
+    async def _wait_until_rebuild_is_due(self, executor: WorkerExecutor) -> None:
+        """Return once the plan takes memory that the cache holds, or needs a longer context.
+
+        A larger layout waits until no request runs. More memory alone is no reason.
+        """
+        built = self._reporter.report
+        num_tokens = built.capabilities.kv_tokens
         while True:
             self._budget_changed = trio.Event()
             target = get_kv_cache_target(self._host, self._assignment.model, self._assignment.stage)
-            if policy.must_rebuild(target):
+            exceeds_limit = 0 < target.kv_bytes < built.allocated_bytes
+            # Asking again for a context that did not fit last time would rebuild forever.
+            needs_more = target.context > max(num_tokens, built.context)
+            if exceeds_limit or needs_more or target.min_context > num_tokens:
                 return
             self._reporter.update(kv_bytes=target.kv_bytes, context=target.context)
             self.within_budget.set()
-            may_grow = policy.may_grow(target)
-            if may_grow:
-                head = head_report(self._assignment.pipeline, self._host.cluster.members)
-                is_queueing = head is not None and head.queued
-                if policy.should_grow_now(target, await executor.memory(), is_queueing=is_queueing):
-                    return
+            layout = target.layout
+            may_grow = layout.batch > built.layout.batch or layout.requests > built.layout.requests
+            if may_grow and not (await executor.memory()).requests:
+                return
             with trio.move_on_after(METRICS_INTERVAL_S if may_grow else math.inf):
                 await self._budget_changed.wait()
 

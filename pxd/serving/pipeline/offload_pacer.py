@@ -25,15 +25,15 @@ class OffloadPacer:
     """Lets a busy pipeline write only the blocks that it is about to evict, and an idle one all.
 
     A pipeline that is about to end does not wait to be idle. The head announces that by setting
-    `is_model_unloading` or `is_node_leaving`.
+    `is_model_unloading` or `is_cache_ending`.
     """
 
     def __init__(self, pipeline: str, stages: StageHost) -> None:
         self._pipeline = pipeline
         self._stages = stages
         self.is_model_unloading = False
-        self.is_node_leaving = False
-        """Whether one of the pipeline's nodes is leaving."""
+        self.is_cache_ending = False
+        """Whether one of the pipeline's nodes is leaving, or is about to rebuild its cache."""
         self.idle_at = -math.inf
         """When the pipeline will count as idle, unless a request comes."""
         self._published_is_pending = False
@@ -60,7 +60,7 @@ class OffloadPacer:
         self._charge_new_writes(scheduler, now)
         if not self._has_budget_left(now):
             return "nothing"
-        is_ending = self.is_model_unloading or self.is_node_leaving
+        is_ending = self.is_model_unloading or self.is_cache_ending
         is_idle = now >= self.idle_at and self._stages.offload_budget.allows_idle_writes(now)
         return "all" if is_ending or is_idle else "evicted"
 

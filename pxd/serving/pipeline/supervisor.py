@@ -410,6 +410,8 @@ class Supervisor:
             kv_bytes=stage.kv_bytes,
             layout=stage.layout,
             context=spec.context,
+            allocated_bytes=info.allocated_bytes or 0,
+            rebuilding=False,
             fast_paths=(*selection.passed_over, *info.fast_paths),
             kv_held=0,
         )
