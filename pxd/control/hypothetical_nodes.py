@@ -34,17 +34,17 @@ _DEVICES = {
 }
 
 
-def make_hypothetical_node(
-    name: str, machine: MachineSpec, num_gpus: int = 1, ram_gib: float = 0.0
-) -> NodeRecord:
+def make_hypothetical_node(name: str, *specs: MachineSpec, ram_gib: float = 0.0) -> NodeRecord:
     """The record of an otherwise idle machine.
 
     Args:
+        specs: The machine, or each of its graphics cards.
         ram_gib: The RAM of a PC with graphics cards. With 0, it offers only the cards.
     """
-    device = _make_device(machine)
-    devices = [device] if num_gpus == 1 else [replace(device, gpu=n) for n in range(num_gpus)]
-    if ram_gib and device.has_own_memory:
+    devices = [_make_device(spec) for spec in specs]
+    if len(devices) > 1:
+        devices = [replace(device, gpu=index) for index, device in enumerate(devices)]
+    if ram_gib and devices[0].has_own_memory:
         devices.append(_make_device(replace(CPU, memory_gib=ram_gib)))
     return NodeRecord(id=name, name=name, devices=tuple(devices), reserved=DAEMON_BYTES)
 

@@ -3,7 +3,8 @@
 `{"nodes": [...], "rtt_ms": {"a": {"b": 1.0}}, "bandwidth_gbps": {"a": {"b": 1.25}},
 "water_fill_only": ["a", "b"]}`. The specifications of a node are those of one of its GPUs; every
 gbps is GB/s (1e9 bytes). A node gives its specifications, or names a machine of the catalog, or
-both. `ram_gib` is the RAM of a PC; a node with nothing else is a PC without a GPU.
+both, or lists several graphics cards. `ram_gib` is the RAM of a PC; a node with nothing else is a
+PC without a GPU.
 """
 
 import re
@@ -30,8 +31,7 @@ _Table = dict[str, dict[str, float]]
 
 
 class NodeSpec(NamedTuple):
-    machine: MachineSpec
-    num_gpus: int
+    gpus: tuple[MachineSpec, ...]
     ram_gib: float
 
 
@@ -52,7 +52,7 @@ class ClusterSpec(msgspec.Struct, frozen=True):
 
 class _Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     id: _Name
-    machine: _Name | None = None
+    machine: _Name | Annotated[list[_Name], msgspec.Meta(min_length=1, max_length=64)] | None = None
     device: _Name | None = None
     num_gpus: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_NODES)] | None = None
@@ -89,13 +89,14 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
     devices = set()
     for index, node in enumerate(file.nodes):
         where = f"nodes[{index}] ({node.id!r})"
-        machine = _resolve_machine(node, where)
+        gpus = _resolve_gpus(node, where)
+        machine = _add_up(gpus)
         devices.add(machine.device)
         for name in node.ids:
             if name in offers:
                 raise ValueError(f"{where}: there is another node {name!r}")
             offers[name] = machine.offer(name, node.num_gpus)
-            nodes[name] = NodeSpec(machine, node.num_gpus, node.ram_gib or 0.0)
+            nodes[name] = NodeSpec(gpus * node.num_gpus, node.ram_gib or 0.0)
             prefix = f"{node.num_gpus}x " if node.num_gpus > 1 else ""
             machines[name] = prefix + machine.name
     return ClusterSpec(
@@ -108,7 +109,30 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
     )
 
 
-def _resolve_machine(node: _Node, where: str) -> MachineSpec:
+def _resolve_gpus(node: _Node, where: str) -> tuple[MachineSpec, ...]:
+    """Return the cards that a node lists, or else one of its `num_gpus` equal devices."""
+    if not isinstance(node.machine, list):
+        return (_resolve_machine(node, node.machine, where),)
+    if node.num_gpus > 1:
+        raise ValueError(f"{where}: list each card in machine, and leave out num_gpus")
+    gpus = tuple(_resolve_machine(node, name, where) for name in node.machine)
+    for gpu in gpus:
+        if len(gpus) > 1 and not gpu.is_card:
+            raise ValueError(f"{where}: {gpu.name} is no graphics card; make it a node of its own")
+    return gpus
+
+
+def _add_up(gpus: Sequence[MachineSpec]) -> MachineSpec:
+    return msgspec.structs.replace(
+        gpus[0],
+        name=" + ".join(gpu.name for gpu in gpus),
+        tflops=sum(gpu.tflops for gpu in gpus),
+        memory_gib=sum(gpu.memory_gib for gpu in gpus),
+        bandwidth=sum(gpu.bandwidth for gpu in gpus),
+    )
+
+
+def _resolve_machine(node: _Node, catalog_name: str | None, where: str) -> MachineSpec:
     """One GPU of the node: the catalog's values with the file's own on top."""
     if not node.id.isprintable():
         raise ValueError(f"{where}: an id must be printable")
@@ -116,9 +140,9 @@ def _resolve_machine(node: _Node, where: str) -> MachineSpec:
         raise ValueError(f"{where}: memory_gib and memory_gb differ")
     # Without a catalog entry, all values are missing (0) unless the file gives them.
     defaults = MachineSpec("", "", 0.0, 0.0, 0.0, "")
-    if node.machine is not None:
+    if catalog_name is not None:
         try:
-            defaults = find_machine(node.machine)
+            defaults = find_machine(catalog_name)
         except ValueError as error:
             raise ValueError(f"{where}: {error}") from error
     elif node.device == "cpu" or (node.ram_gib and not (node.memory_gib or node.memory_gb)):
@@ -198,6 +222,7 @@ _PLAIN_WORDING = {
     "`float`": "a number",
     "`int`": "a whole number",
     "`str`": "a string",
+    "`str | array`": "a string or a list",
     "`array`": "a list",
     "`object`": "an object",
     "Object contains unknown": "there is no such",

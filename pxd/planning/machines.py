@@ -39,6 +39,11 @@ class MachineSpec(msgspec.Struct, frozen=True):
     source: str
     integrated: bool = False
 
+    @property
+    def is_card(self) -> bool:
+        """Whether it is a GPU with memory of its own."""
+        return self.device not in ("cpu", "mlx") and not self.integrated
+
     def offer(self, node: str, num_gpus: int = 1) -> DeviceOffer:
         """Return one offer with the summed memory and speed of `num_gpus` such devices."""
         return DeviceOffer(

@@ -22,7 +22,7 @@ COMMON_OPTIONS = {"node", "data_dir", "as_json", "help", "help_all"}
 
 
 def node(machine: str, cards: int = 1) -> NodeRecord:
-    return make_hypothetical_node("node", find_machine(machine), cards, ram_gib=64)
+    return make_hypothetical_node("node", *[find_machine(machine)] * cards, ram_gib=64)
 
 
 class Setup(NamedTuple):

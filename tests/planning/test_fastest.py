@@ -54,7 +54,7 @@ def households(draw: st.DrawFn, max_machines: int) -> PlanInputs:
         num_gpus = draw(st.sampled_from((1, 1, 2))) if machine.device == "cuda" else 1
         nodes.append(
             make_hypothetical_node(
-                str(index), machine, num_gpus, draw(st.sampled_from((0, 16, 64)))
+                str(index), *[machine] * num_gpus, ram_gib=draw(st.sampled_from((0, 16, 64)))
             )
         )
     links = (Link(a.id, b.id, *draw(st.sampled_from(LINKS))) for a, b in combinations(nodes, 2))

@@ -24,7 +24,8 @@ HELP = build_help(
     '             {"id": "b", "num_gpus": 1, "tflops_fp16": 165,\n'
     '              "memory_gib": 24, "memory_bandwidth_gbps": 1008}]}\n\n'
     'Each offers the memory that an idle node would. "ram_gib" adds a PC\'s RAM; alone, it is a PC '
-    'without a GPU. "count": 3 repeats a node. Optional top-level keys '
+    'without a GPU. "machine": ["rtx-3060", "rtx-4060"] is a PC with two cards. '
+    '"count": 3 repeats a node. Optional top-level keys '
     'are "rtt_ms" and "bandwidth_gbps", such as {"a": {"b": 1.25}}, and "water_fill_only", a list '
     "of ids that must form one pipeline in that order. gbps means gigabytes per second.\n\n"
     "Exit code: 0 if the model fits, 1 if it does not or the node is unreachable, 2 for invalid "

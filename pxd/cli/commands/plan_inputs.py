@@ -71,13 +71,16 @@ def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQu
 
 def _make_node_records(cluster: ClusterSpec) -> list[NodeRecord]:
     """Make a record for each node of a cluster file. Raises `UsageError`."""
-    gpu_counts = [node.num_gpus for node in cluster.nodes.values()]
+    gpu_counts = [len(node.gpus) for node in cluster.nodes.values()]
     if max(gpu_counts) >= MAX_DEVICES or sum(gpu_counts) > MAX_NODES:
         raise UsageError(
             f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
             "dp treats each node's GPUs as one"
         )
-    nodes = [make_hypothetical_node(name, *node) for name, node in cluster.nodes.items()]
+    nodes = [
+        make_hypothetical_node(name, *node.gpus, ram_gib=node.ram_gib)
+        for name, node in cluster.nodes.items()
+    ]
     # The planner calls the second device of node "a" "a#1", which could also be a node's id.
     ambiguous = [node.id for node in nodes if "#" in node.id]
     if ambiguous and any(len(node.devices) > 1 for node in nodes):

@@ -457,3 +457,10 @@ def test_a_household_gets_the_files_of_a_pull_and_is_told_what_would_help(tmp_pa
     assert "not needed for one conversation: mac and nas" in text
     assert re.search(r"m4-24 +would not help", text)
     assert re.search(r"rtx-5090 +helps: \d\d s for a session", text)
+
+
+def test_unequal_cards_of_one_machine_are_planned_separately(tmp_path: Path) -> None:
+    file = tmp_path / "home.json"
+    file.write_text('{"nodes": [{"id": "pc", "machine": ["rtx-3060", "rtx-4060"], "ram_gib": 32}]}')
+    report = json.loads(pxd("plan", "--model", "qwen3:8b", "--cluster", str(file), "--json").stdout)
+    assert [round(node["memory_gib"]) for node in report["nodes"]] == [11, 7, 24]

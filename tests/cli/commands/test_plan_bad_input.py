@@ -56,6 +56,9 @@ def refusal(tmp_path: Path) -> Refusal:
     ("cluster", "line"),
     [
         ({"nodes": [{"id": "a", "machine": "rtx-4900"}]}, "unknown machine 'rtx-4900'"),
+        ({"nodes": [{"id": "a", "machine": ["t4", "m4-16"]}]}, "m4-16 is no graphics card"),
+        ({"nodes": [{"id": "a", "machine": ["t4"], "num_gpus": 2}]}, "leave out num_gpus"),
+        ({"nodes": [{"id": "a", "machine": 4090}]}, "expected a string or a list"),
         ({"nodes": [{"id": "a", "machine": "rtx-4900"}]}, "did you mean rtx-4090"),
         ({"nodes": [{**A, "memory_gib": -24}]}, "nodes[0].memory_gib: expected a number > 0"),
         ({"nodes": [{**A, "memory_gib": float("nan")}]}, "it is not JSON"),
