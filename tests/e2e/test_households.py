@@ -3,14 +3,14 @@
 import pytest
 
 from tests.checks import netns
-from tests.checks.households.__main__ import parse_household, simulate
+from tests.checks.households.__main__ import simulate
 from tests.simulated_card.card import skip_without_card
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
-def test_an_rtx_3060_serves_an_agent_and_a_guest_for_an_afternoon() -> None:
+def test_an_rtx_3060_serves_an_agent_and_a_guest_for_a_month() -> None:
     skip_without_card()
     if reason := netns.why_not():
         pytest.skip(reason)
-    assert simulate(parse_household("rtx-3060:64")).problems == []
+    assert simulate("rtx-3060:64").problems == []

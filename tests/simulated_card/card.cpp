@@ -3,21 +3,24 @@
 //
 // It wraps the device of an engine, and is configured by environment variables:
 //
-// CARD_DIR     The card's state. The file `taken` has the MiB that another program holds. While
-//              the file `lost` exists, the card is unplugged. While `hurry` exists, passes take
-//              no time. `fail` has the number of passes until one fails late, as on Metal.
+// CARD_DIR     The card's state. The file `taken` has the MiB that another program holds, of each
+//              card or of all. While `lost` exists, the card is unplugged. While `hurry` exists,
+//              passes take no time. `fail` has the number of passes until one fails late,
+//              as on Metal.
 // CARD_MIB     The machine's cards, as in "8192,4096". "8192i" is integrated. A process sees one.
 // CARD_NAME    Vulkan0 (default), CUDA0, ROCm0 or MTL0. Like Metal, MTL0 aborts at exit unless all
 //              buffers have been freed.
 // CARD_ENGINE  "cpu" (default) computes with ggml's CPU kernels. "none" computes nothing and invents
 //              logits. The path of libggml-vulkan.so computes with that backend.
 // CARD_SPEED   TFLOP/s, GB/s, and GB/s of the host's RAM, as in "88,896,55". With "none", a pass
-//              takes as long as prices.h says.
+//              takes as long as prices.h says. Spaces separate the values of unequal cards.
+// CARD_CPU     Like CARD_SPEED. If set, a process that sees no card treats the CPU as one.
+// CARD_SPEEDUP A pass takes only its price divided by this.
 // CARD_MS      Further milliseconds for a pass and for each of its tokens, as in "6,0.2". They let
 //              a small model stand in for a large one.
 //
-// A line of CARD_DIR/passes has a priced pass's start on the monotonic clock, seconds and tokens.
-// A line of CARD_DIR/trace has a process id, its CPU time, an event, and four numbers:
+// A line of CARD_DIR/passes has a pass's start on the monotonic clock, seconds, tokens and card.
+// A line of CARD_DIR/trace has a process id, its CPU time, an event, four numbers and the card:
 //
 // alloc, refused          bytes, bytes that the process holds afterwards
 // pinned                  bytes of a buffer on the host
@@ -55,9 +58,12 @@ using Device = ggml_backend_dev_t;
 constexpr int FIRST_WORD = 1000;
 constexpr int NUM_WORDS = 8000;
 
+constexpr int CPU = -1;
+
 struct Card {
     fs::path directory;
     std::string name;
+    int index = 0;  // or CPU
     std::string pci_id;
     size_t total_bytes = 0;
     std::set<Buffer> buffers;  // of this process
@@ -67,6 +73,7 @@ struct Card {
     float ms_per_graph = 0;
     float ms_per_token = 0;
     Prices prices;
+    double speedup = 1;
     double pass_seconds = 0;  // of the current pass so far
     size_t pass_tokens = 0;
     std::set<ggml_backend_t> failing;  // Their last graph has failed, which nobody knows yet.
@@ -93,11 +100,19 @@ std::string getenv_or(const char *name, const char *fallback) {
     return value ? value : fallback;
 }
 
+// Returns this card's word of a list, or else the last one.
+std::string own_word(std::istream &&words) {
+    std::string word = "0";
+    for (int i = 0; i <= card.index; i++) words >> word;
+    return word;
+}
+
 bool is_lost() { return fs::exists(card.directory / "lost"); }
 
 void trace(const char *event, size_t a = 0, size_t b = 0, size_t c = 0, size_t d = 0) {
     double seconds = double(clock()) / CLOCKS_PER_SEC;
-    fprintf(card.trace_file, "%d %.4f %s %zu %zu %zu %zu\n", getpid(), seconds, event, a, b, c, d);
+    fprintf(card.trace_file, "%d %.4f %s %zu %zu %zu %zu %d\n", getpid(), seconds, event, a, b, c, d,
+            card.index);
     fflush(card.trace_file);
 }
 
@@ -116,7 +131,7 @@ void set_used_bytes(size_t bytes) {
 }
 
 size_t free_bytes() {
-    size_t taken = read_number(card.directory / "taken") << 20;
+    size_t taken = std::stoul(own_word(std::ifstream(card.directory / "taken"))) << 20;
     for (const auto &file : fs::directory_iterator(card.directory / card.pci_id)) {
         bool is_alive = read_number("/proc" / file.path().filename() / "statm") > 0;
         if (is_alive) taken += read_number(file);
@@ -259,8 +274,8 @@ void charge(const ggml_cgraph *graph, bool on_host) {
     double seconds = std::exchange(card.pass_seconds, 0);
     std::ofstream(card.directory / "passes", std::ios::app)
         << std::fixed << ggml_time_us() / 1e6 << ' ' << seconds << ' '
-        << std::exchange(card.pass_tokens, 0) << '\n';
-    if (!fs::exists(card.directory / "hurry")) usleep(1e6 * seconds);
+        << std::exchange(card.pass_tokens, 0) << ' ' << card.index << '\n';
+    if (!fs::exists(card.directory / "hurry")) usleep(1e6 * seconds / card.speedup);
 }
 
 // Counts down the file `fail`. Returns whether this is the pass that fails.
@@ -449,26 +464,45 @@ void skip_experts_on_host() {
     };
 }
 
+// Gives the CPU the card's buffers and prices, so that a stage on it takes neither RAM nor time.
+void wrap_cpu() {
+    ggml_backend_reg_t registry = ggml_backend_cpu_reg();
+    ggml_backend_device_i &cpu = ggml_backend_reg_dev_get(registry, 0)->iface;
+    engine.device = cpu;
+    cpu.init_backend = init_backend;
+    engine.alloc_buffer = map_buffer;
+    ggml_backend_cpu_buffer_type()->iface.alloc_buffer = alloc_buffer;
+
+    // The extra buffer types would repack all weights.
+    static auto look_up = registry->iface.get_proc_address;
+    registry->iface.get_proc_address = [](ggml_backend_reg_t registry, const char *name) {
+        return strcmp(name, "ggml_backend_dev_get_extra_bufts") ? look_up(registry, name) : nullptr;
+    };
+}
+
 // Configures `card` from the environment. Returns false if this process sees no card.
 bool configure() {
     std::string visible = getenv_or("GGML_VK_VISIBLE_DEVICES", "0");
     card.directory = getenv_or("CARD_DIR", "");
-    if (card.directory.empty() || visible.empty() || is_lost()) return false;
+    if (card.directory.empty() || is_lost()) return false;
+    if (visible.empty() && !getenv("CARD_CPU")) return false;
 
-    int index = std::stoi(visible);
+    int index = card.index = visible.empty() ? CPU : std::stoi(visible);
     std::istringstream sizes(getenv_or("CARD_MIB", "8192"));
     std::string mib;
     for (int i = 0; i <= index; i++) {
         if (!std::getline(sizes, mib, ',')) return false;
     }
-    card.total_bytes = std::stoul(mib) << 20;
+    card.total_bytes = index == CPU ? SIZE_MAX : std::stoul(mib) << 20;
     card.is_integrated = mib.ends_with('i');
     card.name = getenv_or("CARD_NAME", "Vulkan0");
     card.pci_id = "0000:0" + std::to_string(index + 1) + ":00.0";
     card.computes = getenv_or("CARD_ENGINE", "cpu") != "none";
     sscanf(getenv_or("CARD_MS", "0,0").c_str(), "%f,%f", &card.ms_per_graph, &card.ms_per_token);
     double tflops, bandwidth, host_bandwidth;
-    std::string speed = getenv_or("CARD_SPEED", "88,896,55");
+    std::string speed = own_word(std::istringstream(getenv_or("CARD_SPEED", "88,896,55")));
+    if (index == CPU) speed = getenv("CARD_CPU");
+    card.speedup = std::stod(getenv_or("CARD_SPEEDUP", "1"));
     GGML_ASSERT(sscanf(speed.c_str(), "%lf,%lf,%lf", &tflops, &bandwidth, &host_bandwidth) == 3);
     card.prices = {tflops * 1e12, bandwidth * 1e9, host_bandwidth * 1e9};
 
@@ -498,6 +532,10 @@ extern "C" void card_unplug() {
 extern "C" bool card_plug_in() {
     card_unplug();
     if (!configure()) return false;
+    if (card.index == CPU) {
+        wrap_cpu();
+        return false;
+    }
     if (!card_registry) card_registry = wrap_engine(getenv_or("CARD_ENGINE", "cpu"));
     if (!card.computes) skip_experts_on_host();
     ggml_backend_register(card_registry);

@@ -2,7 +2,7 @@
 
 import ctypes
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from tests.simulated_card.build import build_card
 
 COMPUTING_ENGINE = os.environ.get("CARD_ENGINE", "cpu")
 """`scripts/check vulkan` sets this to llama.cpp's Vulkan backend."""
+CPU_INDEX = -1
 
 
 def skip_without_card() -> None:
@@ -32,6 +33,7 @@ class Event(NamedTuple):
     name: str
     size: int  # tokens of a graph or pass, otherwise bytes
     detail: int  # the second number of the line, such as the nodes of a graph
+    card: int  # its index in the machine, or `CPU_INDEX`
 
     @property
     def is_prefill(self) -> bool:
@@ -44,12 +46,16 @@ class Pass(NamedTuple):
 
     seconds: float  # its price
     tokens: int  # 0 for an MTP head's
+    card: int
 
 
 class CardSpeed(NamedTuple):
     tflops: float
     bandwidth: float  # GB/s
     host_bandwidth: float
+
+    def __str__(self) -> str:
+        return ",".join(map(str, self))
 
 
 FAST = CardSpeed(tflops=2000, bandwidth=2000, host_bandwidth=200)
@@ -71,6 +77,9 @@ class SimulatedCard:
         ms_per_token: float = 0,
         is_metal: bool = False,
         reads_weights: bool = True,
+        other_cards: Sequence[tuple[int, CardSpeed]] = (),
+        cpu_speed: CardSpeed | None = None,
+        speedup: float = 1,
     ) -> None:
         """Build the card, if necessary. Raises `Unavailable` if this machine cannot.
 
@@ -80,6 +89,9 @@ class SimulatedCard:
             is_metal: Whether it has Metal's name, and its check at exit.
             reads_weights: If false, new processes neither read nor hash weights, so that a sparse
                 file of real size loads at once.
+            other_cards: The MiB and speeds of the machine's further cards.
+            cpu_speed: If set, a stage on the CPU is simulated like one on a card.
+            speedup: A pass takes only its price divided by this.
         """
         self._library = build_card()
         self.directory = directory.resolve()
@@ -92,8 +104,15 @@ class SimulatedCard:
             "CARD_MIB": f"{mib}i" if integrated else str(mib),
             "CARD_ENGINE": COMPUTING_ENGINE if computes else "none",
             "CARD_MS": f"{ms_per_graph},{ms_per_token}",
-            "CARD_SPEED": ",".join(map(str, speed)),
+            "CARD_SPEED": str(speed),
         }
+        for other_mib, other_speed in other_cards:
+            self._settings["CARD_MIB"] += f",{other_mib}"
+            self._settings["CARD_SPEED"] += f" {other_speed}"
+        if cpu_speed:
+            self._settings["CARD_CPU"] = str(cpu_speed)
+        if speedup != 1:
+            self._settings["CARD_SPEEDUP"] = str(speedup)
         if is_metal:
             self._settings["CARD_NAME"] = "MTL0"
         if not reads_weights:
@@ -130,9 +149,9 @@ class SimulatedCard:
             finally:
                 library.card_unplug()
 
-    def take(self, mib: int) -> None:
-        """Set the memory that another program holds."""
-        (self.directory / "taken").write_text(str(mib))
+    def take(self, *mib: int) -> None:
+        """Set the memory that another program holds, of each card or of all."""
+        (self.directory / "taken").write_text(" ".join(map(str, mib)))
 
     def lose(self) -> None:
         """Make each further graph fail, and hide the card from new processes."""
@@ -156,8 +175,8 @@ class SimulatedCard:
         """Return the passes that began between two values of `time.monotonic()`."""
         *lines, _unfinished = (self.directory / "passes").read_text().split("\n")
         return [
-            Pass(float(seconds), int(tokens))
-            for began, seconds, tokens in map(str.split, lines)
+            Pass(float(seconds), int(tokens), int(card))
+            for began, seconds, tokens, card in map(str.split, lines)
             if start <= float(began) <= end
         ]
 
@@ -165,9 +184,9 @@ class SimulatedCard:
         """Return what the card has done since the last call."""
         with (self.directory / "trace").open() as trace:
             trace.seek(self._trace_offset)
-            lines = trace.readlines()
-            self._trace_offset = trace.tell()
+            lines = [line for line in trace if line.endswith("\n")]
+        self._trace_offset += sum(map(len, lines))
         return [
-            Event(name, int(size), int(detail))
-            for _, _, name, size, detail, *_ in map(str.split, lines)
+            Event(name, int(size), int(detail), int(card))
+            for _, _, name, size, detail, *_, card in map(str.split, lines)
         ]

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pxd.models.catalog import catalog
-from pxd.weights.gguf import GgufHeader, GgufTensor, encode_header, encode_metadata
+from pxd.weights.gguf import TYPES, GgufHeader, GgufTensor, encode_header, encode_metadata
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.tiny import BYTES, DEEPSEEK4, SPECIAL, TEMPLATE, Shapes
 
@@ -25,7 +25,15 @@ MAX_DENSE_MLP = 8192
 """All MLPs of a dense Qwen have one width. The 27B's own would make a file of 4 GB."""
 I32 = 26
 F32, Q4_0, Q1_0 = 0, 2, 41  # of `ggml_type`
-Q8_0, Q4_K, Q5_K, Q6_K = 8, 12, 13, 14
+Q8_0, Q2_K, Q3_K, Q4_K, Q5_K, Q6_K = 8, 10, 11, 12, 13, 14
+Q5_0, IQ2_XXS, MXFP4 = 6, 16, 39
+TEMPLATES = {
+    "qwen35": "Qwen3.5-4B",
+    "qwen35moe": "Qwen3.5-4B",
+    "gemma4": "google-gemma-4-31B-it",
+    "gpt-oss": "openai-gpt-oss-120b",
+    "deepseek4": "deepseek-ai-DeepSeek-V4-Flash-0731",
+}
 WORDS = [
     "".join(letters)
     for length in (1, 2, 3)
@@ -69,7 +77,7 @@ def _experts(width: int, inner: int, count: int) -> Shapes:
     return stacked | {"ffn_gate_inp": (width, count)}
 
 
-def _gemma4(config: Config) -> ModelShape:
+def _gemma4(config: Config, *, real_size: bool = False) -> ModelShape:
     width = config["hidden_size"]
     heads = config["num_attention_heads"]
     has_window = [kind == "sliding_attention" for kind in config["layer_types"]]
@@ -77,7 +85,9 @@ def _gemma4(config: Config) -> ModelShape:
         config["num_key_value_heads" if is_windowed else "num_global_key_value_heads"]
         for is_windowed in has_window
     ]
-    mlp_widths = [config["intermediate_size"]] * 2 + [128] * (len(has_window) - 2)
+    mlp_widths = [config["intermediate_size"]] * len(has_window)
+    if not real_size:
+        mlp_widths[2:] = [128] * (len(has_window) - 2)
     settings = {
         "context_length": config["max_position_embeddings"],
         "feed_forward_length": mlp_widths,
@@ -95,10 +105,11 @@ def _gemma4(config: Config) -> ModelShape:
     common = _vectors("attn_norm ffn_norm post_attention_norm post_ffw_norm", width)
     if config.get("enable_moe_block"):
         inner = config["moe_intermediate_size"]
-        common |= _experts(width, inner, NUM_EXPERTS)
+        num_experts = config["num_experts"] if real_size else NUM_EXPERTS
+        common |= _experts(width, inner, num_experts)
         common |= _vectors("ffn_gate_inp.scale pre_ffw_norm_2", width)
         common |= _vectors("post_ffw_norm_1 post_ffw_norm_2", width)
-        settings |= _expert_settings(inner, config["top_k_experts"])
+        settings |= _expert_settings(inner, config["top_k_experts"], num_experts)
     layers = []
     for index, is_windowed in enumerate(has_window):
         head = 256 if is_windowed else 512
@@ -109,7 +120,7 @@ def _gemma4(config: Config) -> ModelShape:
     return ModelShape("gemma4", width, vocab_size, settings, layers, {"rope_freqs": (256,)})
 
 
-def _expert_settings(inner: int, num_active: int, count: int = NUM_EXPERTS) -> dict[str, int]:
+def _expert_settings(inner: int, num_active: int, count: int) -> dict[str, int]:
     return {
         "expert_count": count,
         "expert_used_count": num_active,
@@ -188,10 +199,10 @@ def _small_hybrid() -> ModelShape:
     )
 
 
-def _gpt_oss(config: Config) -> ModelShape:
+def _gpt_oss(config: Config, *, real_size: bool = False) -> ModelShape:
     width = 2880
     vocab_size = 201_088
-    experts = 4
+    experts = config["num_local_experts"] if real_size else 4
     layer = _vectors("attn_norm post_attention_norm attn_output.bias", width)
     layer |= _attention(width, 4096, 512) | _experts(width, width, experts)
     layer |= {"attn_sinks": (64,), "ffn_gate_inp.bias": (experts,)}
@@ -231,10 +242,10 @@ def _hyper_connection(prefix: str, width: int, mixes: int, scales: int) -> Shape
     }
 
 
-def _deepseek_v4_flash() -> ModelShape:
+def _deepseek_v4_flash(*, real_size: bool = False) -> ModelShape:
     width = 4096
     vocab_size = 129_280
-    experts = 6
+    experts = 256 if real_size else 6
     plain = _vectors("attn_norm ffn_norm", width) | {
         "attn_sinks": (64,),
         "attn_q_a": (width, 1024),
@@ -287,18 +298,18 @@ def _text_config(name: str) -> Config:
     return config.get("text_config", config)
 
 
-def catalog_shape(name: str) -> ModelShape | None:
+def catalog_shape(name: str, *, real_size: bool = False) -> ModelShape | None:
     """Return the shape of a model of pxd's catalog; None if its family is not written here."""
     config = _text_config(name)
-    match config["model_type"]:
+    match config.get("model_type"):
         case "qwen3_5_text" | "qwen3_5_moe_text":
-            return _qwen35(config)
+            return _qwen35(config, real_size=real_size)
         case "gemma4_text" if not config["num_kv_shared_layers"]:
-            return _gemma4(config)
+            return _gemma4(config, real_size=real_size)
         case "gpt_oss":
-            return _gpt_oss(config)
+            return _gpt_oss(config, real_size=real_size)
         case "deepseek_v4":
-            return _deepseek_v4_flash()
+            return _deepseek_v4_flash(real_size=real_size)
     return None
 
 
@@ -349,23 +360,59 @@ def write_shape(name: str, directory: Path) -> Path:
     return write_sparse_gguf(SHAPES[name], directory / f"{name}.gguf")
 
 
-def write_real_size(name: str, path: Path) -> Path:
-    """Write the Q4 file of a Qwen of the catalog, within 2 % of its size. Raises `ValueError`."""
-    config = _text_config(name)
-    if not config["model_type"].startswith("qwen3_5"):
-        raise ValueError("only Qwen3.5 and its successors can be written in their real size")
+def write_real_size(name: str, path: Path, size: int | None = None) -> Path:
+    """Write a model of the catalog with its chat template, as a usual Q4 or in `size` bytes."""
+    model = catalog_shape(name, real_size=True)
+    assert model is not None, f"the family of {name} is not written here"
+    has_experts = "expert_count" in model.settings
+    tensors = {
+        tensor: GgufTensor(shape, _type_in_q4(tensor, shape, has_experts=has_experts))
+        for tensor, shape in _list_tensors(model).items()
+    }
+    if size:
+        tensors |= _requantize(tensors, size)
+    template = llama_cpp_source() / "models/templates" / f"{TEMPLATES[model.architecture]}.jinja"
+    return write_sparse_gguf(model, path, template.read_text(), lambda key, _: tensors[key].type)
 
-    def choose_type(tensor: str, shape: tuple[int, ...]) -> int:
-        if len(shape) == 1 or tensor.endswith(("bias", "conv1d", "gate_inp")):
-            return F32
-        if "num_experts" in config and "_exps" not in tensor:
-            return Q8_0
-        if re.search("ffn_gate|ffn_up|token_embd", tensor):
-            return Q4_K
-        return Q6_K if tensor == "output" else Q5_K
 
-    template = (llama_cpp_source() / "models/templates/Qwen3.5-4B.jinja").read_text()
-    return write_sparse_gguf(_qwen35(config, real_size=True), path, template, choose_type)
+def _type_in_q4(name: str, shape: tuple[int, ...], *, has_experts: bool) -> int:
+    if _smallest_type(name, shape) == I32:
+        return I32
+    if _smallest_type(name, shape) == F32 or name.endswith("gate_inp"):
+        return F32
+    if has_experts and "_exps" not in name:
+        return Q8_0
+    if shape[0] % TYPES[Q4_K].block_values:
+        return MXFP4
+    if re.search("ffn_gate|ffn_up|token_embd", name):
+        return Q4_K
+    return Q6_K if name == "output" else Q5_K
+
+
+def _requantize(tensors: dict[str, GgufTensor], size: int) -> dict[str, GgufTensor]:
+    """Return the tensors of under eight bits, in types with which all together have `size`."""
+    chosen = {name: old for name, old in tensors.items() if old.type not in (I32, F32, Q8_0)}
+    excess = sum(tensor.nbytes for tensor in tensors.values()) - size
+    factor = 1 - excess / sum(tensor.nbytes for tensor in chosen.values())
+    budget = 0.0  # Each tensor makes up for the rounding of those before it.
+    for name, tensor in chosen.items():
+        budget += factor * tensor.nbytes
+        options = (
+            GgufTensor(tensor.shape, kind)
+            for kind in (IQ2_XXS, Q2_K, Q3_K, MXFP4, Q4_K, Q5_0, Q6_K, Q8_0)
+            if tensor.shape[0] % TYPES[kind].block_values == 0
+        )
+        chosen[name] = min(options, key=lambda option: abs(option.nbytes - budget))
+        budget -= chosen[name].nbytes
+    return chosen
+
+
+def _list_tensors(model: ModelShape) -> Shapes:
+    shapes: Shapes = {"token_embd": (model.width, model.vocab_size), "output_norm": (model.width,)}
+    shapes |= model.other_tensors
+    for index, layer in enumerate(model.layers):
+        shapes |= {f"blk.{index}.{tensor}": shape for tensor, shape in layer.items()}
+    return shapes
 
 
 def write_sparse_gguf(
@@ -384,18 +431,19 @@ def write_sparse_gguf(
     metadata |= _tokenizer_metadata(model.vocab_size, template)
     metadata |= {f"{model.architecture}.{key}": value for key, value in settings.items()}
 
-    shapes: Shapes = {"token_embd": (model.width, model.vocab_size), "output_norm": (model.width,)}
-    shapes |= model.other_tensors
-    for index, layer in enumerate(model.layers):
-        shapes |= {f"blk.{index}.{tensor}": shape for tensor, shape in layer.items()}
     tensors = {}
-    for tensor, shape in shapes.items():
+    for tensor, shape in _list_tensors(model).items():
         suffix = "" if tensor.endswith(("bias", "ssm_a", ".scale")) else ".weight"
         tensors[tensor + suffix] = GgufTensor(shape, choose_type(tensor, shape))
 
-    header, offsets = encode_header(GgufHeader(encode_metadata(metadata), tensors))
+    return write_header(GgufHeader(encode_metadata(metadata), tensors), path)
+
+
+def write_header(header: GgufHeader, path: Path) -> Path:
+    """Write a GGUF file whose tensors are a hole. Returns `path`."""
+    data, offsets = encode_header(header)
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("wb") as file:
-        file.write(header)
+        file.write(data)
         file.truncate(offsets[-1])
     return path

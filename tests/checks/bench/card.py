@@ -27,9 +27,8 @@ from tests.checks.bench.card_servers import (
 )
 from tests.checks.bench.errors import BenchError
 from tests.checks.bench.llama import find_program
-from tests.checks.households.__main__ import parse_household
-from tests.checks.households.computer import Failure
-from tests.simulated_card.shapes import write_real_size
+from tests.checks.households.computer import Failure, parse_household
+from tests.checks.households.stand_in import write_stand_in
 
 SCENARIOS: dict[str, Callable[..., Rows]] = {
     "prompt": prompt,
@@ -50,7 +49,7 @@ def card(
         ),
     ] = None,
     machines: Annotated[str, typer.Option(help="As for scripts/households.")] = "rtx-5070-ti:64",
-    model: Annotated[str, typer.Option(help="A Qwen3.5 to 3.8 of the catalog.")] = "qwen3.6:35b",
+    model: Annotated[str, typer.Option(help="A model of the catalog.")] = "qwen3.6:35b",
     kv_bits: Annotated[int, typer.Option(help="16 or 8.")] = 16,
     servers: Annotated[str, typer.Option(help="The columns.")] = "pxd,untuned,tuned",
     llama: Annotated[str, typer.Option(help="Further options of llama-server.")] = "",
@@ -77,7 +76,7 @@ def card(
     # /tmp may be in RAM, and pxd offloads gigabytes of KV.
     with TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root:
         try:
-            file = write_real_size(model, Path(root, "model", f"{MODEL}.gguf"))
+            file = write_stand_in(model, Path(root, "model", f"{MODEL}.gguf"))
             home = Home(parse_household(machines), model, file, kv_bits)
             # Each scenario gets a new server, as leftovers in its caches would change the result.
             for name, scenario in product(names, scenarios):
@@ -96,7 +95,7 @@ def _serve(name: str, home: Home, program: str, options: str) -> AbstractContext
     options = f"{LLAMA_OPTIONS[name]} {options}"
     expert_bytes = max(home.cost.expert_bytes)
     if expert_bytes and "--n-cpu-moe" not in options:
-        missing_bytes = (16 - home.machines[0].spec.memory_gib) * 2**30
+        missing_bytes = (16 - home.machines[0].gpus[0].memory_gib) * 2**30
         host_layers = HOST_LAYERS_AT_16_GIB[name] + round(missing_bytes / expert_bytes)
         options += f" --n-cpu-moe {max(0, host_layers)}"
     say(f"==> {name}: llama-server {options}")
@@ -111,7 +110,7 @@ def _run_scenario(server: Server, scenario: str) -> dict[tuple[str, str], str]:
         for title, value in SCENARIOS[name](server, *map(int, numbers)):
             say(f"  {title}: {value}")
             values[scenario, title] = value
-    except (BenchError, httpx.HTTPError) as error:
+    except (Failure, httpx.HTTPError) as error:
         say(f"  {scenario} fails: {error}")
     return values
 

@@ -14,8 +14,7 @@ from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import say
 from tests.checks.bench.processes import Program
 from tests.checks.fault_injection.testbed import HTTP_PORT
-from tests.checks.households.afternoon import NAMES
-from tests.checks.households.computer import DESKTOP_BYTES, Computer, GpuSetup, Hardware
+from tests.checks.households.computer import NAMES, Computer, Hardware, passes_by_device
 from tests.simulated_card.card import Pass
 
 MODEL = "priced"
@@ -45,8 +44,7 @@ class Server(NamedTuple):
 
     def passes(self, start: float, end: float) -> list[Pass]:
         """Return the passes of the card that was busiest between two `time.monotonic()`."""
-        by_card = (computer.card.passes(start, end) for computer in self.computers)
-        return max(by_card, key=card_seconds)
+        return passes_by_device(self.computers, start, end)[0]
 
     @contextmanager
     def hurried(self) -> Iterator[None]:
@@ -54,10 +52,6 @@ class Server(NamedTuple):
             for computer in self.computers:
                 stack.enter_context(computer.card.hurried())
             yield
-
-
-def card_seconds(passes: Sequence[Pass]) -> float:
-    return sum(one.seconds for one in passes)
 
 
 @contextmanager
@@ -69,9 +63,6 @@ def _open_computers(home: Home) -> Iterator[list[Computer]]:
         for host, hardware in zip(hosts, home.machines, strict=True):
             computer = Computer(root, host, hardware, NO_HUB)
             stack.callback(computer.power_off)
-            # The file has no vision encoder, so the first card loses what pxd reserves for one.
-            offer = computer.gpu.offer - (0 if computers else home.cost.vision_bytes)
-            computer.install_gpu(GpuSetup(offer, speedup=1, reads_weights=False))
             computers.append(computer)
         yield computers
 
@@ -98,7 +89,8 @@ def serve_with_pxd(home: Home) -> Iterator[Server]:
 def serve_with_llama_server(home: Home, command: Sequence[str]) -> Iterator[Server]:
     """Run llama-server on the home's only machine."""
     with _open_computers(home) as [owner]:
-        owner.card.take((DESKTOP_BYTES + owner.gpu.gguf_overhead) >> 20)
+        # pxd reserves as much for its executor and the vision encoder.
+        owner.take_from_card(owner.gpu.gguf_overhead + home.cost.vision_bytes)
         command = [*command, "--model", str(home.file), "--port", str(HTTP_PORT), "--threads", "1"]
         command += ["--gpu-layers", "99", "--fit", "off"]
         if home.kv_bits == 8:

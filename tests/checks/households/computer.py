@@ -1,15 +1,19 @@
 """A simulated computer that runs a real daemon.
 
-It has its own network namespace, home directory, /proc/meminfo and simulated card. Since the card
-computes nothing, the daemon's first benchmark is replaced by the speeds of the data sheet.
+It has its own network namespace, home directory, /proc/meminfo and simulated cards. Since these
+compute nothing, the daemon's first benchmark is replaced by the speeds of the data sheet.
 """
 
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
-from contextlib import suppress
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -24,17 +28,18 @@ from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.control.hypothetical_nodes import CARD_MARGIN, make_hypothetical_node
 from pxd.executors.client import devices
 from pxd.memory_budget import GPU_MARGIN
-from pxd.planning.machines import MachineSpec, find_machine
+from pxd.planning.machines import CPU, MachineSpec, find_machine
 from pxd.settings import Settings
 from pxd.views.status_types import ClusterStatus
 from tests.checks import netns
 from tests.checks.bench.processes import wait_ended
 from tests.checks.fault_injection.testbed import HTTP_PORT
-from tests.simulated_card.card import CardSpeed, Event, SimulatedCard
+from tests.simulated_card.card import CPU_INDEX, CardSpeed, Pass, SimulatedCard
 
-DEADLINE_S = 900.0
+NAMES = ("anna", "ben", "carl", "dora", "emil", "fay")
+DEADLINE_S = 600.0
+SHUTDOWN_S = 90
 DEFAULT_RAM_GIB = 32
-RAM_GB_PER_S = 55
 DESKTOP_BYTES = CARD_MARGIN - GPU_MARGIN
 """What the driver and the desktop hold of a graphics card."""
 
@@ -46,45 +51,51 @@ class Failure(Exception):
     """Something that the household would have noticed."""
 
 
+class Refusal(Failure):
+    """The API has answered with an error."""
+
+
 class Hardware(NamedTuple):
-    spec: MachineSpec
+    gpus: list[MachineSpec]
     ram_gib: float
 
 
-def parse_hardware(text: str) -> Hardware:
-    """Parse MACHINE[:RAM_GIB], such as "rtx-3060:64". Raises `ValueError`."""
-    name, _, ram_gib = text.partition(":")
-    spec = find_machine(name)
-    if spec.device == "cpu":
-        raise ValueError("only GPUs can be simulated")
-    if spec.integrated or spec.device == "mlx":
-        return Hardware(spec, spec.memory_gib)
-    return Hardware(spec, float(ram_gib or DEFAULT_RAM_GIB))
+def parse_household(text: str) -> list[Hardware]:
+    """Parse a list of GPU[+GPU][:RAM_GIB], such as "rtx-3060:64,m4-16". Raises `ValueError`."""
+    machines = [_parse_hardware(machine) for machine in text.split(",")]
+    if len(machines) > len(NAMES):
+        raise ValueError(f"a household has at most {len(NAMES)} machines")
+    return machines
 
 
-class GpuSetup(NamedTuple):
-    """The bytes that a GPU offers, and the layers that it may take."""
-
-    offer: int
-    max_layers: int | None = None
-    speedup: float = 10
-    """How many times faster it is than its data sheet says."""
-    reads_weights: bool = True
+def _parse_hardware(text: str) -> Hardware:
+    names, _, ram_gib = text.partition(":")
+    gpus = [find_machine(name) for name in names.split("+")]
+    if all(gpu.is_card for gpu in gpus):
+        return Hardware(gpus, float(ram_gib or DEFAULT_RAM_GIB))
+    if len(gpus) > 1:
+        raise ValueError(f"{text}: only graphics cards can share a machine")
+    if gpus[0].device == "cpu":
+        raise ValueError("each machine needs a GPU")
+    return Hardware(gpus, gpus[0].memory_gib)
 
 
 class Computer:
     """One machine of a household. Its methods raise `Failure`."""
 
-    def __init__(self, root: Path, host: netns.Machine, hardware: Hardware, hub_url: str) -> None:
+    def __init__(
+        self, root: Path, host: netns.Machine, hardware: Hardware, hub_url: str, speedup: float = 1
+    ) -> None:
         self.name = host.name
         self.host = host
-        self.hardware = hardware
         self.record = _record_with_llama_cpp(host.name, hardware)
         self.gpu = self.record.devices[0]
-        self._card_directory = root / "cards" / self.name
         self._home = root / "homes" / self.name
         self._data_dir = self._home / "pxd"
         self._data_dir.mkdir(mode=0o700, parents=True)
+        # All have the same software, so only the first one examines a model.
+        (root / "descriptions").mkdir(exist_ok=True)
+        (self._data_dir / "descriptions").symlink_to(root / "descriptions")
         self._ram_bytes = int(hardware.ram_gib * 2**30)
         self._environment = {
             "PATH": os.environ["PATH"],
@@ -94,39 +105,47 @@ class Computer:
         }
         save_option(self._data_dir, "name", self.name)
         save_option(self._data_dir, "executor", LLAMA_CPP)
+        # On a busy host, the KV cache takes longer to reach the disk.
+        save_option(self._data_dir, "leave-timeout", str(SHUTDOWN_S))
         self._write_meminfo()
-        self.install_gpu(GpuSetup(self.gpu.offer))
-
-    def install_gpu(self, setup: GpuSetup) -> None:
-        """Give the daemon this GPU from its next start on."""
-        self.setup = setup
-        self._peak_card_bytes = 0
-        if self.gpu.has_own_memory:
-            card_bytes = setup.offer + CARD_MARGIN
-            gpu = replace(self.gpu, memory=card_bytes)
-        else:
-            card_bytes = setup.offer
-            gpu = replace(self.gpu, memory_limit=card_bytes)
-        rates = (gpu.tflops, gpu.bandwidth, RAM_GB_PER_S)
-        self.card = SimulatedCard(
-            self._card_directory,
-            card_bytes >> 20,
-            computes=False,
-            integrated=not gpu.has_own_memory,
-            speed=CardSpeed(*(rate * setup.speedup for rate in rates)),
-            reads_weights=setup.reads_weights,
-        )
+        self.card = self._install_cards(root / "cards" / self.name, speedup)
         self._environment |= self.card.environment()
-        if setup.max_layers is not None:
-            save_option(self._data_dir, "max-layers", str(setup.max_layers))
+        self.take_from_card(0)
+        self._peak_bytes: Counter[int] = Counter()  # by card
+        self.num_buffers = 0
+        """How many buffers llama.cpp had allocated for stages at the last `check_memory`."""
+
+    def _install_cards(self, directory: Path, speedup: float) -> SimulatedCard:
         settings = Settings(name=self.name, data_dir=self._data_dir, executor="llama.cpp")
         with patch("pxd.hardware.memory_total", return_value=self._ram_bytes):
-            devices._write_cache(settings, (gpu, *self.record.devices[1:]))
+            devices._write_cache(settings, self.record.devices)
+        (mib, speed), *other_cards = (
+            (
+                (gpu.memory_limit or gpu.memory) >> 20,
+                CardSpeed(gpu.tflops, gpu.bandwidth, CPU.bandwidth),
+            )
+            for gpu in self.record.devices
+            if gpu.kind != "cpu"
+        )
+        return SimulatedCard(
+            directory,
+            mib,
+            computes=False,
+            integrated=not self.gpu.has_own_memory,
+            speed=speed,
+            reads_weights=False,
+            other_cards=other_cards,
+            cpu_speed=CardSpeed(CPU.tflops, CPU.bandwidth, CPU.bandwidth),
+            speedup=speedup,
+        )
+
+    def take_from_card(self, num_bytes: int) -> None:
+        """Let another program than the desktop hold this much of the first card."""
+        desktop_bytes = DESKTOP_BYTES if self.gpu.has_own_memory else 0
+        self.card.take((desktop_bytes + num_bytes) >> 20, desktop_bytes >> 20)
 
     def start(self, invitation: str | None = None) -> None:
         """Start the daemon with `pxd start`, or with `pxd join` if there is an invitation code."""
-        desktop_bytes = DESKTOP_BYTES if self.gpu.has_own_memory else 0
-        self.card.take(desktop_bytes >> 20)
         if invitation is None:
             self.pxd("start", "--detach")
         else:
@@ -135,16 +154,32 @@ class Computer:
         [node] = (node for node in status.nodes if node.id == status.self_id)
         if node.devices[0].name != self.gpu.name:
             raise Failure("the daemon has measured its GPU; did pxd's version change meanwhile?")
-        # A real driver takes this once an executor uses the GPU.
-        self.card.take((desktop_bytes + self.gpu.gguf_overhead) >> 20)
+
+    def shut_down(self) -> None:
+        """End the daemon as the system does before a reboot."""
+        daemon = psutil.Process(self._read_daemon_file()["pid"])
+        daemon.terminate()
+        wait_ended([daemon], SHUTDOWN_S)
+        self.power_off()
 
     def power_off(self) -> None:
-        """Kill all of the computer's processes."""
+        wait_ended(self._signal_all(signal.SIGKILL), DEADLINE_S)
+
+    def sleep(self) -> None:
+        """Freeze all processes, and drop all packets from and to other machines."""
+        self._signal_all(signal.SIGSTOP)
+        self.host.nft('incoming iifname != "lo" drop', 'outgoing oifname != "lo" drop')
+
+    def wake(self) -> None:
+        self.host.heal()
+        self._signal_all(signal.SIGCONT)
+
+    def _signal_all(self, number: int) -> list[psutil.Process]:
         processes = self._processes()
         for process in processes:
             with suppress(psutil.NoSuchProcess):  # Executors end with their daemon.
-                process.kill()
-        wait_ended(processes, DEADLINE_S)
+                process.send_signal(number)
+        return processes
 
     def pxd(self, *arguments: str) -> str:
         """Run a command of pxd on this computer, and return its output."""
@@ -165,43 +200,66 @@ class Computer:
     def pxd_json(self, *arguments: str) -> Any:
         return json.loads(self.pxd(*arguments, "--json"))
 
-    def request(self, path: str, body: object = None, key: str = "") -> Any:
-        """Call the daemon's HTTP API as a program on this computer; POST if there is a body."""
+    def get(self, path: str) -> Any:
+        """Call the daemon's HTTP API as its owner."""
+        with self._request(path, {"X-Pxd-Control": self._read_daemon_file()["token"]}) as response:
+            return json.loads(response.read())
+
+    def stream_chat(self, body: dict[str, Any], key: str) -> Iterator[dict[str, Any]]:
+        """Yield the chunks of a chat completion."""
+        deadline = time.monotonic() + DEADLINE_S
         headers = {"Authorization": f"Bearer {key}"}
-        if not key:
-            headers = {"X-Pxd-Control": self._read_daemon_file()["token"]}
-        with self.host.entered():
-            response = httpx.request(
-                "GET" if body is None else "POST",
-                f"http://127.0.0.1:{HTTP_PORT}{path}",
-                json=body,
-                headers=headers,
-                timeout=DEADLINE_S,
-                trust_env=False,
-                verify=False,  # Loading certificates takes longer than most calls.
-            )
-        if response.is_error:
-            raise Failure(f"{self.name} answers {response.status_code}: {response.text[:600]}")
-        return response.json()
+        body = body | {"stream": True, "stream_options": {"include_usage": True}}
+        with self._request("/v1/chat/completions", headers, body) as response:
+            for line in response.iter_lines():
+                if time.monotonic() > deadline:  # Keep-alive comments defeat httpx's timeout.
+                    raise Failure(f"an answer takes more than {DEADLINE_S:g} s")
+                if line.startswith("data: {"):
+                    chunk = json.loads(line.removeprefix("data:"))
+                    if "error" in chunk:
+                        raise Refusal(f"a stream ends with {chunk['error']}")
+                    yield chunk
+
+    @contextmanager
+    def _request(
+        self, path: str, headers: dict[str, str], body: object = None
+    ) -> Iterator[httpx.Response]:
+        request = httpx.stream(
+            "GET" if body is None else "POST",
+            f"http://127.0.0.1:{HTTP_PORT}{path}",
+            json=body,
+            headers=headers,
+            timeout=DEADLINE_S,
+            trust_env=False,
+            verify=False,  # Loading certificates takes longer than most calls.
+        )
+        with ExitStack() as stack:
+            with self.host.entered():
+                response = stack.enter_context(request)
+            if response.is_error:
+                raise Refusal(f"the API answers {response.status_code}: {response.read().decode()}")
+            yield response
 
     def status(self) -> ClusterStatus:
-        return msgspec.convert(self.request("/cluster/status"), ClusterStatus)
+        return msgspec.convert(self.get("/cluster/status"), ClusterStatus)
 
-    def read_card_events(self) -> list[Event]:
-        """Return what the card has done since the last call, and update its peak memory."""
-        events = self.card.new_events()
-        totals = [event.detail for event in events if event.name == "alloc"]
-        self._peak_card_bytes = max([self._peak_card_bytes, *totals])
-        return events
-
-    def memory_share(self) -> float:
-        """Return the used share of the GPU's offer at its peak, or of the RAM's if that is more."""
-        card_bytes = self._peak_card_bytes
-        ram_bytes = self._ram_in_use()
-        if not self.gpu.has_own_memory:
-            return (card_bytes + ram_bytes) / self.setup.offer
-        card_share = (card_bytes + self.gpu.gguf_overhead) / self.setup.offer
-        return max(card_share, ram_bytes / self.record.devices[1].offer)
+    def check_memory(self) -> float:
+        """Return the largest share of its offer that a device has used. A refused allocation is a
+        `Failure`."""
+        for event in self.card.new_events():
+            if event.name == "refused":
+                raise Failure(f"a GPU of {self.name} ran out of memory")
+            if event.name == "alloc":
+                self._peak_bytes[event.card] = max(self._peak_bytes[event.card], event.detail)
+                self.num_buffers += 1
+        # The last device has the RAM: it is the CPU, or an integrated GPU.
+        *cards, host = self.record.devices
+        host_bytes = self._ram_in_use() + self._peak_bytes[CPU_INDEX if cards else 0]
+        shares = [
+            (self._peak_bytes[index] + card.gguf_overhead) / card.offer
+            for index, card in enumerate(cards)
+        ]
+        return max([host_bytes / host.offer, *shares])
 
     def _ram_in_use(self) -> int:
         """Return the bytes of pxd's processes, without mapped files and the card's buffers."""
@@ -235,10 +293,29 @@ class Computer:
 
 def _record_with_llama_cpp(name: str, hardware: Hardware) -> NodeRecord:
     """Return the record of an idle machine whose only executor is llama.cpp."""
-    record = make_hypothetical_node(name, hardware.spec, ram_gib=hardware.ram_gib)
-    gpu, *cpus = (
-        replace(device, executors=(LLAMA_CPP,), overhead=device.gguf_overhead)
-        for device in record.devices
-    )
-    gpu = replace(gpu, name=hardware.spec.name, gpu=None if gpu.kind == "metal" else 0)
-    return replace(record, devices=(gpu, *cpus))
+    record = make_hypothetical_node(name, *hardware.gpus, ram_gib=hardware.ram_gib)
+    measured = []
+    for index, device in enumerate(record.devices):
+        device = replace(device, executors=(LLAMA_CPP,), overhead=device.gguf_overhead)
+        if device.kind != "cpu":
+            device = replace(
+                device,
+                name=hardware.gpus[index].name,
+                gpu=None if device.kind == "metal" else index,
+                memory_limit=0 if device.has_own_memory else device.offer,
+            )
+        measured.append(device)
+    return replace(record, devices=tuple(measured))
+
+
+def passes_by_device(computers: Iterable[Computer], start: float, end: float) -> list[list[Pass]]:
+    """Return the passes between two values of `time.monotonic()`, the busiest device's first."""
+    passes = defaultdict(list)
+    for computer in computers:
+        for one in computer.card.passes(start, end):
+            passes[computer.name, one.card].append(one)
+    return sorted(passes.values(), key=card_seconds, reverse=True) or [[]]
+
+
+def card_seconds(passes: Iterable[Pass]) -> float:
+    return sum(one.seconds for one in passes)

@@ -1,77 +1,130 @@
-"""The clients of a household: the owner's coding agent, and a guest."""
+"""The clients of a household: coding agents, and guests."""
 
-from collections.abc import Iterable, Iterator
-from itertools import count
-from typing import NamedTuple
+import itertools
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from threading import Event
+from typing import Any
 
-from pxd.bench.agent_session import SYSTEM_PROMPT, Turn, write_session
-from tests.checks.households.computer import Computer, Failure
+from tests.checks.households.computer import DEADLINE_S, Computer, Failure
 from tests.simulated_card.shapes import random_text
 
-ANSWER_TOKENS = 16
-"""Real answers are longer, and so are those in the history. Decoding them would only take time."""
-CHARS_PER_TOKEN = 1.21
-"""Python code has about this many in a stand-in's vocabulary."""
-TOOLS = [
-    {
-        "type": "function",
-        "function": {
-            "name": "read_file",
-            "description": "Read a file of the project.",
-            "parameters": {"type": "object", "properties": {"path": {"type": "string"}}},
-        },
-    }
-]
+SAMPLING = {"temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": 0}
+"""What Qwen recommends."""
+LONG_ANSWER_TOKENS = 6000
+
+_seeds = itertools.count(1)
 
 
-class TurnUsage(NamedTuple):
-    num_new_tokens: int
-    """How much the prompt has grown since the previous turn."""
-    num_uncached_tokens: int
+@dataclass
+class Turn:
+    """A request and its answer. Times are those of `time.monotonic()`."""
+
+    start: float
+    end: float = 0.0
+    token_times: list[float] = field(default_factory=list)
+    text: str = ""
+    num_reread: int = 0
+    """The tokens of the previous prompt that were not cached."""
+
+    @property
+    def first_token_at(self) -> float:
+        return min(self.token_times, default=self.end)
 
 
-class Conversation:
-    """A scripted chat through one computer's API."""
+class Chat:
+    """A conversation through one computer's API. Its methods raise `Failure`."""
 
     def __init__(
-        self, computer: Computer, key: str, turns: Iterable[Turn], **fields: object
+        self,
+        computer: Computer,
+        key: str,
+        model: str,
+        system_tokens: int = 20,
+        *,
+        is_agent: bool = True,
     ) -> None:
-        """`fields` are added to the body of each request."""
+        """After its task, an agent's messages are the results of tools."""
         self._computer = computer
         self._key = key
-        self._turns = iter(turns)
-        self._fields = fields
-        self._messages = [{"role": "system", "content": SYSTEM_PROMPT}]
+        self._model = model
+        self._is_agent = is_agent
+        system = {"role": "system", "content": random_text(system_tokens)}
+        self._messages: list[dict[str, Any]] = [system]
+        self._answer = ""
+        self._is_answering = Event()
+        self._is_cancelled = False
         self.num_tokens = 0
+        """The length of the last prompt."""
 
-    def send_next_turn(self) -> TurnUsage:
-        """Send the next message, and wait for its whole answer. Raises `Failure`."""
-        turn = next(self._turns)
-        self._messages.append({"role": "user", "content": turn.message})
-        body = {"messages": self._messages, "max_tokens": ANSWER_TOKENS, **self._fields}
-        usage = self._computer.request("/v1/chat/completions", body, self._key)["usage"]
-        if usage["completion_tokens"] != ANSWER_TOKENS:
-            raise Failure(f"an answer ends after {usage['completion_tokens']} tokens")
-        self._messages.append({"role": "assistant", "content": turn.answer})
-        num_new_tokens = usage["prompt_tokens"] - self.num_tokens
-        self.num_tokens = usage["prompt_tokens"]
-        num_cached_tokens = usage["prompt_tokens_details"]["cached_tokens"]
-        return TurnUsage(num_new_tokens, self.num_tokens - num_cached_tokens)
+    def send(self, num_input: int, num_output: int) -> Turn:
+        """Add a message of `num_input` tokens, and wait for the whole answer."""
+        self._add_message(random_text(num_input, next(_seeds)))
+        return self.regenerate(num_output)
+
+    def send_in_background(self, num_input: int, num_output: int) -> Future[Turn]:
+        self._is_answering.clear()
+        pool = ThreadPoolExecutor(1)
+        turn = pool.submit(self.send, num_input, num_output)
+        pool.shutdown(wait=False)  # The request ends with its computer at the latest.
+        turn.add_done_callback(lambda _: self._is_answering.set())
+        return turn
+
+    def wait_for_first_token(self) -> None:
+        """Also returns if the request in the background has failed."""
+        self._is_answering.wait(DEADLINE_S)
+
+    def cancel(self) -> None:
+        """Hang up at the next token."""
+        self._is_cancelled = True
+
+    def regenerate(self, num_output: int) -> Turn:
+        """Ask for an answer to the last message."""
+        self._is_cancelled = False
+        turn = Turn(time.monotonic())
+        body = {"model": self._model, "messages": self._messages, "max_tokens": num_output}
+        num_answered = 0
+        for chunk in self._computer.stream_chat(body | SAMPLING, self._key):
+            for choice in chunk.get("choices", ()):
+                delta = choice["delta"]
+                if piece := delta.get("content") or delta.get("reasoning_content"):
+                    turn.text += piece
+                    turn.token_times.append(time.monotonic())
+                    self._is_answering.set()
+            if usage := chunk.get("usage"):
+                num_cached = usage["prompt_tokens_details"]["cached_tokens"]
+                turn.num_reread = max(0, self.num_tokens - num_cached)
+                self.num_tokens = usage["prompt_tokens"]
+                num_answered = usage["completion_tokens"]
+            if self._is_cancelled:
+                break
+        if num_answered != num_output and not self._is_cancelled:
+            raise Failure(f"an answer ends after {num_answered} of {num_output} tokens")
+        turn.end = time.monotonic()
+        self._answer = turn.text
+        return turn
+
+    def _add_message(self, text: str) -> None:
+        message = {"role": "user", "content": text}
+        if len(self._messages) > 1:
+            answer: dict[str, Any] = {"role": "assistant", "content": self._answer}
+            if self._is_agent:
+                call_id = f"call{len(self._messages)}"
+                function = {"name": "tool0", "arguments": "{}"}
+                answer["tool_calls"] = [{"id": call_id, "type": "function", "function": function}]
+                answer |= {"content": "", "reasoning_content": self._answer}
+                message |= {"role": "tool", "tool_call_id": call_id}
+            self._messages.append(answer)
+        self._messages.append(message)
 
 
-def coding_agent(computer: Computer, model: str) -> Conversation:
-    """Return the session of `pxd bench agent`, with more rounds than an afternoon needs."""
-    key = computer.pxd_json("key", "create", "agent")["key"]
-    turns = write_session(1 << 17, CHARS_PER_TOKEN, max_rounds=16)
-    return Conversation(computer, key, turns, model=model, tools=TOOLS)
-
-
-def guest(computer: Computer, model: str) -> Conversation:
-    """Return an endless chat of short messages, with a key that cannot load models."""
-    key = computer.pxd_json("key", "create", "guest", "--no-load")["key"]
-    return Conversation(computer, key, _small_talk(), model=model)
-
-
-def _small_talk() -> Iterator[Turn]:
-    for seed in count():
-        yield Turn("read", random_text(40, seed), random_text(40, -seed), ANSWER_TOKENS)
+def read_beside_answer(reader: Chat, num_tokens: int, other: Chat) -> tuple[Turn, Turn]:
+    """Let `reader` send a prompt while `other` gets a long answer. Return their turns."""
+    answer = other.send_in_background(40, LONG_ANSWER_TOKENS)
+    other.wait_for_first_token()
+    try:
+        turn = reader.send(num_tokens, 1)
+    finally:
+        other.cancel()
+    return turn, answer.result(DEADLINE_S)
