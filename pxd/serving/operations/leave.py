@@ -121,10 +121,16 @@ class GracefulShutdown:
 
     async def _wait_for_offload(self) -> None:
         """Wait until the KV cache is on disk. A hybrid model cannot use a partial copy."""
-        while any(stage.offloading for stage in self._cluster.record.stages):
+        while self._is_offloading():
             changed = self._cluster.changed.event
             self._report_waiting("its KV cache to be written to disk")
             await changed.wait()
+
+    def _is_offloading(self) -> bool:
+        """Every stage writes its own layers, but only a pipeline's head knows what is left."""
+        pipelines = {stage.pipeline for stage in self._cluster.record.stages}
+        stages = (stage for record in self._cluster.live_records() for stage in record.stages)
+        return any(stage.offloading and stage.pipeline in pipelines for stage in stages)
 
     def _end_requests(self) -> None:
         self._clients.refuse_new()

@@ -207,6 +207,14 @@ async def test_the_last_node_waits_for_its_kv_cache_to_reach_the_disk(clock: Moc
     assert took == pytest.approx(written_at)
 
 
+async def test_a_later_stage_stays_until_its_head_has_offloaded(clock: MockClock) -> None:
+    b = await serving(a=6, b=6)
+    [stage] = b.leader.view.record.stages
+    b.leader.record("a", stages=(replace(stage, offloading=True),), leaving=True)
+    took = await b.leave((5, lambda: b.leader.record("a", stages=(stage,))))
+    assert took == pytest.approx(5)
+
+
 async def test_a_client_that_outlasts_its_grace_does_not_cut_the_wait_for_the_disk(
     clock: MockClock,
 ) -> None:
