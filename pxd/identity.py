@@ -169,6 +169,8 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """The value of `--model`, kept until it is pinned or a user pins something else."""
     last_used: tuple[Count, str] = (0, "")
     """The stamp and the name of the chat model that was used last."""
+    baselines: object = None
+    """The last plan's `baselines` of pinned models, as plain JSON values."""
     drained: bool = False
     drain_forced: bool = False
     drained_until: Annotated[float, msgspec.Meta(ge=0, le=1e11)] = 0.0
@@ -185,6 +187,7 @@ class StateChanges(TypedDict, total=False):
     models: StoredModelChoice
     asked: str | None
     last_used: tuple[int, str]
+    baselines: object
     drained: bool
     drain_forced: bool
     drained_until: float

@@ -315,7 +315,8 @@ class Baseline(msgspec.Struct, frozen=True, kw_only=True):
     context: Count
     """The most tokens that it has had, up to an agent's."""
     pipeline: Identifier
-    """Its last pipeline that was not degraded. The next three fields describe that."""
+    """Its last pipeline that was not degraded. The next four fields describe that."""
+    placement: Placement
     host_layers: Count
     machines: Annotated[dict[Identifier, MachineName], msgspec.Meta(max_length=1024)]
     """Their names by peer id, since records are dropped."""

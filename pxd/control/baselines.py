@@ -93,7 +93,7 @@ def _observe(model: ModelPlan, old: Baseline | None, members: Members) -> Baseli
     host_layers = sum(stage.host_layers for stage in pipeline.stages)
     if old and (old.pipeline, old.host_layers) == (pipeline.id, host_layers):
         session_s = old.session_s  # New measurements alone must not change the plan.
-    elif old and session_s >= degraded_session_s(old) and not _is_machine_forgotten(old, members):
+    elif old and _is_degraded(model, pipeline, old) and not _is_machine_forgotten(old, members):
         return replace(old, is_degraded=True)
     if not pipeline_status(pipeline, members).is_ready:
         return old and replace(old, is_degraded=False)
@@ -106,17 +106,23 @@ def _observe(model: ModelPlan, old: Baseline | None, members: Members) -> Baseli
         options=model.options,
         context=context,
         pipeline=pipeline.id,
+        placement=pipeline.placement,
         host_layers=host_layers,
         machines={node: members[node].record.name for node in sorted(pipeline.nodes)},
         session_s=session_s,
     )
 
 
-def session_seconds(model: ModelPlan, pipeline: PipelinePlan) -> float:
+def session_seconds(model: ModelPlan, pipeline: PipelinePlan, *, is_repair: bool = False) -> float:
     """Estimate a session on a planned pipeline; infinite if another leader has planned it."""
     if model.basis is None:
         return math.inf
-    return rated_session_seconds(model.basis.inputs, pipeline.placement, model.max_context)
+    inputs = model.basis.inputs
+    return rated_session_seconds(inputs, pipeline.placement, model.max_context, is_repair=is_repair)
+
+
+def _is_degraded(model: ModelPlan, pipeline: PipelinePlan, baseline: Baseline) -> bool:
+    return session_seconds(model, pipeline, is_repair=True) >= degraded_session_s(baseline)
 
 
 def degraded_session_s(baseline: Baseline) -> float:

@@ -75,8 +75,11 @@ def build_replan_inputs(
     stored = () if is_loaded else _stored_layers(wanted, snapshot)
     if current is None:
         _note_full_replan(name, inputs, snapshot, state)
-        # An on-demand model returns to the nodes where it last ran, since they have its files.
-        previous = () if is_pinned else state.placements.get(name, ())
+        # A model returns to the nodes where it last ran, since they have its files and its KV.
+        previous = state.placements.get(name, ())
+        if is_pinned:
+            baseline = snapshot.baselines.get(name)
+            previous = (baseline.placement,) if baseline else ()
         return ReplanInputs(
             inputs=inputs,
             previous=previous,

@@ -53,6 +53,8 @@ def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decisio
     baselines = update_baselines(described, merged, timers)
     if merged.plan:
         merged = replace(merged, plan=replace(merged.plan, baselines=baselines))
+    else:
+        merged = replace(merged, saved_baselines=baselines)
     models, pending = _plan_models(described, merged, state, timers)
     # Nodes would refuse a flawed plan (rule 1). That is a bug, and may stem from what was kept of
     # earlier plans, so plan those models again from scratch.

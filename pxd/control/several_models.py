@@ -332,7 +332,9 @@ def _plan_model_cached(
         return replace(plan, state="waiting", cause=cause)
     if request.max_session_s < math.inf:
         session_s = min(
-            rated_session_seconds(basis.inputs, pipeline.placement, plan.max_context)
+            rated_session_seconds(
+                basis.inputs, pipeline.placement, plan.max_context, is_repair=True
+            )
             for pipeline in cluster_plan.pipelines
         )
         if session_s >= request.max_session_s:

@@ -36,6 +36,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     members: Members
     plan: Plan | None = None
     """The plan in force, which may be another leader's."""
+    saved_baselines: Mapping[str, Baseline] = {}
+    """Those from before the leader's restart. They count while there is no `plan`."""
     diverged_plans: tuple[Plan, ...] = ()
     """The plans of members that have just come back, from a partition or from sleep."""
     choice: ModelChoice
@@ -53,10 +55,10 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def baselines(self) -> Mapping[str, Baseline]:
-        return self.plan.baselines if self.plan else {}
+        return self.plan.baselines if self.plan else self.saved_baselines
 
     def served_context(self, name: str) -> int:
-        return self.plan.served_context(name) if self.plan else 0
+        return self.baselines[name].context if name in self.baselines else 0
 
     def model(self, name: str) -> ModelPlan | None:
         return self.plan.model(name) if self.plan else None

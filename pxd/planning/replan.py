@@ -520,16 +520,24 @@ def can_serve(problem: Problem, placement: Placement) -> bool:
 
 
 @lru_cache(maxsize=128)
-def rated_session_seconds(inputs: PlanInputs, placement: Placement, context: int) -> float:
+def rated_session_seconds(
+    inputs: PlanInputs, placement: Placement, context: int, *, is_repair: bool = False
+) -> float:
     """Estimate a session of `context` tokens; infinite if `placement` cannot serve.
 
     Unlike a plan's own estimate, this compares across plans: it depends neither on the context
-    that they reserve, nor on which stages have been timed.
+    that they reserve, nor on which stages have been timed. A repair comes half-way through a
+    conversation, and has to read that again.
     """
     problem = Problem(with_rated_speeds(inputs))
     if not can_serve(problem, placement):
         return math.inf
-    return float(SessionTimer(problem, context=context).time_placement(placement).seconds)
+    timer = SessionTimer(problem, context=context)
+    seconds, order, ends = timer.time_placement(placement)
+    if is_repair:
+        num_prompts = timer.session.mean_context / timer.session.prompt
+        seconds += num_prompts * timer.prompt_seconds(order, ends)
+    return float(seconds)
 
 
 def _claim_equivalent_nodes(

@@ -9,9 +9,10 @@ it plans at once. The snapshots of both are opaque, and only compared for equali
 import logging
 import math
 
+import msgspec
 import trio
 
-from pxd.cluster.plans import ModelPlan, Plan
+from pxd.cluster.plans import Baseline, ModelPlan, Plan
 from pxd.control.inputs import participants_key
 from pxd.control.reconcile import reconcile
 from pxd.control.snapshot import ReconcilerState, Snapshot
@@ -79,6 +80,7 @@ class Leader:
             term=cluster.leader_term,
             members=dict(cluster.members),
             plan=cluster.plan,
+            saved_baselines={} if cluster.plan else self._read_saved_baselines(),
             diverged_plans=diverged_plans,
             choice=cluster.choice,
             settings=cluster.model_settings,
@@ -95,6 +97,13 @@ class Leader:
             self._log_plan_changes(snapshot.plan, decision.plan)
             await self._plan_sync.publish(decision.plan)
         return decision.wake_at
+
+    def _read_saved_baselines(self) -> dict[str, Baseline]:
+        try:
+            return msgspec.convert(self._cluster.state.baselines or {}, dict[str, Baseline])
+        except msgspec.ValidationError as error:
+            log.warning("cannot read how models served before the restart: %s", error)
+            return {}
 
     async def _debounce(self, wake_at: float) -> None:
         """Wait for the end of a burst of changes. Nodes often come and go together, and a plan that

@@ -7,7 +7,7 @@ from pxd.cluster.causes import Cause, StageStatus, Support
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import FormerMember
-from pxd.control.baselines import DEGRADED_SLOWDOWN, REPAIR_WAIT_S, find_absent_machines
+from pxd.control.baselines import REPAIR_WAIT_S, find_absent_machines
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list
@@ -82,10 +82,7 @@ def explain_degraded(model: str, plan: Plan | None, members: Members) -> str:
     reasons = [f"{name} is offline" for name in find_absent_machines(baseline, members)]
     reasons += _explain_excluded_nodes(model, members)
     why = "; ".join(reasons) or f"memory is short on {format_list(baseline.machines.values())}"
-    return (
-        f"degraded, at least {DEGRADED_SLOWDOWN:g} times slower by estimate: {why}. It moves back "
-        "by itself"
-    )
+    return f"degraded, much slower by estimate: {why}. It moves back by itself"
 
 
 def suggest_shorter_context(cause: Cause | None, model: str) -> str:

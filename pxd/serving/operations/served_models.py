@@ -290,6 +290,9 @@ class ServedModels:
         }
         if choice := self._cluster.record.choice:
             changes["models"] = choice_to_state(choice)
+        if choice and (plan := self._cluster.plan):
+            pinned = {name: plan.baselines[name] for name in choice.names if name in plan.baselines}
+            changes["baselines"] = msgspec.to_builtins(pinned)
         await self._cluster.save(**changes)
 
     async def run(self) -> None:

@@ -1,0 +1,63 @@
+"""Rules 9 and 10, with a real model's cost on a PC and Macs."""
+
+import pytest
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.model_spec import ModelSpec
+from pxd.control.baselines import REPAIR_WAIT_S
+from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.models.catalog import find_catalog_entry
+from pxd.planning.machines import find_machine
+from pxd.serving.operations.served_models import ServedModels
+from tests.control.leader import Leader, Models, description
+
+
+class Qwen(Models):
+    async def spec(self, *_: object) -> ModelSpec:
+        entry = find_catalog_entry("qwen3.8:27b")
+        cost = entry.cost_with_vision(entry.gguf[0])
+        return ModelSpec(revision="m", context=cost.context, cost=cost)
+
+
+async def join(leader: Leader, ram_gib: float = 0, **machines: str) -> None:
+    for name, machine in machines.items():
+        if name != "a":
+            leader.add(name, 1)
+        node = make_hypothetical_node(name, find_machine(machine), ram_gib=ram_gib)
+        leader.record(name, devices=node.devices, reserved=node.reserved)
+    await leader.run_for(5)
+    leader.obey()
+    await leader.run_for(5)
+
+
+async def test_layers_wait_for_a_slow_laptop_rather_than_go_to_a_cpu(clock: MockClock) -> None:
+    leader = Leader(Qwen(description), a=1)
+    await join(leader, ram_gib=32, a="rtx-5070-ti", b="m4-16")
+    leader.keep_busy("sums")
+    leader.cluster.members["b"].state = "dead"
+    await leader.run_for(REPAIR_WAIT_S - 10)
+    assert leader.model().cause.code == "slow-repair"
+    await leader.run_for(20)
+    leader.obey()
+    await leader.run_for(5)
+    assert leader.plan.baselines["sums"].is_degraded
+
+
+@pytest.mark.parametrize("head", ["a", "b"])
+async def test_context_and_split_outlast_a_restart_of_all(head: str, clock: MockClock) -> None:
+    before = Leader(Qwen(description), a=1)
+    await join(before, a="rtx-3090", b="rtx-3090")
+    placement = ((head, 0, 32), ("b" if head == "a" else "a", 32, 64))
+    baseline = replace(before.plan.baselines["sums"], placement=placement)
+    before.view.plan = replace(before.plan, baselines={"sums": baseline})
+    await ServedModels(before.view, None, None, None)._save()
+
+    restarted = Leader(Qwen(description), a=1)
+    await restarted.view.save(baselines=before.view.state.baselines)
+    await join(restarted, a="rtx-3090")
+    assert not restarted.model().pipelines
+    assert "b is offline" in restarted.reason()
+    assert "would fit" in restarted.reason()
+    await join(restarted, b="rtx-3090")
+    assert restarted.model().pipelines[0].placement == placement
