@@ -45,6 +45,8 @@ MAX_GUEST_SLOWDOWN = 1.6
 MAX_GUEST_PAUSE = 0.9
 """As a share of the time in which the agent's file is read."""
 MAX_SILENT_SLOWDOWN = 3.0
+MAX_NAP_SLOWDOWN = 2.4
+"""With the conversation that a repair reads again, this is three times slower."""
 MAX_LASTING_SLOWDOWN = 1.3
 
 
@@ -159,7 +161,7 @@ class Month:
             self._wait_until_missed()
             if self._wait_for_decision(home.owner).state == "serving":
                 answer.result()  # Its passes would count towards the question's.
-                loss = self._find_loss(MAX_SILENT_SLOWDOWN)
+                loss = self._find_loss(MAX_NAP_SLOWDOWN)
                 home.expect(not loss, Promise.KEEPS, f"a mere nap moves it, and {loss}")
             else:
                 self._check_without(self._laptop)
@@ -256,12 +258,14 @@ class Month:
     def _check_as_it_was(self, event: str) -> None:
         home = self._home
         home.wait_for_everybody()
-        losses: dict[object, str] = {}
+        losses: dict[str, str] = {}
 
         def find_loss() -> str:
             # Each plan is tried once: a model that is never idle would never move.
             model = home.model()
-            plan = (model.state, model.context, model.degraded, str(model.pipelines))
+            plan = str(
+                (model.state, model.context, model.degraded, model.pipelines, model.retiring)
+            )
             if plan not in losses:
                 losses[plan] = model.degraded or self._find_loss(MAX_LASTING_SLOWDOWN)
             return losses[plan]
