@@ -40,8 +40,8 @@ GAME_SHARE = 0.9
 """What a game takes of a card's offer."""
 
 MAX_REREAD_TOKENS = 256
-MAX_GUEST_SLOWDOWN = 1.6
-"""Beside a guest, chunks are smaller, and so cost a little more."""
+MAX_GUEST_SLOWDOWN = 2.0
+"""The smaller chunks beside a guest may cost half as much again, and the context has grown."""
 MAX_GUEST_PAUSE = 0.9
 """As a share of the time in which the agent's file is read."""
 MAX_SILENT_SLOWDOWN = 3.0
