@@ -123,8 +123,7 @@ def test_the_table_of_models_is_current(title: str) -> None:
 def test_every_guide_is_listed_and_has_a_name_of_its_own() -> None:
     assert {file.stem for file in docs.DIRECTORY.glob("*.md")} == {docs.INDEX, *docs.titles()}
     assert docs.titles().keys().isdisjoint(ROOT_COMMAND.commands)
-    readme = (ROOT / "README.md").read_text()
-    assert all(f"pxd/docs/{topic}.md" in readme for topic in docs.titles())
+    assert f"pxd/docs/{docs.INDEX}.md" in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,7 @@ def test_keyrings_merge_to_the_same_in_any_order(rotations: list[tuple[int, byte
 def test_state_survives_and_damage_is_not_guessed_around(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     assert identity.read_state(path) == NodeState()
-    state = NodeState(incarnation=3, term=9, added=("demo",))
+    state = NodeState(incarnation=3, term=9, trusted=("demo",))
     identity.write_state(path, state)
     assert identity.read_state(path) == state
     path.write_bytes(b"{")
