@@ -18,9 +18,11 @@ import shutil
 import subprocess
 import sys
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import numpy as np
@@ -32,7 +34,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.loading.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalog
-from pxd.models.containment import BOOKKEEPING_DIR
+from pxd.models.describe import describe_files
 from pxd.models.shards import INDEX_NAME
 from pxd.planning.cost.config import cost_from_config
 from pxd.planning.cost.encoders import encoder_task
@@ -152,13 +154,13 @@ def _pack_experts(quantization: Config, directory: Path) -> None:
 
 
 def _write_without_weights(config: Config, directory: Path) -> None:
-    """Write what a node has of a model when it plans."""
+    """Write a model's configuration and index."""
     text = config.get("text_config", config)
     names = [f"model.layers.{layer}.weight" for layer in range(text["num_hidden_layers"])]
     names += [] if text.get("tie_word_embeddings") else ["lm_head.weight"]
     files = dict.fromkeys(names, "model.safetensors")
     index = {"metadata": {"total_size": 1 << 40}, "weight_map": files}
-    (directory / BOOKKEEPING_DIR).mkdir(parents=True)
+    directory.mkdir(parents=True)
     (directory / INDEX_NAME).write_text(json.dumps(index))
     (directory / "config.json").write_text(json.dumps(config))
 
@@ -205,6 +207,9 @@ def _refusal(kind: str, directory: Path) -> str:
     return ""
 
 
+@patch(
+    "pxd.executors.loading.model_files.describe_files", partial(describe_files, allow_partial=True)
+)
 def _try_all(kind: str, root: Path) -> None:
     """Leave a file called `kind` with each model that this executor runs."""
     for directory in sorted(root.glob("*/*")):

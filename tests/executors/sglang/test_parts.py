@@ -23,8 +23,7 @@ from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_view import TIED_LM_HEAD_FILE, populate_stage_directory
 from pxd.models.catalog import catalog
 from pxd.models.config import read_json
-from pxd.models.containment import BOOKKEEPING_DIR
-from pxd.models.describe import describe_files
+from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.shards import INDEX_NAME
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.weights.safetensors import read_header
@@ -160,10 +159,15 @@ def test_a_last_stage_has_a_copy_of_a_tied_embedding(tmp_path: Path) -> None:
     assert config["tie_word_embeddings"] is True
 
 
+def describe_index(directory: Path) -> ModelFiles:
+    return describe_files(directory, allow_partial=True)
+
+
 @pytest.fixture
 def installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(describe_module, "check_version", lambda: None)
     monkeypatch.delenv(CPU_ENGINE_ENV, raising=False)
+    monkeypatch.setattr("pxd.executors.loading.model_files.describe_files", describe_index)
     monkeypatch.setattr("pxd.hardware.nvidia_capabilities", lambda: [8.9])
 
 
@@ -176,7 +180,6 @@ def published(name: str, directory: Path, **changes: Any) -> Path:
     files = {f"model.layers.{layer}.mlp.weight": "model.safetensors" for layer in layers}
     index = {"weight_map": files, "metadata": {"total_size": 12 << 30}}
     (directory / INDEX_NAME).write_text(json.dumps(index))
-    (directory / BOOKKEEPING_DIR).mkdir()
     return directory
 
 
@@ -196,7 +199,7 @@ def test_sizes(
     found = describe_module.describe(published(name, tmp_path))
     assert sum(found.kv_bytes_per_token) == token_kib * 1024
     assert sum(found.state_bytes) == state_mib * 2**20
-    assert found.layer_bytes[0] == pytest.approx(describe_files(tmp_path).layer_bytes[0] * growth)
+    assert found.layer_bytes[0] == pytest.approx(describe_index(tmp_path).layer_bytes[0] * growth)
 
 
 @pytest.mark.usefixtures("installed")
