@@ -198,13 +198,19 @@ class CheckpointManager:
 
     def _find_saved(self, sequence: Sequence, last: int) -> list[int]:
         """Return the positions up to `last` with a checkpoint: in flight, in memory or on disk."""
-        return [
-            position
-            for position in range(1, last + 1)
-            if position in sequence.inflight_saves
-            or self.find_blocks(self._pool, sequence, position)
-            or self._is_loadable(sequence, position)
-        ]
+        saved = []
+        prefix_hashes = sequence.hashes.hash_prefix(sequence.tokens, last)
+        for position, prefix_hash in enumerate(prefix_hashes, 1):
+            # Most positions have no checkpoint, so try the first block before all others.
+            first = hash_checkpoint_block(prefix_hash, 0, self.num_blocks_at(position))
+            has_first = self._pool.block_of(first) is not None or self._offload.has_slot(first)
+            is_complete = has_first and (
+                self.find_blocks(self._pool, sequence, position)
+                or self._is_loadable(sequence, position)
+            )
+            if is_complete or position in sequence.inflight_saves:
+                saved.append(position)
+        return saved
 
     def _choose_kept(self, sequence: Sequence, saved: Iterable[int]) -> list[int]:
         """Return the ascending positions at which later prompts are likely to resume, progress

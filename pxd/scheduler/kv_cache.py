@@ -141,6 +141,14 @@ class KVCacheManager:
         """
         pool = self.pool
         prefix_hashes = self._prefix_hashes(sequence)
+        # A waiting sequence is tried at every step, so rule out cheaply one that cannot fit: it
+        # would have to share its first `num_missing` blocks with sequences that are running.
+        num_missing = blocks_for(sequence.num_known_tokens) + watermark - pool.num_free
+        if num_missing > 0:
+            last_shared = pool.find(prefix_hashes[num_missing - 1 : num_missing])
+            if not any(map(pool.ref_count, last_shared)):
+                self._step_state.is_short_of_blocks = True
+                return False
         matched = self.longest_prefix(sequence)
         # The sequence resumes after the matched blocks or, with state, at the last checkpoint.
         start = len(matched)

@@ -185,7 +185,7 @@ class OffloadManager:
         for block_hash in hashes:
             is_due = self.should_store_before_eviction(block_hash)
             is_storable = is_due and self._block_of(block_hash) is not None
-            if not is_storable and not self._has_slot(block_hash):
+            if not is_storable and not self.has_slot(block_hash):
                 break
             count += 1
         return count
@@ -204,9 +204,9 @@ class OffloadManager:
     def should_store_before_eviction(self, block_hash: BlockHash) -> bool:
         """Whether a block has yet to be stored, and is worth that even in a busy pipeline."""
         is_due = self.can_store and self._unstored.get(block_hash, False)
-        return is_due and not self._has_slot(block_hash)
+        return is_due and not self.has_slot(block_hash)
 
-    def _has_slot(self, block_hash: BlockHash) -> bool:
+    def has_slot(self, block_hash: BlockHash) -> bool:
         return block_hash in self._storing or self.slots.block_of(block_hash) is not None
 
     def plan_blocking_store(self, hashes: Iterable[BlockHash], limit: int) -> BlockCopy | None:
@@ -260,7 +260,7 @@ class OffloadManager:
                 break
             del self._unstored[block_hash]
             block = self._block_of(block_hash)
-            if block is not None and not self._has_slot(block_hash):
+            if block is not None and not self.has_slot(block_hash):
                 chosen.append(_BlockToStore(block, self.slots.allocate(1)[0], block_hash))
         self.num_written += len(chosen)
         return self._start_store(chosen, is_before_eviction=is_before_eviction)

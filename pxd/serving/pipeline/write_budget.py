@@ -4,11 +4,11 @@ from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.settings import DEFAULT_KV_OFFLOAD
 from pxd.units import GIB
 
-FILLS_PER_DAY = 32
+FILLS_PER_DAY = 64
 """How many times a day a node's heads may fill its space for KV offloading, or the default space if
-that is larger. By default that is 256 GiB a day, which an SSD rated for 600 TB endures for 6 years.
-"""
-EVICTION_RESERVE = 0.75
+that is larger. By default that is 512 GiB a day, which an SSD rated for 600 TB endures for 3 years.
+Two agents that evict each other without a break write about 40 GiB an hour."""
+EVICTION_RESERVE = 7 / 8
 """The share of a day's bytes that is only for blocks which would otherwise be lost."""
 DAY_S = 24 * 3600
 
