@@ -81,7 +81,7 @@ def test_what_cannot_be_had() -> None:
             ollama.Client(server.url).pull("acme/nonsense")
         with pytest.raises(ollama.ResponseError, match="no such model"):
             list(ollama.Client(server.url).pull("acme/nonsense", stream=True))
-        with pytest.raises(ollama.ResponseError, match=r"llama3\.1:8b.*search llama 3\.2"):
+        with pytest.raises(ollama.ResponseError, match=r"llama3\.1:8b.*pxd search WORDS"):
             ollama.Client(server.url).pull("llama3.2")
         # As a proxy does it for somebody elsewhere.
         headers = {"x-forwarded-for": "203.0.113.5"}
