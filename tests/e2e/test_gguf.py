@@ -42,7 +42,10 @@ def test_files_are_used_in_place_and_others_fetch_them(
         [answer] = {each.answer("Hello", max_tokens=12) for each in daemons}
         assert answer
         [stored] = [model for model in status["stored"] if model["name"] != "demo"]
-        assert [copy["node"] for copy in stored["copies"] if copy["external"]] == [ben.id]
+        # carl does either: if ben sends the manifest, it finds ben's files, as on a shared disk.
+        in_place = {copy["node"]: bool(copy["external"]) for copy in stored["copies"]}
+        assert in_place[ben.id]
+        assert not in_place[anna.id]
 
 
 def _links(daemon: Daemon) -> Iterator[Path]:
