@@ -278,6 +278,10 @@ async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     async def answered(*_: object) -> list[MulticastResult]:
         return [MulticastResult(ETH, "", ("10.0.0.2",))]
 
+    async def measured_for_gguf() -> tuple[list[Device], str]:
+        return [DEVICE], ""
+
+    monkeypatch.setattr(doctor, "measure_for_gguf", measured_for_gguf)
     monkeypatch.setattr(doctor, "_measure_device", measured)
     monkeypatch.setattr(multicast_probe, "probe_interfaces", answered)
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")

@@ -113,14 +113,16 @@ class ScheduledPipeline:
         stores: OffloadMode = "all",
         after_step: Callable[[], object] = lambda: None,
         images: Sequence[Sequence[tuple[ImageSpan, ImageInputs]]] = (),
+        sources: Sequence[str] = ("",),
         **request: Any,
     ) -> list[Output]:
         """Generate for all prompts at once, until the scheduler has nothing to do.
-        `images` has those of the first prompts."""
+        `images` has those of the first prompts. The prompts take turns among the `sources`."""
         outputs = {next(self._numbers): Output() for _ in prompts}
         own_images = dict(zip(outputs, images, strict=False))
         for number, tokens in zip(outputs, prompts, strict=True):
             request["images"] = tuple(span for span, _ in own_images.get(number, ()))
+            request["source"] = sources[number % len(sources)]
             self.scheduler.add(
                 EngineRequest(
                     number=number, tokens=tokens, max_new=count, sampling=sampling, **request

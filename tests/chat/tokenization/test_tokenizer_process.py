@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -126,8 +127,13 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
 
 
 def tokenizers() -> list[psutil.Process]:
-    children = psutil.Process().children()
-    return [child for child in children if "pxd.chat.tokenization.chat_worker" in child.cmdline()]
+    found = []
+    for child in psutil.Process().children():
+        # This process adopts the orphans of daemons that earlier tests have killed.
+        with suppress(psutil.NoSuchProcess):
+            if "pxd.chat.tokenization.chat_worker" in child.cmdline():
+                found.append(child)
+    return found
 
 
 @pytest.mark.skipif(not hasattr(os, "waitid"), reason="macOS has it from Python 3.13 on")

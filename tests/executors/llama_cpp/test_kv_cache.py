@@ -155,7 +155,12 @@ def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
             prompts = [dice.choice(texts)[: dice.randint(1, length)] for _ in range(count)]
             stores = dice.choice(["all", "evicted"])
             outputs = pipeline.run(
-                prompts, 12, drafts=drafts, stores=stores, message_ends=frozenset([END])
+                prompts,
+                12,
+                drafts=drafts,
+                stores=stores,
+                sources=("owner", "guest"),
+                message_ends=frozenset([END]),
             )
             for prompt, output in zip(prompts, outputs, strict=True):
                 reference.check(prompt, output)
