@@ -37,7 +37,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     plan: Plan | None = None
     """The plan in force, which may be another leader's."""
     saved_baselines: Mapping[str, Baseline] = {}
-    """Those from before the leader's restart. They count while there is no `plan`."""
+    """The baselines from before the leader's restart. They count while there is no `plan`."""
     diverged_plans: tuple[Plan, ...] = ()
     """The plans of members that have just come back, from a partition or from sleep."""
     choice: ModelChoice

@@ -37,7 +37,7 @@ MAX_MISMATCHES = 3
 SCRUB_AFTER_S = 7 * DAY_S
 SCRUB_POLL_S = 1800.0
 SCRUB_CPU_SHARE = 0.0025
-"""Of one core; enough for some 200 GB a day."""
+"""The share of one core that scrubbing takes; enough for some 200 GB a day."""
 BUSY_PAUSE_S = 60.0
 
 

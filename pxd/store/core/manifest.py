@@ -156,7 +156,7 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
     """The last name that pointed to it."""
     source: str = ""
     lineage: int | None = None
-    """That of the last entry whose `current` it was; None if it never was one."""
+    """The lineage of the last entry whose `current` it was; None if it never was one."""
     local_source: str = ""
     """The path that a user gave for it on this machine."""
     is_whole: bool = False

@@ -91,7 +91,7 @@ class Situation(NamedTuple):
     serving: Collection[str]
     """The models that have a ready pipeline."""
     records: Sequence[NodeRecord]
-    """Of the nodes that are online."""
+    """The records of the nodes that are online."""
     holds: Sequence[Want]
     """What stages and commands on this node use or wait for."""
 
@@ -195,7 +195,8 @@ def _entry_wants(entry: ModelEntry, me: str, holdings: Holdings) -> Iterator[Wan
         if share.node == me and share.is_whole:
             yield Want(Priority.PULL, entry.name, entry.pulled, "all")
         elif share.node == me:
-            start, end = share.start, share.end
+            start = share.start
+            end = share.end
             yield Want(Priority.PULL, entry.name, entry.pulled, "layers", start, end, vision=True)
 
 

@@ -49,7 +49,7 @@ class _Mark(msgspec.Struct, frozen=True):
     verified_at: float = 0.0
     """When the file matched, in Unix time; 0 if it has not."""
     path: str = ""
-    """Of a borrowed file."""
+    """The path of a borrowed file."""
 
 
 class Blob:
@@ -73,7 +73,7 @@ class Blob:
         self.proof: ProofState = self._read_proof_state()
         self._own_chunks = 0
         self._inodes: list[int] = []
-        """Of the data and the journal that `_own_chunks` describes."""
+        """The inodes of the data and the journal that `_own_chunks` describes."""
         self._mark = _read_mark(self._mark_path) or _Mark()
         self._loan = _read_mark(self._loan_path)
         self.is_borrowed = False

@@ -60,7 +60,7 @@ class HashedFile(NamedTuple):
     stamp: FileStamp
     sha256: str
     digests: bytes
-    """Of its chunks; empty if the store has them already."""
+    """The digests of its chunks; empty if the store has them already."""
 
 
 class FileHasher:
