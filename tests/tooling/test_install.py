@@ -161,6 +161,17 @@ def test_a_broken_update_fails_and_goes_back(tmp_path: Path) -> None:
     assert python.read_text() == working
 
 
+def test_an_update_goes_back_if_only_sglang_fails(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    machine.has("580.95", "8.9")
+    machine.install("sglang")
+    (tmp_path / "no-network").touch()
+    assert "Went back" in machine.install(status=1)[1]
+    assert (machine.sglang / "bin/python").exists()
+    shutil.rmtree(machine.sglang)
+    assert "Updated" in machine.install()[1]
+
+
 def test_one_line_names_all_missing_packages(tmp_path: Path) -> None:
     write_commands(tmp_path, {"uname": "echo Linux", "id": "echo 1000", "ldconfig": ""})
     command = ["/bin/bash", INSTALL.parent / "packaging/check_system", "llama.cpp"]
