@@ -197,3 +197,14 @@ async def test_status_names_the_nodes_without_prefix_caching_or_rollback(clock: 
             report = with_capabilities(report, prefix_cache=name == "a", can_rollback=True)
             leader.record(name, stages=(report,))
         assert leader.lacks == ["on b it has no prefix caching, so each prompt is computed in full"]
+
+
+async def test_status_says_if_only_one_request_runs_at_a_time(clock: MockClock) -> None:
+    own = Models(description)
+    async with mixed(8, own, b=own) as leader:
+        leader.obey()
+        for name, max_requests in (("a", 2), ("b", 1)):
+            [report] = leader.cluster.members[name].record.stages
+            leader.record(name, stages=(with_capabilities(report, max_requests=max_requests),))
+        expected = "on b it has no room for a second request, so only one runs at a time"
+        assert expected in leader.lacks

@@ -48,7 +48,7 @@ def _describe_image_limitations(model: ModelPlan, members: Members) -> list[str]
 
 
 def _describe_missing_features(model: ModelPlan, members: Members) -> list[str]:
-    """Say on which nodes a model lacks prefix caching or speculative decoding."""
+    """Say on which nodes a model lacks prefix caching, speculation or concurrent requests."""
     if model.encoder:
         return []
     ready_stages = []
@@ -66,6 +66,9 @@ def _describe_missing_features(model: ModelPlan, members: Members) -> list[str]:
         ],
         "speculative decoding": [
             name for name, report in ready_stages if not report.capabilities.can_rollback
+        ],
+        "room for a second request, so only one runs at a time": [
+            name for name, report in ready_stages if report.capabilities.max_requests == 1
         ],
     }
     return [
