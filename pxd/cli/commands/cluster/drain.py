@@ -25,7 +25,8 @@ from pxd.views.status_types import ClusterStatus
 HELP = build_help(
     "Free a machine's memory by moving its layers and requests to other machines. It stays in "
     "the cluster and still serves the API. It remains drained, even after a restart, until `pxd "
-    "resume`. A model that does not fit on the others stays loaded unless you add --force.",
+    "resume`. A pinned model that does not fit on the others with its context stays loaded unless "
+    "you add --force.",
     ("pxd drain", "drain this machine and wait"),
     ("pxd drain --force --for 2h", "free it right away, for two hours"),
     ("pxd drain ben", "drain another machine"),

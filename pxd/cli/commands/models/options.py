@@ -25,7 +25,7 @@ KnownModel = Annotated[str, typer.Argument(metavar="MODEL", help="A name from `p
 Context = Annotated[
     str | None,
     typer.Option(
-        metavar="TOKENS|auto", help="Context length, such as 32k. auto uses as much as fits."
+        metavar="TOKENS|auto", help="Context length, such as 32k. auto chooses by the free memory."
     ),
 ]
 WithVision = Annotated[

@@ -47,7 +47,8 @@ def pin(
         typer.Option(
             "--trust-remote-code/--no-trust-remote-code",
             help="Allow the model's custom tokenizer code to run on this node, with your "
-            "permissions. The choice is remembered.",
+            "permissions. MODEL must be a Hugging Face id or a directory. The choice is "
+            "remembered.",
             show_default=False,
         ),
     ] = None,
