@@ -39,6 +39,10 @@ class HostCheckpoints(StateCheckpoints):
     def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
         super().__init__(cache, requests)
         self._by_block: dict[int, _Checkpoint] = {}
+        # llama.cpp restores a whole sequence only into a context with as many streams, one for each
+        # request. Files outlive contexts, so every tag begins with that number.
+        capabilities = cache.spec.capabilities
+        self._num_streams = capabilities.max_requests if capabilities.whole_checkpoints else 1
 
     def clear(self) -> None:
         super().clear()
@@ -61,7 +65,7 @@ class HostCheckpoints(StateCheckpoints):
             capacity = min(len(save.blocks), self._num_blocks(save.position)) * self._payload_bytes
             if len(state) > capacity:
                 raise RuntimeError(f"a checkpoint takes {len(state)} bytes, not {capacity}")
-            tag = os.urandom(CHECKPOINT_TAG_BYTES)
+            tag = bytes([self._num_streams]) + os.urandom(CHECKPOINT_TAG_BYTES - 1)
             self._add(save.position, _Checkpoint(save.blocks, state, tag))
 
     def read(self, block: int) -> Buffer | None:
@@ -72,8 +76,9 @@ class HostCheckpoints(StateCheckpoints):
         return (checkpoint.tag + payload).ljust(self._spec.block_bytes, b"\0")
 
     def is_intact(self, data: Sequence[Buffer]) -> bool:
-        """Whether all blocks have the same tag, and so come from the same save."""
-        return len({bytes(block[:CHECKPOINT_TAG_BYTES]) for block in data}) == 1
+        """Whether all blocks come from the same save, and this cache can restore it."""
+        tags = {bytes(block[:CHECKPOINT_TAG_BYTES]) for block in data}
+        return len(tags) == 1 and tags.pop()[0] == self._num_streams
 
     def write(self, position: int, blocks: Sequence[int], data: Iterable[Buffer]) -> None:
         in_use = [memoryview(block) for block in data][: self._num_blocks(position)]

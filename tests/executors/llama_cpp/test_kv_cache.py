@@ -21,6 +21,7 @@ from pxd.executors.llama_cpp.context import (
 )
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.protocol import CacheTarget
+from pxd.planning.model import Layout
 from pxd.scheduler import kv_offload
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
@@ -254,6 +255,22 @@ def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
             assert output.cached == 256
             reference.check(prompt, output)
         assert any(step.load for step in pipeline.steps) == is_rebuilt
+
+
+@pytest.mark.parametrize("family", ["deepseek4", "minimax-m3"])
+def test_an_offloaded_conversation_goes_on_with_another_number_of_streams(
+    tmp_path: Path, family: str
+) -> None:
+    path = model(family, tmp_path)
+    prompt = message(0, 100)
+    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, context=512, **offloading(tmp_path))
+    for requests, is_restored in ((2, False), (1, False), (1, True)):
+        target = CacheTarget(1 << 26, 512, layout=Layout(batch=512, requests=requests))
+        pipeline.infos = [pipeline.engines[0].rebuild(target)]
+        pipeline.start()
+        [output] = pipeline.run([prompt], 3)
+        assert any(step.restores for step in pipeline.steps) == is_restored
+        Reference(path).check(prompt, output)
 
 
 @pytest.mark.parametrize("family", ["qwen35moe", "deepseek4"])
