@@ -133,6 +133,16 @@ class KVCacheManager:
         """The cached blocks that match the beginning of a sequence."""
         return self.pool.find(self._prefix_hashes(sequence))
 
+    def watermark(self, sequence: Sequence, num_running: int) -> int:
+        """Return how many blocks must stay free when a sequence is admitted beside others.
+
+        That is one for each of them, or one would soon be preempted. A long sequence also needs
+        room for its next checkpoint.
+        """
+        state_blocks = self._capabilities.state_blocks if self.checkpoint_pool is self.pool else 0
+        is_long = len(self._prefix_hashes(sequence)) > state_blocks
+        return num_running + (state_blocks if num_running and is_long else 0)
+
     def allocate(self, sequence: Sequence, watermark: int = 0) -> bool:
         """Give a sequence the blocks for its known tokens, starting with its prefix hits.
 
@@ -159,10 +169,6 @@ class KVCacheManager:
             if start and not checkpoint:
                 # The checkpoint is only on disk, so it needs blocks to be loaded into.
                 num_to_load = self.checkpoints.num_blocks_at(start)
-            # Beside other sequences, a long one waits until there is room for its next checkpoint.
-            state_blocks = self._capabilities.state_blocks
-            if watermark and self.checkpoint_pool is pool and len(prefix_hashes) > state_blocks:
-                watermark += state_blocks
         # A whole checkpoint includes all KV before it, so no cached KV blocks are needed with it.
         hits = [] if self._capabilities.whole_checkpoints else matched[:start]
 

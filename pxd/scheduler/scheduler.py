@@ -428,9 +428,8 @@ class Scheduler:
             self._running[sequence.number] = sequence
 
     def _try_allocate(self, sequence: Sequence) -> bool:
-        # Leave a block for each running request, or admitting this one would soon preempt another.
         return self._num_free_request_slots > 0 and self.kv_cache.allocate(
-            sequence, len(self._running)
+            sequence, self.kv_cache.watermark(sequence, len(self._running))
         )
 
     @property
@@ -445,11 +444,12 @@ class Scheduler:
         """Choose sequences to preempt for `sequence`, among sources over their fair share."""
         num_blocks = blocks_for(sequence.num_known_tokens)
         num_running = len(self._running)
+        watermark = self.kv_cache.watermark(sequence, num_running)
         return preemption.choose_victims_for_admission(
             self._running.values(),
             sequence.request.source,
             num_blocks,
-            missing_blocks=num_blocks + num_running - self.kv_cache.pool.num_free,
+            missing_blocks=num_blocks + watermark - self.kv_cache.pool.num_free,
             missing_slots=num_running + 1 - self.pressure.max_running,
             ref_count=self.kv_cache.pool.ref_count,
         )

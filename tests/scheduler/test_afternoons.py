@@ -208,6 +208,15 @@ def test_a_guests_chat_evicts_its_own_checkpoints_and_not_the_agents() -> None:
     Replay(Home(WINDOWS, "rtx-4090", 93_504, host_checkpoints=0, disk_gib=0)).run(household())
 
 
+def test_a_key_over_its_share_also_makes_room_for_a_guests_checkpoint() -> None:
+    agents = [Chat("owner", seed=seed).turn(5000, 400) for seed in range(3)]
+    guest = Chat("guest").turn(4000, 1)
+    # The guest's prompt fits beside the agents, but its checkpoint of 3,300 tokens does not.
+    home = Home(HYBRID_MOE, "rtx-4090", 21_500, host_checkpoints=0, disk_gib=0)
+    Replay(home).run(*map(script, agents), script(2, guest))
+    assert guest.ended_at < min(agent.ended_at for agent in agents)
+
+
 def test_a_full_pool_keeps_the_checkpoints_at_which_prompts_branch_off() -> None:
     def agent() -> Client:
         for seed in range(20):
