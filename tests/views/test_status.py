@@ -167,6 +167,12 @@ def test_what_an_executor_went_through() -> None:
     assert "restarted 2 times (once because it stopped responding), ready again" in text
 
 
+def test_the_limit_on_ssd_wear() -> None:
+    nodes = [node("anna", stage(0, 3, offload_paused=True))]
+    text = draw(msgspec.structs.replace(serving_status(), nodes=nodes))
+    assert "! anna demo 1–3 has reached its daily limit on SSD writes" in text
+
+
 def test_a_node_behind_a_relay() -> None:
     nodes = [node("anna", relay=True), node("ben", path="relayed", through=PEERS["anna"])]
     status = msgspec.structs.replace(serving_status(), nodes=nodes)

@@ -7,8 +7,11 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.executors.protocol import CacheTarget, LoadSpec, StageInfo
 from pxd.serving.pipeline.head import STEP_DEADLINE_S
+from pxd.serving.pipeline.kv_cache_resizer import OFFLOAD_WAIT_S
 from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S
+from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.pipeline.offload_executor import OffloadExecutor, copy_all_the_time, executors
 from tests.serving.prompts import NAMES, expected
@@ -165,6 +168,37 @@ async def test_nothing_is_written_between_close_requests_unless_the_pipeline_end
         await trio.sleep(IDLE_AFTER_S / 4 if cause in ("stopped", "leaving") else IDLE_AFTER_S)
         assert len(executor.slots) == (0 if cause == "no budget" else 3)
         assert not cluster.members["a"].record.stages[0].offloading
+        assert cluster.members["a"].record.stages[0].offload_paused == (cause == "no budget")
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_conversation_is_written_before_a_cache_is_rebuilt(clock: MockClock) -> None:
+    slots_at_rebuild = []
+
+    class Preallocated(OffloadExecutor):
+        async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
+            self.info = replace(await super().load(spec, progress), allocated_bytes=1)
+            return self.info
+
+        async def rebuild(self, target: CacheTarget) -> StageInfo:
+            slots_at_rebuild.append(len(self.slots))
+            return with_capabilities(self.info, cache_generation=1)
+
+    async with ServingCluster("a", "b").running() as cluster, trio.open_nursery() as nursery:
+        cluster.nodes["b"].executor_type = Preallocated
+        await cluster.ready(cluster.publish("a", "b"))
+        nursery.start_soon(copy_all_the_time, cluster, 2)
+        await ask_at_once(cluster.nodes["a"], LONG, 5)
+        plan = cluster.make_plan("a", "b")
+        [model] = plan.models
+        [pipeline] = model.pipelines
+        first, last = pipeline.stages
+        longer = replace(pipeline, stages=(first, replace(last, context=4096)))
+        for node in cluster.nodes.values():
+            node.take(replace(plan, models=(replace(model, pipelines=(longer,)),)))
+        await trio.sleep(OFFLOAD_WAIT_S / 2)
+        assert slots_at_rebuild == [3]
+        assert not cluster.members["b"].record.stages[0].rebuilding
         nursery.cancel_scope.cancel()
 
 
