@@ -72,10 +72,15 @@ def _still_applies(
 
 def _is_being_pinned(name: str, description: Description, snapshot: Snapshot) -> bool:
     """Whether a pinned model has yet to get its memory, with its present files and options."""
+    model = snapshot.model(name)
+    if snapshot.plan and model is None:
+        return True
     if description.cause:
         return False
-    model = snapshot.model(name)
-    if model is None or model.on_demand or model.state in ("outgoing", "stopped"):
+    if model is None or not model.layers:
+        # It has yet to be planned. If it has a baseline, its nodes have merely restarted.
+        return name not in snapshot.baselines
+    if model.on_demand or model.state in ("outgoing", "stopped"):
         return True
     if (model.spec.revision, model.options) != (description.spec.revision, description.options):
         return True

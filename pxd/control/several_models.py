@@ -41,6 +41,7 @@ from pxd.cluster.plans import (
     pipeline_id,
     spares_as_pipelines,
 )
+from pxd.control.allocated_context import context_limit
 from pxd.control.inputs import with_memory_taken
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import (
@@ -148,7 +149,10 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     if kept and kept.basis:
         problem = Problem(kept.basis.inputs)
         contexts += [
-            max_context_beside_layout(problem, pipeline.placement, max_tokens)
+            min(
+                max_context_beside_layout(problem, pipeline.placement, max_tokens),
+                context_limit(kept, pipeline),
+            )
             for pipeline in kept.pipelines
         ]
     # This estimate for a new pipeline ignores TP groups.

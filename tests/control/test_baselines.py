@@ -8,6 +8,7 @@ from pxd.cluster.model_spec import ModelSpec
 from pxd.control.baselines import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
+from pxd.planning.context import MAX_RAM_CONTEXT
 from pxd.planning.machines import find_machine
 from pxd.serving.operations.served_models import ServedModels
 from tests.control.leader import Leader, Models, description
@@ -61,3 +62,27 @@ async def test_context_and_split_outlast_a_restart_of_all(head: str, clock: Mock
     assert "would fit" in restarted.reason()
     await join(restarted, b="rtx-3090")
     assert restarted.model().pipelines[0].placement == placement
+
+
+async def test_a_lone_pc_that_restarts_into_a_game_is_degraded_for_as_long(
+    clock: MockClock,
+) -> None:
+    before = Leader(Qwen(description), a=1)
+    await join(before, ram_gib=64, a="rtx-4090")
+    await ServedModels(before.view, None, None, None)._save()
+    record = before.cluster.members["a"].record
+    gpu, cpu = record.devices
+
+    restarted = Leader(Qwen(description), a=1)
+    await restarted.view.save(baselines=before.view.state.baselines)
+    restarted.record("a", devices=(replace(gpu, offer=1 << 30), cpu), reserved=record.reserved)
+    await join(restarted)
+    assert restarted.plan.baselines["sums"].is_degraded
+
+    restarted.record("a", devices=(gpu, cpu))
+    contexts = set()
+    for _ in range(50):
+        await restarted.run_for(0.1)
+        contexts.add(restarted.model().full_context)
+    assert restarted.model().pipelines[0].placement == before.model().pipelines[0].placement
+    assert max(contexts) <= MAX_RAM_CONTEXT, "the CPU's memory counts for the GPU"
