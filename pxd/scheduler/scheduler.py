@@ -154,6 +154,8 @@ class Scheduler:
         if known >= capacity:
             raise NeverFits(f"it has {known} tokens, but this pipeline's KV cache holds {capacity}")
         sequence.cap_max_length(capacity)
+        if not (self._running or self._waiting):
+            self._prefill_credit = fair_share.PromptCredit()  # Nobody is left to owe time to.
         self._waiting.push(sequence)
         self._deadlines.add(request)
 

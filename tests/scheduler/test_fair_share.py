@@ -85,3 +85,15 @@ def test_another_sources_prompts_get_half_of_the_time(length: int) -> None:
         for row in step.rows:
             positions[row.request == 0] += row.count
     assert 4 < positions[False] / positions[True] < 12
+
+
+def test_no_debt_outlasts_an_idle_pipeline() -> None:
+    scheduler, pipeline = make(), Pipeline()
+    scheduler.add(request(0, [1] * 100, 1, source="agent"))
+    step = scheduler.schedule()
+    scheduler.step_done(step.number, pipeline.run(step), seconds=10)
+    drain(scheduler, pipeline)
+    scheduler.add(request(1, [1], ENDLESS, source="guest"))
+    run(scheduler, pipeline, 3)
+    scheduler.add(request(2, QUESTION, 1, source="agent"))
+    assert 2 in run(scheduler, pipeline, 3)
