@@ -4,9 +4,10 @@ import itertools
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from statistics import median
+from statistics import mean, median
 
 from pxd.planning.session import PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.checks.bench.card_servers import KEYS, MODEL, Server
 from tests.checks.households.computer import card_seconds
 from tests.checks.households.people import Chat, Turn, read_beside_answer
@@ -15,6 +16,7 @@ from tests.simulated_card.card import Pass
 Rows = Iterator[tuple[str, str]]
 
 NUM_TURNS = 3
+NUM_TIMED_TURNS = 8
 
 
 def _open_chat(server: Server, key: str = "agent", system_tokens: int = 20) -> Chat:
@@ -35,15 +37,19 @@ def _format_sizes(passes: list[Pass]) -> str:
 
 
 def prompt(server: Server, tokens: int = PROMPT_TOKENS) -> Rows:
-    """A cold prompt, and two ordinary turns."""
+    """A cold prompt, and ordinary turns. A turn's price depends on where in a block it ends."""
     chat = _open_chat(server, system_tokens=tokens // 2)
     cold = _passes_until_answer(server, chat.send(tokens // 2, TURN_OUTPUT_TOKENS))
     yield f"a cold prompt of {tokens:,} tokens", _format_seconds(cold)
     yield "  the prompt's passes", _format_sizes(cold)
-    chat.send(TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS)
-    turn = _passes_until_answer(server, chat.send(TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS))
-    yield "the first token of an ordinary turn", _format_seconds(turn)
-    yield "  the turn's passes", _format_sizes(turn)
+    turns = []
+    for extra_tokens in range(0, BLOCK_TOKENS, BLOCK_TOKENS // NUM_TIMED_TURNS):
+        turn = chat.send(TURN_INPUT_TOKENS + extra_tokens, TURN_OUTPUT_TOKENS)
+        turns.append(_passes_until_answer(server, turn))
+    slowest = max(turns, key=card_seconds)
+    yield "the first token of an ordinary turn", f"{mean(map(card_seconds, turns)):.2f}"
+    yield f"  the slowest of those {len(turns)}", _format_seconds(slowest)
+    yield "  that turn's passes", _format_sizes(slowest)
 
 
 def guest(server: Server, tokens: int = 4000) -> Rows:

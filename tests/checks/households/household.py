@@ -22,6 +22,7 @@ from tests.simulated_card.shapes import catalog_shape
 MODEL = "large"
 CONTEXT_TOLERANCE = 0.02
 POLL_S = 1.0
+IDLE_S = 3.0
 SETTLE_S = 180.0
 """How long pxd gets to notice a change, and to act on it."""
 
@@ -163,6 +164,11 @@ class Household:
 
         if not eventually(has_everybody):
             raise Failure("the machines do not find each other")
+
+    def wait_until_idle(self) -> None:
+        """After a load, a self-test runs beside the first requests."""
+        if not eventually(lambda: not self.charged_seconds(time.monotonic() - IDLE_S, math.inf)):
+            raise Failure("the devices compute without a request")
 
     def expect(self, condition: bool, promise: Promise, problem: str) -> None:
         problem = f'"{promise}", but {problem}'

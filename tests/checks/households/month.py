@@ -294,8 +294,9 @@ class Month:
 
     def _time_question(self) -> float:
         """Return the seconds that the devices charge for a question with a session's mix of input
-        and output. The first try may also pay for a self-test."""
+        and output. One try may also pay for a health check."""
         home = self._home
+        home.wait_until_idle()
         tries = []
         for _ in range(2):
             turn = home.open_chat("guest", home.owner).send(TURN_INPUT_TOKENS, ANSWER_TOKENS)
