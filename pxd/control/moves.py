@@ -76,14 +76,16 @@ def build_replan_inputs(
     if current is None:
         _note_full_replan(name, inputs, snapshot, state)
         # A model returns to the nodes where it last ran, since they have its files and its KV.
-        previous = state.placements.get(name, ())
-        if is_pinned:
-            baseline = snapshot.baselines.get(name)
-            previous = (baseline.placement,) if baseline else ()
+        previous = () if is_pinned else state.placements.get(name, ())
+        baseline = snapshot.baselines.get(name) if is_pinned else None
+        if baseline:
+            # After a restart, the links' first timings are noise. Resume now, and optimize later.
+            previous = (baseline.placement,)
+            state.full_replans[name] = replace(state.full_replans[name], was_repaired=True)
         return ReplanInputs(
             inputs=inputs,
             previous=previous,
-            rebalance=True,
+            rebalance=baseline is None,
             max_pipelines=target.num_pipelines,
             on_disk=on_disk,
             stored=stored,
@@ -221,6 +223,8 @@ def _check_full_replan_due(
     has_stages = current.pipelines or current.spares
     if has_stages and not is_idle(name, snapshot, timers):
         return False
+    if last_replan.was_repaired and not current.pipelines:
+        return False  # The link to a node that has just returned has yet to be timed.
 
     has_extra_replicas = not current.options.replicas and len(current.pipelines) > 1
     nodes_changed = last_replan.was_repaired or offers_key(basis.inputs) != last_replan.offers_key

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.records import PeerLink
 from pxd.control.baselines import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
@@ -86,3 +87,28 @@ async def test_a_lone_pc_that_restarts_into_a_game_is_degraded_for_as_long(
         contexts.add(restarted.model().full_context)
     assert restarted.model().pipelines[0].placement == before.model().pipelines[0].placement
     assert max(contexts) <= MAX_RAM_CONTEXT, "the CPU's memory counts for the GPU"
+
+
+@pytest.mark.parametrize("delay_s", [0, 5])
+async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
+    delay_s: int, clock: MockClock
+) -> None:
+    before = Leader(Qwen(description), a=1)
+    await join(before, a="m4-max-128", b="rtx-5070-ti")
+    [pipeline] = before.model().pipelines
+    assert pipeline.nodes == {"a", "b"}
+    await ServedModels(before.view, None, None, None)._save()
+    records = {name: member.record for name, member in before.cluster.members.items()}
+
+    restarted = Leader(Qwen(description), a=1)
+    await restarted.view.save(baselines=before.view.state.baselines)
+    await restarted.run_for(delay_s)
+    restarted.add("b", 1)
+    for name, record in records.items():
+        restarted.record(name, devices=record.devices, reserved=record.reserved)
+    restarted.record("a", links=(PeerLink("b", 0.2),))
+    await restarted.run_for(5)
+    assert restarted.model().pipelines[0].placement == pipeline.placement
+
+    await join(restarted)
+    assert restarted.model().pipelines[0].nodes == {"a"}, "the link is still slow after the load"
