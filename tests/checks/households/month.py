@@ -29,7 +29,9 @@ from tests.checks.households.second_model import SecondModel
 
 SPARE_TOKENS = 5000
 """What the agent's last long read leaves of its context, for two more turns."""
-FILE_TOKENS = 4000
+CHUNK_TOKENS = 2000
+MAX_FILE_CHUNKS = 5
+"""Two such files still fit into the agent's context."""
 GUEST_TOKENS = 100
 ANSWER_TOKENS = 8
 """Real answers are longer. Decoding them would only take time."""
@@ -131,9 +133,11 @@ class Month:
 
     def _read_beside_guest(self) -> None:
         home = self._home
-        alone = self._agent.send(FILE_TOKENS, 1)
+        # Each stage may have a chunk in flight, so a shorter file would pass in one go.
+        num_tokens = CHUNK_TOKENS * min(len(self._stages) + 1, MAX_FILE_CHUNKS)
+        alone = self._agent.send(num_tokens, 1)
         guest = home.open_chat("guest", home.computers[-1])
-        shared, answer = read_beside_answer(self._agent, FILE_TOKENS, guest)
+        shared, answer = read_beside_answer(self._agent, num_tokens, guest)
         alone_s = self._price_prompt(alone)
         shared_s = self._price_prompt(shared)
         pause_s = max(home.charged_seconds(*gap) for gap in pairwise(answer.token_times))
@@ -209,7 +213,7 @@ class Month:
     def _lose_laptop(self) -> None:
         """The others finish the answer, or its error names the laptop."""
         home = self._home
-        self._agent = home.open_chat("agent", home.owner, FILE_TOKENS)
+        self._agent = home.open_chat("agent", home.owner, 2 * CHUNK_TOKENS)
         answer = self._agent.send_in_background(GUEST_TOKENS, INTERRUPTED_ANSWER_TOKENS)
         self._agent.wait_for_first_token()
         self._laptop.sleep()
