@@ -49,7 +49,7 @@ class SessionSearch:
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
         self.timer = SessionTimer(problem)
-        self._cache: dict[tuple[tuple[Machine, ...], bool], TimedPipeline] = {}
+        self._cache: dict[tuple[tuple[Machine, ...], float], TimedPipeline] = {}
         self._graph = StageGraph(problem, self.timer)
         session_s_by_class = self.timer.serial_times.plus(
             self.timer.num_chunks - 1, self.timer.chunk_times
@@ -58,19 +58,20 @@ class SessionSearch:
         """The session on each node alone, if it had the memory."""
 
     def find_fastest(
-        self, nodes: Iterable[int], *, minimize_machines: bool = False
+        self, nodes: Iterable[int], *, machine_gain: float = MACHINE_GAIN
     ) -> TimedPipeline | None:
         """Return the best pipeline on some of `nodes`; None if they do not hold the model.
 
         Args:
-            minimize_machines: Use another machine only for its memory, and never for its speed.
+            machine_gain: How many times faster a machine that is not needed for its memory must
+                make the session.
         """
         machines = group_by_machine(self._problem, nodes)
         if len(machines) <= MAX_EXACT_MACHINES:
-            best = self._search_subsets(tuple(machines), minimize_machines)
+            best = self._search_subsets(tuple(machines), machine_gain)
         else:
             best = min(
-                self._search_subsets(shortlist, minimize_machines)
+                self._search_subsets(shortlist, machine_gain)
                 for shortlist in self._shortlists(machines)
             )
             if not best.is_found:
@@ -82,22 +83,22 @@ class SessionSearch:
         best = self._graph.search_fixed_order(order, limit_s)
         return self.timer.time_pipeline(best.order, best.ends) if best.is_found else None
 
-    def _search_subsets(
-        self, machines: tuple[Machine, ...], minimize_machines: bool
-    ) -> TimedPipeline:
+    def _search_subsets(self, machines: tuple[Machine, ...], machine_gain: float) -> TimedPipeline:
         """Return the best pipeline on these machines or on a subset of them."""
-        if (machines, minimize_machines) in self._cache:
-            return self._cache[machines, minimize_machines]
+        if (machines, machine_gain) in self._cache:
+            return self._cache[machines, machine_gain]
         best = NO_PIPELINE
         if self._has_memory_for_weights(machines):
             if len(machines) <= MAX_EXACT_MACHINES:
                 # Leave out one machine at a time. The recursion covers all smaller subsets.
                 subsets = combinations(machines, len(machines) - 1)
-                best = min(self._search_subsets(subset, minimize_machines) for subset in subsets)
-            if not (minimize_machines and best.is_found):
+                best = min(self._search_subsets(subset, machine_gain) for subset in subsets)
+            limit_s = best.seconds / machine_gain if best.is_found else math.inf
+            if limit_s > 0:
                 for devices in self._device_choices(machines):
-                    best = min(best, self._search_devices(devices, best.seconds / MACHINE_GAIN))
-        self._cache[machines, minimize_machines] = best
+                    best = min(best, self._search_devices(devices, limit_s))
+                    limit_s = min(limit_s, best.seconds / MACHINE_GAIN)
+        self._cache[machines, machine_gain] = best
         return best
 
     def _device_choices(self, machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:

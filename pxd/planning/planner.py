@@ -6,6 +6,7 @@ The classic allocators are Parallax's `greedy` and `dp`, in `strategies/`. A nod
 tensor-parallel group, given by its id or as an index into `Problem.node_ids`.
 """
 
+import math
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -103,7 +104,7 @@ def _recut(search: SessionSearch, pipeline: TimedPipeline) -> TimedPipeline:
 
 def _take_fastest_repeatedly(search: SessionSearch, nodes: Sequence[int]) -> list[TimedPipeline]:
     pipelines = []
-    while pipeline := search.find_fastest(nodes, minimize_machines=True):
+    while pipeline := search.find_fastest(nodes, machine_gain=math.inf):
         pipelines.append(pipeline)
         nodes = [node for node in nodes if node not in pipeline.order]
     return pipelines

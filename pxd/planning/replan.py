@@ -51,7 +51,8 @@ from pxd.planning.tensor_parallel.groups import devices_of
 MOVE_GAIN = 1.1
 """How many times faster a session must get for loaded layers to be moved."""
 FETCH_GAIN = 2.0
-"""How many times faster it must get for interrupted requests to wait while files are fetched."""
+"""How many times faster it must get for interrupted requests to wait for files, or for one
+more machine."""
 REORDER_GAIN = 2.0
 """How many times faster it must get for the same stages to change their order."""
 ON_DISK_BONUS = 1.1
@@ -211,8 +212,7 @@ class _Replanner:
     def _plan_from_scratch(self) -> list[TimedPipeline]:
         """Return the fastest pipeline and its replicas, or no pipelines if the model does not
         fit."""
-        # A machine without the files must gain as much as any further machine.
-        first = self._find_fastest_pipeline(fetch_gain=MACHINE_GAIN)
+        first = self._find_fastest_pipeline(MACHINE_GAIN)
         if first is None:
             return []
         first = self._prefer_stored_layers(first)
@@ -249,28 +249,24 @@ class _Replanner:
         redivided = self._divide_into_replicas(nodes, num_missing)[:num_missing] + others
         return redivided if len(redivided) > len(pipelines) else pipelines
 
-    def _find_fastest_pipeline(
-        self, fetch_gain: float, *, minimize_machines: bool = False
-    ) -> TimedPipeline | None:
+    def _find_fastest_pipeline(self, min_gain: float) -> TimedPipeline | None:
         """Return the pipeline with the shortest session, or None if the model does not fit.
 
-        Machines that lack the model's files take part only if that makes the session `fetch_gain`
-        times as fast.
-
-        With `minimize_machines`, a machine is added only for its memory, and never for its speed.
+        Machines that lack the model's files, or whose memory is not needed, take part only if that
+        makes the session `min_gain` times as fast.
         """
         problem = self._problem
         nodes = self._free_nodes([])
         # `--tp` asks for groups, whether or not they pay.
         groups = [node for node in nodes if problem.node_ids[node] in problem.groups]
-        if grouped := self._search.find_fastest(groups, minimize_machines=minimize_machines):
+        if grouped := self._search.find_fastest(groups, machine_gain=min_gain):
             return make_room_for_layout(problem, grouped)
-        best = self._search.find_fastest(nodes, minimize_machines=minimize_machines)
+        best = self._search.find_fastest(nodes, machine_gain=min_gain)
         if best is None:
             return None
         nodes_with_files = [node for node in nodes if self._has_files(node)]
-        no_fetch = self._search.find_fastest(nodes_with_files, minimize_machines=minimize_machines)
-        if no_fetch and no_fetch.seconds <= best.seconds * fetch_gain:
+        no_fetch = self._search.find_fastest(nodes_with_files, machine_gain=min_gain)
+        if no_fetch and no_fetch.seconds <= best.seconds * min_gain:
             best = no_fetch
             nodes = nodes_with_files
         [pipeline] = self._adjust_new_pipelines([self._keep_previous_order(best)], nodes)
@@ -300,7 +296,7 @@ class _Replanner:
         self, kept: list[TimedPipeline], broken: Sequence[Placement]
     ) -> list[TimedPipeline]:
         """Add the broken pipelines in which free nodes can replace the lost ones. If nothing else
-        serves, a new pipeline on as few machines as possible may take over instead."""
+        serves, a new pipeline may take over instead."""
         pipelines = list(kept)
         reserved_ids = {node_id for placement in broken for node_id, _, _ in placement}
         for placement in broken:
@@ -315,7 +311,7 @@ class _Replanner:
 
     def _choose_repair_or_new(self, repaired: list[TimedPipeline]) -> list[TimedPipeline]:
         """Return a new pipeline if nothing was `repaired`, or if it clearly beats the repair."""
-        new = self._find_fastest_pipeline(FETCH_GAIN, minimize_machines=True)
+        new = self._find_fastest_pipeline(FETCH_GAIN)
         if new is None:
             return repaired
         if not repaired:

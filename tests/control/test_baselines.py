@@ -112,3 +112,13 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
 
     await join(restarted)
     assert restarted.model().pipelines[0].nodes == {"a"}, "the link is still slow after the load"
+
+
+async def test_a_repair_takes_a_second_pcs_card_rather_than_a_cpu(clock: MockClock) -> None:
+    leader = Leader(Qwen(description), a=1)
+    await join(leader, ram_gib=32, a="rtx-5070-ti", b="rtx-5070-ti", c="rtx-5090")
+    assert leader.model().pipelines[0].nodes == {"c"}
+    leader.keep_busy("sums")
+    leader.cluster.members["c"].state = "dead"
+    await leader.run_for(5)
+    assert leader.model().pipelines[0].nodes == {"a", "b"}
