@@ -67,6 +67,8 @@ class SeenModel(msgspec.Struct, frozen=True):
     down_at: Timestamp | None = None
     group: bool = False
     """Whether it runs on a tensor-parallel group."""
+    first_layers: tuple[int, ...] = ()
+    """Where its stages began when it last served."""
 
 
 class EventHistory(msgspec.Struct, frozen=True):
@@ -354,17 +356,24 @@ def _observe_models(
 
 
 def _is_planned_move(old: SeenModel, model: ModelView, status: ClusterStatus) -> bool:
-    """Return whether a model is loading on other machines, although it has lost none."""
+    """Return whether a model is loading its layers elsewhere, although it has lost no machine."""
     planned = {node for pipeline in model.pipelines for stage in pipeline for node in stage.nodes}
     alive = {node.id for node in status.nodes if node.state == "alive"}
-    return bool(planned) and planned != set(old.nodes) and alive.issuperset(old.nodes)
+    differs = planned != set(old.nodes) or _first_layers(model.pipelines) != old.first_layers
+    return bool(planned) and differs and alive.issuperset(old.nodes)
+
+
+def _first_layers(pipelines: list[list[PipelineStageView]]) -> tuple[int, ...]:
+    return tuple(stage.start for pipeline in pipelines for stage in pipeline)
 
 
 def _next_model_state(old: SeenModel | None, model: ModelView, now: float) -> SeenModel | None:
     """Return what to remember of a model; None while it loads for the first time."""
     if model.state == "serving":
         # While only retiring pipelines serve it, it has not moved yet.
-        return SeenModel("loaded", _ready_nodes(model) or (old.nodes if old else ()))
+        nodes = _ready_nodes(model) or (old.nodes if old else ())
+        first_layers = _first_layers(model.retiring or model.pipelines)
+        return SeenModel("loaded", nodes, first_layers=first_layers)
     if model.state == "stopping":
         return old
     if old is None or old.state != "loaded":

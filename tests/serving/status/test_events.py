@@ -78,6 +78,16 @@ def test_a_planned_move_is_no_fault() -> None:
     assert anna.sees(BEN, model("ben", state="loading")) == ["m is moving"]
 
 
+@pytest.mark.parametrize(("start", "said"), [(1, "m is moving"), (0, "m stopped responding")])
+def test_a_new_split_over_the_same_machines_is_a_move(start: int, said: str) -> None:
+    anna = Anna()
+    anna.sees(BEN, model("anna", "ben"))
+    loading = model("anna", "ben", state="loading")
+    loading.pipelines[0][1] = PipelineStageView(node="ben", start=start, end=2, state="loading")
+    anna.sees(BEN, loading)
+    assert anna.sees(BEN, loading) == [said]
+
+
 def test_a_day_in_a_cluster() -> None:
     anna, dead = Anna(), node("ben", "dead")
     assert anna.sees(model(state="loading")) == ["anna started"]
