@@ -374,7 +374,8 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
         house.record(
             "a", models=(ModelOnDisk("huge", layers=6, layer_ranges=((0, 6),), size=60 * GIB),)
         )
-        house.record("c", models=(ModelOnDisk("tiny", layers=6, layer_ranges=((0, 6),)),))
+        small = (ModelOnDisk(each, layers=6, layer_ranges=((0, 6),)) for each in ("tiny", "demo"))
+        house.record("c", models=tuple(small))
         add_name(cluster, "half")
         with pytest.raises(CannotLoad, match=f"^{name} {reason}, which is offline.* here: tiny$"):
             await house.request(name)

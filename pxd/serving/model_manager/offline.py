@@ -66,14 +66,16 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
 
 def list_alternative_models(cluster: Cluster, name: str) -> list[str]:
     """List the other chat models that are loaded, or on disk and within the online machines'
-    memory. The largest comes first."""
+    memory. The largest comes first. The demo model is no substitute for any."""
     records = cluster.live_records()
     memory = sum(record.memory for record in records if not record.drained)
     stored = stored_models(records, cluster.model_settings)
     names = []
     for model in sorted(stored, key=lambda model: -model.size):
+        if model.name in (name, DEMO_MODEL):
+            continue
         # A model whose capabilities are unknown counts as a chat model.
-        if model.name == name or "completion" not in (model.capabilities or ["completion"]):
+        if "completion" not in (model.capabilities or ["completion"]):
             continue
         status = cluster.status(model.name)
         # A model that is merely on disk counts as starting too, unless the leader refused it.
