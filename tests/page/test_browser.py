@@ -86,7 +86,7 @@ def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_p
                 executor.resume()
         expect(page.locator("#send")).to_have_text("Send")
         expect(answer.locator(".text")).to_contain_text("20")
-        expect(answer.locator(".foot")).to_contain_text("moved to other machines")
+        expect(answer.locator(".foot")).to_contain_text("interrupted and resumed")
         page.get_by_role("link", name="Cluster", exact=True).press("Enter")
         expect(page.locator("#events")).to_contain_text(f"{lost.name} went offline")
         expect(page.locator("#events")).to_contain_text("was interrupted and resumed")
@@ -363,6 +363,17 @@ def test_text_files_become_part_of_the_message(page: Page, tmp_path: Path) -> No
         page.close()
 
 
+def test_a_note_below_an_answer_scrolls_into_view(page: Page) -> None:
+    error = json.dumps({"error": {"message": "laptop is offline. " * 30}})
+    with live_server() as server:
+        page.route("**/chat/completions", lambda route: route.fulfill(body=f"data: {error}\n\n"))
+        page.goto(f"{server.url}#chat")
+        page.locator("#prompt").fill("line\n" * 60)
+        page.keyboard.press("Enter")
+        expect(page.locator(".foot strong")).to_be_in_viewport(ratio=1)
+        page.close()
+
+
 def test_names_of_nodes_do_not_run(page: Page) -> None:
     daemon = FakeDaemon()
     daemon.cluster.hints.append(EVIL)
@@ -370,9 +381,10 @@ def test_names_of_nodes_do_not_run(page: Page) -> None:
         page.goto(f"{server.url}#cluster")
         daemon.cluster.nodes[0] = msgspec.structs.replace(daemon.cluster.nodes[0], name=EVIL)
         expect(page.locator(".machines")).to_contain_text("<img src=x")
-        event = Event(at=1e9, kind="died", nodes={"gone": EVIL})
+        event = Event(at=1e9, kind="died", nodes={"gone": EVIL}, reason=f"`{EVIL}`")
         daemon.cluster = msgspec.structs.replace(daemon.cluster, events=[event])
         expect(page.locator("#events")).to_contain_text(f"{EVIL} went offline")
+        expect(page.locator("#events code")).to_have_text(EVIL)
         daemon.cluster = msgspec.structs.replace(daemon.cluster, hints=[])
         expect(page.locator(".problems")).to_be_hidden()
         expect(page).to_have_title(re.compile("^pxd"))

@@ -219,6 +219,7 @@ function view(number) {
       foot.replaceChildren(...remarks(turn))
       tools.hidden = busy
       write(turn.text)
+      if (foot.hasChildNodes()) foot.dispatchEvent(new Event('grown', { bubbles: true }))
     }
     article.append(reasoning, text, make('div', { className: 'end' }, foot, tools))
     grow()
@@ -246,7 +247,7 @@ function remarks(turn) {
   if (turn.error) found.push(make('strong', {}, turn.error))
   if (turn.end === 'stopped') found.push('stopped')
   if (turn.end === 'length') found.push('cut off at the length limit')
-  if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this response. Generation resumed where it had stopped.' }, '↷ moved to other machines and resumed'))
+  if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this response. Generation resumed where it had stopped.' }, '↷ interrupted and resumed'))
   if (turn.model && turn.end) found.push(turn.model.split('/').pop())
   if (turn.speed) found.push(`${turn.speed >= 10 ? turn.speed.toFixed(0) : turn.speed.toFixed(1)} tokens/s`)
   if (turn.tokens) found.push(`${turn.tokens} token${turn.tokens === 1 ? '' : 's'}`)
