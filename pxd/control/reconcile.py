@@ -132,13 +132,18 @@ def _place_residents(
     ending = tuple(
         model.name for model in snapshot.models if model.name not in plans and model.all_pipelines
     )
+    are_ending_soon = all(model.on_demand for model in snapshot.models if model.name in ending)
     placed = {}
     for name, plan in plans.items():
+        on_demand = name not in snapshot.choice.names
+        # A pinned model that loaded in the memory that they leave would have to load again.
+        may_wait = are_ending_soon and not on_demand and not planner.current_context(name)
+        if ending and may_wait and plan.pipelines != planner.plan(contexts)[name].pipelines:
+            plan = replace(plan, pipelines=(), spares=(), state="waiting")
         if not plan.pipelines and ending and planner.plan(needs)[name].pipelines:
             # The model will fit once the ending models are gone.
             plan = replace(plan, cause=Cause("unload", ending[:MAX_CAUSE_ITEMS]))
         context = planner.max_context(name) if plan.pipelines else 0
-        on_demand = name not in snapshot.choice.names
         placed[name] = replace(plan, full_context=context, on_demand=on_demand)
     return placed
 

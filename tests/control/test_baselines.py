@@ -5,18 +5,21 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
-from pxd.cluster.records import PeerLink
+from pxd.cluster.records import ModelDemand, PeerLink
 from pxd.control.baselines import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning.context import MAX_RAM_CONTEXT
 from pxd.planning.machines import find_machine
 from pxd.serving.operations.served_models import ServedModels
+from pxd.wire import ModelOptions
 from tests.control.leader import Leader, Models, description
 
 
 class Qwen(Models):
-    async def spec(self, *_: object) -> ModelSpec:
+    async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
+        if name in self.others:
+            return await super().spec(name, options)
         entry = find_catalog_entry("qwen3.8:27b")
         cost = entry.cost_with_vision(entry.gguf[0])
         return ModelSpec(revision="m", context=cost.context, cost=cost)
@@ -122,3 +125,17 @@ async def test_a_repair_takes_a_second_pcs_card_rather_than_a_cpu(clock: MockClo
     leader.cluster.members["c"].state = "dead"
     await leader.run_for(5)
     assert leader.model().pipelines[0].nodes == {"a", "b"}
+
+
+async def test_a_pin_is_not_planned_around_a_model_that_it_evicts(clock: MockClock) -> None:
+    alone = Leader(Qwen(description), a=1)
+    await join(alone, a="m4-32")
+
+    leader = Leader(Qwen(description, tiny=lambda: description(layer_bytes=1 << 20)), a=1)
+    leader.choose()
+    leader.record("a", demands=(ModelDemand("tiny", 1, waiting=True),))
+    await join(leader, a="m4-32")
+    leader.record("a", demands=(ModelDemand("tiny", 1, keep_alive=300.0),))
+    leader.choose("sums")
+    await join(leader)
+    assert leader.model().pipelines == alone.model().pipelines
