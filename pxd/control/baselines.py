@@ -78,8 +78,8 @@ def _is_being_pinned(name: str, description: Description, snapshot: Snapshot) ->
     if description.cause:
         return False
     if model is None or not model.layers:
-        # It has yet to be planned. If it has a baseline, its nodes have merely restarted.
-        return name not in snapshot.baselines
+        # If it has a baseline, its nodes have merely restarted. Encoders never have one.
+        return name not in snapshot.baselines and not description.spec.cost.encoder
     if model.on_demand or model.state in ("outgoing", "stopped"):
         return True
     if (model.spec.revision, model.options) != (description.spec.revision, description.options):

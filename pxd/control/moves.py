@@ -27,6 +27,7 @@ from pxd.control.several_models import PlanRequest, plan_models, with_min_contex
 from pxd.control.snapshot import FullReplan, ReconcilerState, Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.model import AGENT_CONTEXT
+from pxd.planning.replan import choose_replan_context, replan
 from pxd.planning.result import MAX_STORED_RANGES, PlanInputs, ReplanInputs, Spare
 from pxd.wire import MAX_REPLICAS
 
@@ -78,18 +79,18 @@ def build_replan_inputs(
         # A model returns to the nodes where it last ran, since they have its files and its KV.
         previous = () if is_pinned else state.placements.get(name, ())
         baseline = snapshot.baselines.get(name) if is_pinned else None
-        if baseline:
-            # After a restart, the links' first timings are noise. Resume now, and optimize later.
-            previous = (baseline.placement,)
-            state.full_replans[name] = replace(state.full_replans[name], was_repaired=True)
-        return ReplanInputs(
+        basis = ReplanInputs(
             inputs=inputs,
-            previous=previous,
-            rebalance=baseline is None,
+            previous=(baseline.placement,) if baseline else previous,
             max_pipelines=target.num_pipelines,
             on_disk=on_disk,
             stored=stored,
         )
+        if baseline is None or _would_move_without_timings(basis):
+            return replace(basis, rebalance=True)
+        # Resume now, and optimize later.
+        state.full_replans[name] = replace(state.full_replans[name], was_repaired=True)
+        return basis
     basis = ReplanInputs(
         inputs=inputs,
         previous=placements_to_keep(current),
@@ -224,7 +225,7 @@ def _check_full_replan_due(
     if has_stages and not is_idle(name, snapshot, timers):
         return False
     if last_replan.was_repaired and not current.pipelines:
-        return False  # The link to a node that has just returned has yet to be timed.
+        return _would_move_without_timings(basis)
 
     has_extra_replicas = not current.options.replicas and len(current.pipelines) > 1
     nodes_changed = last_replan.was_repaired or offers_key(basis.inputs) != last_replan.offers_key
@@ -233,6 +234,16 @@ def _check_full_replan_due(
     lacks_context = planned_context(current) < min(AGENT_CONTEXT, current.max_context)
     may_grow = lacks_context and _has_gained_memory(basis.inputs, last_replan)
     return has_extra_replicas or nodes_changed or was_memory_freed or may_grow
+
+
+def _would_move_without_timings(basis: ReplanInputs) -> bool:
+    """Whether a plan from scratch drops the previous pipelines even if no link is measured.
+
+    A machine that has just booted answers its first pings late.
+    """
+    untimed = replace(basis, inputs=replace(basis.inputs, links=()), rebalance=True)
+    pipelines = replan(choose_replan_context(untimed)).pipelines
+    return not any(pipeline.placement in basis.previous for pipeline in pipelines)
 
 
 def _should_return(

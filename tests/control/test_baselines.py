@@ -18,6 +18,9 @@ from tests.control.leader import Leader, Models, description
 
 class Qwen(Models):
     async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
+        if name == "encoder":
+            spec = await Models(lambda: description(layer_bytes=1 << 20)).spec(name, options)
+            return replace(spec, cost=replace(spec.cost, encoder=True))
         if name in self.others:
             return await super().spec(name, options)
         entry = find_catalog_entry("qwen3.8:27b")
@@ -105,6 +108,7 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
 
     restarted = Leader(Qwen(description), a=1)
     await restarted.view.save(baselines=before.view.state.baselines)
+    restarted.choose("sums", "encoder")  # Having no baseline must not make it a new pin.
     await restarted.run_for(delay_s)
     restarted.add("b", 1)
     for name, record in records.items():
@@ -139,3 +143,16 @@ async def test_a_pin_is_not_planned_around_a_model_that_it_evicts(clock: MockClo
     leader.choose("sums")
     await join(leader)
     assert leader.model().pipelines == alone.model().pipelines
+
+
+async def test_a_larger_card_is_used_at_once_after_a_restart(clock: MockClock) -> None:
+    before = Leader(Qwen(description), a=1)
+    await join(before, ram_gib=32, a="rtx-5070-ti")
+    assert len(before.model().pipelines[0].stages) == 2
+    await ServedModels(before.view, None, None, None)._save()
+
+    restarted = Leader(Qwen(description), a=1)
+    await restarted.view.save(baselines=before.view.state.baselines)
+    restarted.keep_busy("sums")
+    await join(restarted, ram_gib=32, a="rtx-5090")
+    assert len(restarted.model().pipelines[0].stages) == 1
