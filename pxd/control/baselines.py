@@ -78,8 +78,10 @@ def _is_being_pinned(name: str, description: Description, snapshot: Snapshot) ->
     if description.cause:
         return False
     if model is None or not model.layers:
-        # If it has a baseline, its nodes have merely restarted. Encoders never have one.
-        return name not in snapshot.baselines and not description.spec.cost.encoder
+        # Its nodes may merely have restarted. It then has a baseline, unless it is an encoder.
+        if description.spec.cost.encoder:
+            return any(other.pipelines for other in snapshot.models)
+        return name not in snapshot.baselines
     if model.on_demand or model.state in ("outgoing", "stopped"):
         return True
     if (model.spec.revision, model.options) != (description.spec.revision, description.options):

@@ -20,7 +20,7 @@ class Qwen(Models):
     async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:
         if name == "encoder":
             spec = await Models(lambda: description(layer_bytes=1 << 20)).spec(name, options)
-            return replace(spec, cost=replace(spec.cost, encoder=True))
+            return replace(spec, cost=replace(spec.cost, encoder="embedding"))
         if name in self.others:
             return await super().spec(name, options)
         entry = find_catalog_entry("qwen3.8:27b")
