@@ -180,6 +180,13 @@ class SimulatedCard:
             if start <= float(began) <= end
         ]
 
+    def held_bytes(self, index: int) -> int:
+        """Return what running processes hold now of a card, or of `CPU_INDEX`."""
+        files = self.directory.glob(f"0000:0{index + 1}:00.0/*")
+        return sum(
+            int(file.read_text() or 0) for file in files if Path("/proc", file.name, "exe").exists()
+        )
+
     def new_events(self) -> list[Event]:
         """Return what the card has done since the last call."""
         with (self.directory / "trace").open() as trace:

@@ -254,7 +254,10 @@ class Computer:
                 self.num_buffers += 1
         # The last device has the RAM: it is the CPU, or an integrated GPU.
         *cards, host = self.record.devices
-        host_bytes = self._ram_in_use() + self._peak_bytes[CPU_INDEX if cards else 0]
+        host_index = CPU_INDEX if cards else 0
+        # The peak may be an earlier stage's, so today's RAM must not be added to it.
+        bytes_in_use = self._ram_in_use() + self.card.held_bytes(host_index)
+        host_bytes = max(bytes_in_use, self._peak_bytes[host_index])
         shares = [
             (self._peak_bytes[index] + card.gguf_overhead) / card.offer
             for index, card in enumerate(cards)

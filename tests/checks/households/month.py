@@ -300,6 +300,8 @@ class Month:
         """Return the seconds that the devices charge for a question with a session's mix of input
         and output. One try may also pay for a health check."""
         home = self._home
+        # A self-test may start as late as the first request does.
+        home.open_chat("guest", home.owner).send(GUEST_TOKENS, 1)
         home.wait_until_idle()
         tries = []
         for _ in range(2):
