@@ -91,8 +91,15 @@ def test_pieces_of_any_size_give_the_same(
     whole = divide(PLAIN_THINK, [text], starts_in_reasoning=starts_in_reasoning)
     assert divide(PLAIN_THINK, pieces, starts_in_reasoning=starts_in_reasoning) == whole
     # Nothing is lost but markers and white space.
-    kept = "".join(MARKER.sub("", part) for part in whole)
-    assert "".join(kept.split()) == "".join(MARKER.sub("", text).split())
+    assert strip_markers("".join(whole)) == strip_markers(text)
+
+
+def strip_markers(text: str) -> str:
+    """Remove white space and markers, also those that form where another one is removed."""
+    text = "".join(text.split())
+    while MARKER.search(text):
+        text = MARKER.sub("", text)
+    return text
 
 
 @given(st.text("<think>/ab "), st.text("<think>/ab "))
