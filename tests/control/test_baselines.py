@@ -39,6 +39,14 @@ async def join(leader: Leader, ram_gib: float = 0, **machines: str) -> None:
     await leader.run_for(5)
 
 
+async def restart(leader: Leader) -> Leader:
+    """Return a new leader that knows only the baselines that `leader` saves."""
+    await ServedModels(leader.view, None, None, None)._save()
+    restarted = Leader(Qwen(description), a=1)
+    await restarted.view.save(baselines=leader.view.state.baselines)
+    return restarted
+
+
 async def test_layers_wait_for_a_slow_laptop_rather_than_go_to_a_cpu(clock: MockClock) -> None:
     leader = Leader(Qwen(description), a=1)
     await join(leader, ram_gib=32, a="rtx-5070-ti", b="m4-16")
@@ -59,10 +67,8 @@ async def test_context_and_split_outlast_a_restart_of_all(head: str, clock: Mock
     placement = ((head, 0, 32), ("b" if head == "a" else "a", 32, 64))
     baseline = replace(before.plan.baselines["sums"], placement=placement)
     before.view.plan = replace(before.plan, baselines={"sums": baseline})
-    await ServedModels(before.view, None, None, None)._save()
 
-    restarted = Leader(Qwen(description), a=1)
-    await restarted.view.save(baselines=before.view.state.baselines)
+    restarted = await restart(before)
     await join(restarted, a="rtx-3090")
     assert not restarted.model().pipelines
     assert "b is offline" in restarted.reason()
@@ -76,12 +82,10 @@ async def test_a_lone_pc_that_restarts_into_a_game_is_degraded_for_as_long(
 ) -> None:
     before = Leader(Qwen(description), a=1)
     await join(before, ram_gib=64, a="rtx-4090")
-    await ServedModels(before.view, None, None, None)._save()
     record = before.cluster.members["a"].record
     gpu, cpu = record.devices
 
-    restarted = Leader(Qwen(description), a=1)
-    await restarted.view.save(baselines=before.view.state.baselines)
+    restarted = await restart(before)
     restarted.record("a", devices=(replace(gpu, offer=1 << 30), cpu), reserved=record.reserved)
     await join(restarted)
     assert restarted.plan.baselines["sums"].is_degraded
@@ -103,11 +107,9 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
     await join(before, a="m4-max-128", b="rtx-5070-ti")
     [pipeline] = before.model().pipelines
     assert pipeline.nodes == {"a", "b"}
-    await ServedModels(before.view, None, None, None)._save()
     records = {name: member.record for name, member in before.cluster.members.items()}
 
-    restarted = Leader(Qwen(description), a=1)
-    await restarted.view.save(baselines=before.view.state.baselines)
+    restarted = await restart(before)
     restarted.choose("sums", "encoder")  # Having no baseline must not make it a new pin.
     await restarted.run_for(delay_s)
     restarted.add("b", 1)
@@ -149,10 +151,8 @@ async def test_a_larger_card_is_used_at_once_after_a_restart(clock: MockClock) -
     before = Leader(Qwen(description), a=1)
     await join(before, ram_gib=32, a="rtx-5070-ti")
     assert len(before.model().pipelines[0].stages) == 2
-    await ServedModels(before.view, None, None, None)._save()
 
-    restarted = Leader(Qwen(description), a=1)
-    await restarted.view.save(baselines=before.view.state.baselines)
+    restarted = await restart(before)
     restarted.keep_busy("sums")
     await join(restarted, ram_gib=32, a="rtx-5090")
     assert len(restarted.model().pipelines[0].stages) == 1
