@@ -62,12 +62,15 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
                 raise ValueError(f"it does not start with {TICKET_PREFIX}")
             padding = "=" * (-len(data) % 4)
             raw = base64.b64decode(data + padding, altchars=b"-_", validate=True)
-            return msgspec.msgpack.decode(raw, type=cls)
+            return _ticket_decoder.decode(raw)
         except (ValueError, *DECODE_ERRORS) as error:
             raise IdentityError(
                 f"this is not a pxd ticket ({error}); "
                 "copy the whole line that `pxd ticket` prints on a member"
             ) from error
+
+
+_ticket_decoder = msgspec.msgpack.Decoder(Ticket)
 
 
 InvitationState = Literal["open", "used", "void", "expired"]

@@ -51,6 +51,9 @@ class _Hello(msgspec.Struct, frozen=True):
     end: LinkEnd
 
 
+_hello_decoder = msgspec.msgpack.Decoder(_Hello)
+
+
 class _PendingOpen:
     """A call of `open` that waits for its socket."""
 
@@ -191,6 +194,6 @@ class BareSockets:
 
 def _decode_hello(data: bytearray) -> _Hello:
     try:
-        return msgspec.msgpack.decode(data, type=_Hello)
+        return _hello_decoder.decode(data)
     except DECODE_ERRORS as error:
         raise StreamClosed(f"an unreadable greeting: {error}") from error
