@@ -244,6 +244,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0: the limit on SSD wear is reached, so evicted KV is not written to disk."""
     kv: KvUsage | None = None
     """Stage 0, while the pipeline takes requests: the pipeline's KV blocks."""
+    held_tokens: Count = 0
+    """Stage 0, also as a spare: the length of the longest conversation in its session's KV."""
     kv_held: Count = 0
     """KV blocks of running requests on this stage."""
     decode_s: Measure = 0.0

@@ -90,6 +90,12 @@ class KVCacheManager:
         self._step_state = _StepState()
         # By position, the blocks that were cached there; see `Capabilities.max_branches`.
         self._branches: defaultdict[int, set[BlockHash]] = defaultdict(set)
+        self._longest_ended: list[BlockHash] = []
+
+    @property
+    def longest_cached(self) -> int:
+        """How many blocks of the longest ended sequence are still cached."""
+        return len(self.pool.find(self._longest_ended))
 
     @property
     def is_waiting_for_store(self) -> bool:
@@ -396,6 +402,9 @@ class KVCacheManager:
         self.checkpoints.free(sequence)
         if not isinstance(sequence.request.task, Embed):
             self._retain(sequence)
+        if sequence.num_committed_blocks > self.longest_cached:
+            length = sequence.num_committed_blocks
+            self._longest_ended = sequence.hashes.hash_prefix(sequence.tokens, length)
         uncommitted = self._prefix_hashes(sequence)[sequence.num_committed_blocks :]
         self._release_claims(sequence, uncommitted)
         self._load_queue.pop(sequence.number, None)

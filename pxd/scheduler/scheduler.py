@@ -115,6 +115,13 @@ class Scheduler:
         return self._waiting.numbers
 
     @property
+    def held_tokens(self) -> int:
+        """The length of the longest conversation whose KV the stages hold, running or cached."""
+        sequences = (*self._running.values(), *self._saving.values())
+        running = max((sequence.num_computed for sequence in sequences), default=0)
+        return max(running, self.kv_cache.longest_cached * BLOCK_TOKENS)
+
+    @property
     def prefill_progress(self) -> tuple[int, int]:
         """The total tokens to prefill, without cached prefixes, and the furthest position reached.
 

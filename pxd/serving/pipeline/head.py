@@ -623,6 +623,7 @@ class Head:
             stalled=timings.is_stalled(trio.current_time()),
             offload_paused=self._offload_pacer.is_paused(scheduler),
             kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),
+            held_tokens=scheduler.held_tokens,
             metrics=timings.metrics,
         )
 

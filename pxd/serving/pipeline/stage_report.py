@@ -36,6 +36,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
     offload_paused: bool = False
     kv: KvUsage | None = None
     """None while the pipeline takes no requests."""
+    held_tokens: int = 0
     metrics: HeadMetrics = HeadMetrics()
 
 
@@ -135,7 +136,8 @@ class StageReporter:
             **msgspec.structs.asdict(head.metrics),
         }
         # A metric not measured (again) yet keeps its last reported value.
-        self.update(kv=head.kv, **{name: value for name, value in measured.items() if value})
+        measured = {name: value for name, value in measured.items() if value}
+        self.update(kv=head.kv, held_tokens=head.held_tokens, **measured)
 
     def publish_test(self, *, passed: bool, warning: str) -> None:
         """Report the result of the pipeline's test; see `StageReport`."""
