@@ -5,6 +5,8 @@ code, so all machines that mDNS finds are asked in parallel, and the first valid
 exchange lets the other side test one guess of the code, so `CodeAttempts` allows only a few.
 """
 
+from collections.abc import Container
+
 import trio
 
 from pxd.p2p.address.local_network_privacy import (
@@ -12,7 +14,7 @@ from pxd.p2p.address.local_network_privacy import (
     LOCAL_NETWORK_REMEDY,
     is_local_network_denied,
 )
-from pxd.p2p.address.multiaddrs import Address
+from pxd.p2p.address.multiaddrs import Address, strip_zone
 from pxd.p2p.address.own_addresses import local_addresses
 from pxd.p2p.address.path_ranking import rank_addresses
 from pxd.p2p.connect.invitation import CodeAttempts, InvitationRefused, Reason, redeem
@@ -27,6 +29,10 @@ CONNECT_TIMEOUT_S = 3.0
 REPLY_TIMEOUT_S = 5.0
 
 _NEW_CODE_ADVICE = "`pxd invite` there creates a new one"
+_NETWORK_ADVICE = (
+    "A guest Wi-Fi or a firewall may keep the two apart: use the same ordinary network, and run "
+    "`pxd doctor` on the inviting machine"
+)
 _REFUSAL_MESSAGES: dict[Reason, str] = {
     "wrong": "{hosts} does not accept the code. Check it: three wrong attempts invalidate it",
     "used": f"another machine has used the code of {{hosts}}; {_NEW_CODE_ADVICE}",
@@ -49,8 +55,8 @@ class _Search:
         self.ticket: str | None = None
         self.refusals: dict[str, Reason] = {}
         """Why the code was refused, by host."""
-        self.connect_errors: dict[str, str] = {}
-        """Why connecting failed, by host."""
+        self.connect_errors: dict[str, tuple[str, str]] = {}
+        """By peer id, the first host to which connecting failed, and why."""
         self._code = code
         self._scope = scope
         self._attempts = CodeAttempts()
@@ -64,16 +70,17 @@ class _Search:
             try:
                 with trio.fail_after(CONNECT_TIMEOUT_S):
                     stream = TcpStream(await trio.open_tcp_stream(address.host, address.port))
-            except trio.TooSlowError:
-                self.connect_errors[address.host] = "it does not answer"
-            except (OSError, ValueError) as error:
-                self.connect_errors[address.host] = str(error)
-            else:
                 await self._redeem_at(stream, address.host)
+            except trio.TooSlowError:
+                self.connect_errors.setdefault(address.peer, (address.host, "it does not answer"))
+            except (OSError, ValueError) as error:
+                self.connect_errors.setdefault(address.peer, (address.host, str(error)))
+            else:
                 if self.ticket or self.refusals[address.host] != "unknown":
                     return
 
     async def _redeem_at(self, stream: TcpStream, host: str) -> None:
+        """Raises `trio.TooSlowError` if the machine does not reply."""
         try:
             with trio.fail_after(REPLY_TIMEOUT_S):
                 self.ticket = await redeem(self._code, stream, self._attempts)
@@ -85,32 +92,43 @@ class _Search:
             if error.reason != "unknown":
                 soon = trio.current_time() + AFTER_REFUSAL_S
                 self._scope.deadline = min(self._scope.deadline, soon)
-        except (StreamClosed, trio.TooSlowError):
+        except StreamClosed:
             self.refusals[host] = "unknown"
         finally:
             stream.reset()
 
-    def explain_failure(self, multicast_error: str | None) -> str:
-        """Return the most specific reason for having no ticket."""
+    def explain_failure(self, multicast_error: str | None, own_hosts: Container[str]) -> str:
+        """Return the most specific reason for having no ticket.
+
+        That a node at one of `own_hosts` does not know the code says nothing about the code.
+        """
         for reason, text in _REFUSAL_MESSAGES.items():
             hosts = [host for host, refusal in self.refusals.items() if refusal == reason]
             if hosts:
                 return text.format(hosts=" and ".join(hosts))
-        advice = "give its address with --at HOST"
-        if self.refusals:
-            tried_hosts = ", ".join(self.refusals)
-            return (
-                f"no machine here has this code now (asked: {tried_hosts}). It may be "
-                f"mistyped, or used already; if that machine is elsewhere, {advice}"
-            )
-        reasons = [f"cannot connect to {host}: {why}" for host, why in self.connect_errors.items()]
+        asked = [host for host in self.refusals if strip_zone(host) not in own_hosts]
         # macOS may be blocking this process from the local network.
-        if is_local_network_denied():
-            reasons.append(f"{LOCAL_NETWORK_DENIED}: {LOCAL_NETWORK_REMEDY}")
-        if reasons:
-            return "; ".join(reasons)
+        if not asked and is_local_network_denied():
+            return f"{LOCAL_NETWORK_DENIED}: {LOCAL_NETWORK_REMEDY}"
+        errors = [
+            f"cannot connect to {host}: {why}"
+            for host, why in self.connect_errors.values()
+            if strip_zone(host) not in own_hosts
+        ]
+        advice = "give its address with --at HOST"
+        if asked:
+            tried = "; ".join([f"asked: {', '.join(asked)}", *errors])
+            return (
+                f"no machine that answers has this code ({tried}). If the inviting one was asked, "
+                f"the code is mistyped or used already. If not, the network hides it: {advice}"
+            )
+        if errors:
+            return f"{'; '.join(errors)}. {_NETWORK_ADVICE}"
         why = f" ({multicast_error})" if multicast_error else ""
-        return f"found no other pxd on this network{why}; if the machine is elsewhere, {advice}"
+        return (
+            f"found no other machine with pxd on this network{why}. {_NETWORK_ADVICE}. If that is "
+            f"elsewhere, or only multicast is blocked, {advice}"
+        )
 
 
 async def find_ticket(code: str, at: tuple[str, int] | None = None) -> tuple[str, list[str]]:
@@ -130,7 +148,8 @@ async def find_ticket(code: str, at: tuple[str, int] | None = None) -> tuple[str
             except* NoMulticast as group:
                 multicast_error = str(group.exceptions[0])
     if not search.ticket:
-        raise NoTicket(search.explain_failure(multicast_error))
+        own_hosts = () if at else [local.host for local in local_addresses()]
+        raise NoTicket(search.explain_failure(multicast_error, own_hosts))
     return search.ticket, [host for host, why in search.refusals.items() if why == "wrong"]
 
 

@@ -84,18 +84,18 @@ async def test_it_says_why_there_is_no_ticket(
     monkeypatch.setattr(find_inviter, "SEARCH_TIMEOUT_S", 1.0)
     a = await nodes.start()
     here = "127.0.0.1", a.ports()[0]
-    with pytest.raises(NoTicket, match=r"no machine here has this code now \(asked: 127.0.0.1\)"):
+    with pytest.raises(NoTicket, match=r"has this code \(asked: 127.0.0.1\)"):
         await find_ticket("123456789", here)
     code = a.invite(lambda: TICKET).code
     assert await find_ticket(code, here) == (TICKET, [])
     with pytest.raises(NoTicket, match="another machine has used the code of"):
         await find_ticket(code, here)
-    await nodes.stop(a)
-    with pytest.raises(NoTicket, match="cannot connect to"):
-        await find_ticket(code, here)
-    nearby(monkeypatch)
-    with pytest.raises(NoTicket, match="found no other pxd on this network; if the machine"):
+    nearby(monkeypatch, await nodes.start())  # Only this machine's own node.
+    with pytest.raises(NoTicket, match=r"found no other machine .* guest Wi-Fi"):
         await find_ticket(code)
+    await nodes.stop(a)
+    with pytest.raises(NoTicket, match=r"cannot connect to .* firewall"):
+        await find_ticket(code, here)
 
     async def fail(found: Callable[[Announcement], None]) -> None:
         raise NoMulticast("no interface")
