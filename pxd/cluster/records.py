@@ -279,6 +279,11 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     warning: Reason = ""
     """Stage 0: what the self-test found."""
 
+    @property
+    def current_decode_s(self) -> float:
+        """What a decode step takes now, also while the stage is `slow`."""
+        return self.decode_s * max(1.0, self.slow)
+
 
 class PeerLink(msgspec.Struct, frozen=True, array_like=True):
     """The network path from this node to `peer`. 0 means not measured yet."""

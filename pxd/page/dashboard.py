@@ -277,7 +277,9 @@ class _DashboardBuilder:
 
     def _breakdown(self, row: PipelineRow, token_ms: float, network_ms: float) -> list[Segment]:
         """Split a token's time into each stage's computing, the network, and waiting."""
-        compute_ms = [stage.report.decode_s * 1000 if stage.report else 0.0 for stage in row.stages]
+        compute_ms = [
+            stage.report.current_decode_s * 1000 if stage.report else 0.0 for stage in row.stages
+        ]
         # Show nothing if a stage is unmeasured, or if the stages add up to clearly more than a
         # token's time. That happens with speculation, where one step yields several tokens.
         if not all(compute_ms) or sum(compute_ms) > 1.2 * token_ms:

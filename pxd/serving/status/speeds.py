@@ -40,7 +40,7 @@ def _get_measured_speeds(
         for stage in stages
         if stage.node in members
     )
-    decode_seconds = [report.decode_s for report in reports if report and report.decode_s]
+    decode_seconds = [report.current_decode_s for report in reports if report and report.decode_s]
     # The bottleneck is known only if every stage has reported.
     slowest = (
         stages[decode_seconds.index(max(decode_seconds))]
