@@ -30,6 +30,7 @@ from pxd import identity, memory_budget, startup
 from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
 from pxd.api.http.server import serve as serve_http
+from pxd.cluster.diverged_plans import reachable_members
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, LastUsed, NodeRecord
 from pxd.doctor.doctor import Doctor
@@ -81,7 +82,7 @@ from pxd.serving.requests.model_loader import FIND_TIMEOUT_S, ModelLoader
 from pxd.serving.self_test import SelfTest
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.former_members import with_former_members
-from pxd.serving.status.hints import explain_rejection, get_connection_hints
+from pxd.serving.status.hints import explain_rejection, get_connection_hints, with_other_protocols
 from pxd.serving.status.link_probe import LinkProber
 from pxd.serving.status.local_models import list_unused_local_models
 from pxd.serving.status.planner_inputs import Planning, export_planner_inputs
@@ -158,7 +159,6 @@ class Node:
             mdns=settings.mdns,
             peers_file=settings.files.peers,
             join=stored.join,
-            relay=settings.relay,
             announced=parse_announced(settings.announce),
             trusted_links=parse_trusted_links(settings.trusted_link),
         )
@@ -496,7 +496,7 @@ class Node:
         )
         store = self.models.store
         pulled = pull_views(self.cluster, store)
-        return ClusterStatus(
+        status = ClusterStatus(
             self_id=self.network.peer_id,
             leader=self.gossip.leader,
             term=self.gossip.term,
@@ -528,6 +528,9 @@ class Node:
             events=list(select_recent_events(self.events.history.events, notable=40, routine=10)),
             describing=store.status_text,
             waits_for=self._shutdown.waits_for,
+        )
+        return with_other_protocols(
+            status, self.network.refusals(), self._node_names(), time.time()
         )
 
     async def status_with_speeds(self) -> ClusterStatus:
@@ -574,12 +577,9 @@ class Node:
         Tasks that wait for `cluster.changed` run only after this returns, so they see all updates.
         """
         self.operations.served_models.on_change()
-        relays = {
-            peer
-            for peer, member in self.cluster.members.items()
-            if member.is_live and member.record.relay
-        }
-        self.network.use_relays(frozenset(relays))
+        relays = (record.id for record in self.cluster.live_records() if record.relay)
+        alive = reachable_members(self.cluster.members)
+        self.network.use_relays(frozenset(relays), frozenset(alive))
         self.plans.on_change()
         self.access.on_change()
         self.api_keys.on_change()

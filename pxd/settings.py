@@ -350,8 +350,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     relay: Annotated[
         bool,
         Option(
-            "Relay traffic for nodes that cannot reach each other. They must all be able to "
-            "reach this one."
+            "Be the first choice to relay traffic for nodes that cannot reach each other, and let "
+            "machines join through this one. They must all be able to reach it."
         ),
     ] = False
     log_level: Annotated[LogLevel, Option("debug, info, warning or error.", "LEVEL")] = "info"

@@ -150,6 +150,10 @@ def wait_for_peers(client: Client) -> None:
     def pending(status: ClusterStatus) -> str | None:
         if list_peer_names(status):
             return None
+        if status.outdated:
+            machine = status.outdated[0]
+            why = sanitize(f"{machine.name} {machine.problem}; {machine.remedy}")
+            raise CannotProceed(f"{why}. The join then completes by itself")
         if time.monotonic() > deadline:
             why = "; ".join(map(sanitize, status.hints)) or "run `pxd doctor` to find out why"
             raise CannotProceed(

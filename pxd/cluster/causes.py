@@ -22,6 +22,7 @@ StageCondition = Literal[
     "dead",
     "left",
     "drained",
+    "unlinked",
     "failed",
     "restarting",
     "relinking",
@@ -30,8 +31,8 @@ StageCondition = Literal[
     "testing",
     "ready",
 ]
-"""Ordered from worst to best. The first three describe the stage's node, and `drained` means
-drained by force."""
+"""Ordered from worst to best. The first four describe the stage's node. `drained` means drained by
+force, and `unlinked` that it has no connection with the node named in `StageStatus.detail`."""
 
 
 class StageStatus(msgspec.Struct, frozen=True, array_like=True):

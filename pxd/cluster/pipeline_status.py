@@ -11,12 +11,13 @@ from typing import NamedTuple, get_args
 import msgspec
 
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, StageCondition, StageStatus
+from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.plan_acceptance import Members as Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
 from pxd.cluster.records import NodeRecord, StageReport
 from pxd.scheduler.capabilities import Capabilities, lowest_limit
 
-_LOST_STATES = ("dead", "left", "drained")
+_LOST_STATES = ("dead", "left", "drained", "unlinked")
 _LOADED_STATES = ("ready", "relinking", "restarting")
 _STARTING_STATES = ("planned", "loading", "testing")
 _WORST_FIRST = get_args(StageCondition)
@@ -27,7 +28,7 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     is_ready: bool
     is_lost: bool
-    """A node or GPU is gone, or a node is drained by force. Only a new plan helps."""
+    """A node, link or GPU is gone, or a node is drained by force. Only a new plan helps."""
     states: tuple[StageCondition, ...]
     """For each stage, the worst state among its ranks."""
     unready_stages: tuple[StageStatus, ...]
@@ -90,11 +91,11 @@ class _StageSummary(NamedTuple):
 
 
 def _summarize_stage(
-    stage: StagePlan, pipeline_id: str, members: Members, *, require_self_test: bool
+    stage: StagePlan, pipeline: PipelinePlan, members: Members, *, require_self_test: bool
 ) -> _StageSummary:
     """Combine the states of a stage's ranks. The worst one counts."""
     ranks = [
-        _rank_state(stage, rank, pipeline_id, members, require_self_test=require_self_test)
+        _rank_state(stage, rank, pipeline, members, require_self_test=require_self_test)
         for rank in stage.ranks
     ]
     rank0, *others = (status for status, _ in ranks)
@@ -111,7 +112,12 @@ def _summarize_stage(
 
 
 def _rank_state(
-    stage: StagePlan, rank: RankPlan, pipeline_id: str, members: Members, *, require_self_test: bool
+    stage: StagePlan,
+    rank: RankPlan,
+    pipeline: PipelinePlan,
+    members: Members,
+    *,
+    require_self_test: bool,
 ) -> tuple[StageStatus, StageReport | None]:
     """Return the status of one rank, and its report if the rank is ready."""
     member = members.get(rank.node)
@@ -121,7 +127,11 @@ def _rank_state(
         return make_status("left" if member and member.state == "left" else "dead"), None
     if member.record.drain_forced:
         return make_status("drained"), None
-    report = stage_report(member.record, pipeline_id, rank.device)
+    for peer in find_unreachable(rank.node, members):
+        # Blame one end only, so that the link is named once.
+        if peer in pipeline.nodes and peer > rank.node:
+            return make_status("unlinked", detail=members[peer].record.name), None
+    report = stage_report(member.record, pipeline.id, rank.device)
     if report is None:
         return make_status("planned"), None
     if report.state != "ready":
@@ -150,7 +160,7 @@ def pipeline_status(
     """Return a pipeline's status. With `require_self_test=False`, it can be ready before its
     self-test."""
     stages = [
-        _summarize_stage(stage, pipeline.id, members, require_self_test=require_self_test)
+        _summarize_stage(stage, pipeline, members, require_self_test=require_self_test)
         for stage in pipeline.stages
     ]
     states = tuple(stage.state for stage in stages)

@@ -547,12 +547,14 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """When the node started, in seconds since the epoch."""
     links: Annotated[tuple[PeerLink, ...], msgspec.Meta(max_length=MAX_LINKS)] = ()
     """Network paths to the peers that matter most to it."""
+    unreachable: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=MAX_LINKS)] = ()
+    """The members that are alive, but with which it gets no connection, even through a relay."""
     models: Annotated[tuple[ModelOnDisk, ...], msgspec.Meta(max_length=MAX_MODELS)] = ()
     downloads: Annotated[tuple[HubDownload, ...], msgspec.Meta(max_length=MAX_DOWNLOADS)] = ()
     free_disk: Count | None = None
     """The bytes that weights may still take on the disk of its store, beside the reserve."""
     relay: bool = False
-    """Whether it relays traffic for members that cannot reach each other."""
+    """Whether members that cannot reach each other should ask it first to relay their traffic."""
     leaving: bool = False
     """It stops once others serve in its place. It cannot lead, and takes no part in new plans."""
     drained: bool = False
@@ -643,6 +645,7 @@ class RecordChanges(TypedDict, total=False):
     demands: tuple[ModelDemand, ...]
     problem: str
     links: tuple[PeerLink, ...]
+    unreachable: tuple[str, ...]
     models: tuple[ModelOnDisk, ...]
     downloads: tuple[HubDownload, ...]
     free_disk: int

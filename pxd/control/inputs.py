@@ -12,6 +12,7 @@ import msgspec
 
 from pxd.cluster.causes import Support
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS, planned_executor, usable_executors
+from pxd.cluster.missing_links import choose_unlinked
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan, StagePlan, spares_as_pipelines
@@ -209,12 +210,14 @@ def members_supporting(support: Sequence[Support], members: Members) -> Members:
 
 def schedulable_nodes(members: Members) -> Iterator[NodeRecord]:
     """The nodes that take part in plans, in the order of their ids."""
-    for _, member in sorted(members.items()):
+    nodes = []
+    for node, member in sorted(members.items()):
         record = member.record
-        is_live = member.is_live
         is_away = record.leaving or record.drained
-        if is_live and record.devices and not is_away:
-            yield record
+        if member.is_live and record.devices and not is_away:
+            nodes.append(node)
+    unlinked = choose_unlinked(nodes, members)
+    return (members[node].record for node in nodes if node not in unlinked)
 
 
 def offer_labels(records: Iterable[NodeRecord]) -> dict[str, str]:

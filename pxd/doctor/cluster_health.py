@@ -5,7 +5,13 @@ from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.units import format_layer_range
 from pxd.views import formats
-from pxd.views.status_text import describe_model_state, explain_model_state, format_node_state
+from pxd.views.status_text import (
+    MISSING_LINK_REMEDY,
+    StatusText,
+    describe_model_state,
+    explain_model_state,
+    format_node_state,
+)
 from pxd.views.status_types import ModelView
 
 SETTLING_S = 30.0
@@ -47,8 +53,10 @@ def _check_nodes(facts: Facts) -> list[Finding]:
         text = f"no connection with {formats.format_list(disconnected)}, although online"
         remedy = "run `pxd doctor` there, too: at least one must be able to connect to the other"
         results.append(findings.warning("nodes", text, remedy))
+    for text in StatusText(facts.status).describe_missing_links():
+        results.append(findings.problem("nodes", text, MISSING_LINK_REMEDY))
     # The status remembers dead nodes for longer than the member list does.
-    if dead := [node for node in facts.status.nodes if node.state == "dead"]:
+    if dead := [node for node in facts.status.nodes if node.is_offline]:
         text = formats.format_list(
             f"{node.name} has been {format_node_state(node)}" for node in dead
         )

@@ -1,4 +1,4 @@
-"""Checks for recently refused connections: wrong key, other version, banned node."""
+"""Checks for recently refused connections: wrong key, banned node."""
 
 import re
 import time
@@ -14,7 +14,6 @@ RECENT_S = 600.0
 
 _REASONS = {
     "old-key": ("cluster-key", findings.problem),
-    "version": ("protocol", findings.problem),
     "banned": ("access", findings.warning),
     "too-many-failures": ("access", findings.warning),
 }

@@ -13,6 +13,11 @@ from pxd.views import formats
 
 
 def check_versions(facts: Facts) -> list[Finding]:
+    if facts.status.outdated:
+        return [
+            findings.problem("version", f"{machine.name} {machine.problem}", machine.remedy)
+            for machine in facts.status.outdated
+        ]
     names_by_version = defaultdict(list, {facts.own_record.pxd: ["this node"]})
     for peer in facts.live_peers:
         names_by_version[peer.record.pxd or "unknown"].append(peer.name)
@@ -29,7 +34,7 @@ def check_versions(facts: Facts) -> list[Finding]:
         if version != newest:
             outdated += names
     behind = formats.format_list(outdated)
-    return [findings.warning("version", text, f"update {behind} to pxd {newest}")]
+    return [findings.warning("version", text, f"run `pxd update` on {behind}")]
 
 
 def _parse_version(version: str) -> Version:

@@ -89,7 +89,6 @@ class Libp2pNetwork:
         peers_file: Path,
         join: tuple[str, ...] = (),
         direct_channels: bool = True,
-        relay: bool = False,
         new_seed: bool = False,
         announced: tuple[AnnouncedAddress, ...] = (),
         trusted_links: tuple[TrustedLink, ...] = (),
@@ -100,7 +99,6 @@ class Libp2pNetwork:
             listen: The host and port. Port 0 takes a free one.
             join: Multiaddrs of members to connect with.
             direct_channels: If false, frames travel over libp2p only.
-            relay: Whether to forward traffic between members that cannot reach each other.
             new_seed: Whether `node_seed` was just generated. It cannot have been copied then, so
                 peers that report a copy are ignored.
         """
@@ -159,9 +157,9 @@ class Libp2pNetwork:
         self._hole_puncher = HolePuncher(start_soon, self._host, sessions, self._dialer)
         self._rerouting = Rerouting(self._host, sessions, book, own_addresses)
         self._reconnector = Reconnector(start_soon, self._dialer, sessions)
-        self._register_handlers(relay=relay, new_seed=new_seed)
+        self._register_handlers(new_seed=new_seed)
 
-    def _register_handlers(self, *, relay: bool, new_seed: bool) -> None:
+    def _register_handlers(self, *, new_seed: bool) -> None:
         self.serve(channels.OPEN, self._channels.on_open)
         self.serve(bare_sockets.OPEN, self._bare_sockets.on_open)
         self.serve(hole_punching.PUNCH, self._hole_puncher.serve)
@@ -170,9 +168,8 @@ class Libp2pNetwork:
             rpc_calls.PROTOCOL: self._rpc_server.serve,
             channels.PROTOCOL: self._channels.on_stream,
             STOP_PROTOCOL: self._relay_client.serve,
+            HOP_PROTOCOL: RelayServer(self._sessions, self._admission).serve,
         }
-        if relay:
-            self._host.handlers[HOP_PROTOCOL] = RelayServer(self._sessions, self._admission).serve
         if not new_seed:
             self._host.handlers[cloned_identity.PROTOCOL] = self._clone_detector.serve
 
@@ -266,9 +263,13 @@ class Libp2pNetwork:
         routes = {peer: self.route_of(peer) for peer in self._sessions.peers()}
         return frozenset(peer for peer, route in routes.items() if route and route.relay)
 
-    def use_relays(self, peers: frozenset[str]) -> None:
-        """From now on ask exactly these members, and those named in a ticket, to relay traffic."""
+    def use_relays(self, peers: frozenset[str], alive: frozenset[str] = frozenset()) -> None:
+        """From now on ask these members, and those named in a ticket, to relay traffic.
+
+        If nothing else leads to a member that is `alive`, ask the others of that set too.
+        """
         self._relay_client.chosen_relays = peers
+        self._relay_client.alive_members = alive
 
     def circuit_addresses(self) -> tuple[str, ...]:
         """Return the multiaddrs through this node's relays, with which others can join."""

@@ -370,6 +370,6 @@ def _device_labels(node: NodeView) -> list[str]:
 
 
 def _segment_state(state: str) -> str:
-    if state in ("failed", "dead", "left", "drained"):
+    if state in ("failed", "dead", "left", "drained", "unlinked"):
         return "failed"
     return "ready" if state == "ready" else "loading"

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import assert_never
 
 from pxd.cluster.causes import Cause, StageStatus, Support
+from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import FormerMember
@@ -158,6 +159,8 @@ def _explain_stage(stage: StageStatus) -> str:
             return f"{name} was stopped"
         case "drained":
             return f"{name} was drained with `--force`"
+        case "unlinked":
+            return f"{name} and {stage.detail} cannot connect to each other"
         case "planned":
             return f"{name} has not started loading {layers} yet"
         case "loading":
@@ -184,9 +187,14 @@ def explain_missing_memory(cause: Cause | None, model: str, members: Members) ->
 def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
     shortage = explain_missing_memory(cause, model, members)
     absent = [f"{name} is offline" for name in cause.machines]
-    return "; ".join(
-        filter(None, (*absent, cause.detail, shortage, *_explain_excluded_nodes(model, members)))
-    )
+    unlinked = [
+        f"{member.record.name} and {members[peer].record.name} cannot connect to each other"
+        for node, member in sorted(members.items())
+        for peer in find_unreachable(node, members)
+        if peer > node
+    ]
+    excluded = _explain_excluded_nodes(model, members)
+    return "; ".join(filter(None, (*absent, *unlinked, cause.detail, shortage, *excluded)))
 
 
 def _explain_excluded_nodes(model: str, members: Members) -> list[str]:

@@ -31,6 +31,7 @@ Health = Literal["ok", "busy", "error"]
 """`busy`: something is changing or needs attention. `error`: a model cannot answer."""
 
 MAX_CLAUSES = 3
+MISSING_LINK_REMEDY = "is a firewall in the way? `pxd doctor` on either one says how to open it"
 NODE_STATES = {"alive": "online", "suspect": "no response", "dead": "offline", "left": "stopped"}
 _CANNOT_LOSE_REASONS = {
     "memory": "the other machines cannot hold the model",
@@ -121,7 +122,10 @@ class StatusText:
     def _machine_clauses(self) -> Iterator[str]:
         status = self._status
         live = [node for node in status.nodes if node.live]
-        dead = [self.node_name(node.id) for node in status.nodes if node.state == "dead"]
+        behind = sorted({sanitize(machine.name) for machine in status.outdated})
+        yield from _make_clause(behind, "needs `pxd update`", "need `pxd update`")
+        yield from self.describe_missing_links()
+        dead = [self.node_name(node.id) for node in status.nodes if node.is_offline]
         yield from _make_clause(dead, "is offline", "are offline")
         silent = [self.node_name(node.id) for node in live if node.state == "suspect"]
         yield from _make_clause(silent, "is not responding", "are not responding")
@@ -143,6 +147,15 @@ class StatusText:
         yield from _make_clause(
             mismatched, "runs a different pxd version", "run a different pxd version"
         )
+
+    def describe_missing_links(self) -> list[str]:
+        """Name each pair of online machines that have no connection."""
+        return [
+            f"{self.node_name(node.id)} and {self.node_name(peer)} cannot connect to each other"
+            for node in self._status.nodes
+            for peer in node.unreachable
+            if peer > node.id
+        ]
 
     def format_machine_count(self) -> str:
         """Say how many machines are online."""
@@ -228,7 +241,10 @@ class StatusText:
         return len(self._node_warnings()) + len(models)
 
     def _node_warnings(self) -> list[tuple[str, str]]:
-        warnings = []
+        warnings = [
+            (sanitize(machine.name), sanitize(f"{machine.problem}; {machine.remedy}"))
+            for machine in self._status.outdated
+        ]
         for node in self._status.nodes:
             warnings += [(self.node_name(node.id), text) for text in self._machine_warnings(node)]
             for stage in node.stages:
@@ -240,13 +256,16 @@ class StatusText:
 
     def _machine_warnings(self, node: NodeView) -> Iterator[str]:
         who = format_node_argument(node.name, node.id, self._status)
-        if node.state == "dead":
+        if node.is_offline:
             forget = f"`pxd forget{who}` if it will not return"
             yield f"has been {format_node_state(node)}; {forget}"
         if not node.live:
             return
         if node.state == "suspect":
             yield f"has not responded for {format_duration(node.since)}"
+        elif node.unreachable:
+            names = format_list(map(self.node_name, node.unreachable))
+            yield f"cannot connect to {names}; {MISSING_LINK_REMEDY}"
         elif not node.connected:
             yield "is online, but this node has no connection to it"
         if lost := node.lost_answers:
@@ -278,6 +297,8 @@ def explain_model_state(model: ModelView) -> str:
 
 def format_node_state(node: NodeView) -> str:
     """Format a node's state, such as "online" or "offline for 3 h"."""
+    if node.protocol:
+        return f"{node.protocol} pxd"
     word = NODE_STATES[node.state]
     span = format_duration(max(node.since, 1.0))
     if node.state == "alive":

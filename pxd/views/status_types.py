@@ -54,8 +54,12 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     through: str = ""
     """The peer id of the relay, if `path` is "relayed"."""
     relay: bool = False
-    """Whether it relays traffic for others."""
+    """Whether it was started with `--relay`."""
+    unreachable: list[str] = []
+    """The peer ids of the online members with which it has no connection, even through a relay."""
     version: str = ""
+    protocol: Literal["", "older", "newer"] = ""
+    """Set if it runs, but with another protocol than the reporting node, and so cannot connect."""
     tflops: float = 0.0
     bandwidth_gbs: float = 0.0
     running: int = 0
@@ -112,6 +116,11 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     def live(self) -> bool:
         """Whether it is online, though it may not answer just now."""
         return self.state in ("alive", "suspect")
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether it has gone without a goodbye, and is not known to run another version."""
+        return self.state == "dead" and not self.protocol
 
     def label(self, device: int) -> str:
         """Return the label of a device; empty if it is the node's only one."""
@@ -450,6 +459,14 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
 
 
+class OutdatedMachine(msgspec.Struct, frozen=True):
+    """A machine that cannot connect until it is updated. `problem` is to follow its name."""
+
+    name: str
+    problem: str
+    remedy: str
+
+
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as the node `self_id` sees it. `leader` is None until one is known."""
 
@@ -464,6 +481,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     uptime: float = 0.0
     hints: list[str] = []
     """Sentences on why this node sees no other."""
+    outdated: list[OutdatedMachine] = []
     better_files: list[str] = []
     """Sentences that offer pulls of files which suit the machines better than those on disk."""
     stored: list[StoredModel] = []

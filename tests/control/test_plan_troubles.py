@@ -183,3 +183,24 @@ def follow(marks: Marks) -> None:
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.sampled_from([0.0, 3.0, 8.0])), max_size=8))
 def test_plans_do_not_flap_whoever_is_slow_when(marks: Marks) -> None:
     follow(marks)
+
+
+@pytest.mark.parametrize("others", [{}, {"c": 6}], ids=["no-other-machine", "another-machine"])
+async def test_no_plan_crosses_a_missing_link(clock: MockClock, others: dict[str, int]) -> None:
+    leader = Leader(Models(description), a=8, b=7, **others)
+    await leader.run_for(60)
+    leader.obey()
+    leader.record("a", unreachable=("b",))
+    await leader.run_for(60)
+    assert serving(leader) == [["a", "b"]], "one end alone is not believed"
+    leader.record("b", unreachable=("a",))
+    await leader.run_for(200)
+    assert leader.model().retiring == ()
+    if others:
+        assert serving(leader) == [["a", "c"]]
+        return
+    assert serving(leader) == []
+    assert leader.reason().startswith("a and b cannot connect to each other")
+    leader.record("a", unreachable=())
+    await leader.run_for(60)
+    assert serving(leader) == [["a", "b"]]

@@ -138,7 +138,6 @@ def test_another_key_and_alone() -> None:
     ("reason", "check", "level"),
     [
         ("old-key", "cluster-key", "problem"),
-        ("version", "protocol", "problem"),
         ("banned", "access", "warning"),
         ("too-many-failures", "access", "warning"),
     ],
@@ -159,11 +158,11 @@ def test_versions() -> None:
     found = only(versions_and_files.check_versions(facts(old, CARL)))
     assert found.level == "warning"
     assert found.text == "this node and carl with pxd 0.1.0, ben with pxd 0.0.9"
-    assert found.remedy == "update ben to pxd 0.1.0"
+    assert found.remedy == "run `pxd update` on ben"
     new = msgspec.structs.replace(BEN, record=record("ben", pxd="0.10.0"))
     assert (
         only(versions_and_files.check_versions(facts(new))).remedy
-        == "update this node to pxd 0.10.0"
+        == "run `pxd update` on this node"
     )
     gone = msgspec.structs.replace(old, state="dead")
     assert only(versions_and_files.check_versions(facts(gone))).level == "ok"
@@ -172,7 +171,7 @@ def test_versions() -> None:
 @pytest.mark.parametrize("version", ["0.1.0.dev20261226005700+g282a1af", "9 and nonsense", ""])
 def test_a_release_is_newer_than_the_commits_before_it(version: str) -> None:
     ben = msgspec.structs.replace(BEN, record=record("ben", pxd=version))
-    assert only(versions_and_files.check_versions(facts(ben))).remedy == "update ben to pxd 0.1.0"
+    assert only(versions_and_files.check_versions(facts(ben))).remedy == "run `pxd update` on ben"
 
 
 def holding(who: Peer, revision: str) -> Peer:

@@ -14,4 +14,4 @@ async def nodes(nursery: trio.Nursery, tmp_path: Path) -> Nodes:
 
 @pytest.fixture
 async def star(nodes: Nodes) -> Star:
-    return Star(nodes, await nodes.start(relay=True))
+    return Star(nodes, await nodes.start())

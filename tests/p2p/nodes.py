@@ -52,7 +52,6 @@ class Nodes:
         port: int = 0,
         mdns: bool = False,
         direct: bool = True,
-        relay: bool = False,
         announced: tuple[AnnouncedAddress, ...] = (),
         trusted: str = "",
     ) -> Libp2pNetwork:
@@ -69,7 +68,6 @@ class Nodes:
                 for address in ((member,) if isinstance(member, str) else member.addresses())
             ),
             direct_channels=direct,
-            relay=relay,
             announced=announced,
             trusted_links=parse_trusted_links(trusted),
         )

@@ -91,7 +91,7 @@ class RelayProcess:
         self._process.wait()
 
 
-def network(directory: Path, seed: int, *join: str, relay: bool = False) -> Libp2pNetwork:
+def network(directory: Path, seed: int, *join: str) -> Libp2pNetwork:
     made = Libp2pNetwork(
         node_seed=bytes([seed]) * 32,
         cluster_key=KEY,
@@ -99,7 +99,6 @@ def network(directory: Path, seed: int, *join: str, relay: bool = False) -> Libp
         mdns=False,
         peers_file=directory / f"peers{seed}.json",
         join=join,
-        relay=relay,
     )
     made.serve(ECHO, echo)
     return made
@@ -107,7 +106,7 @@ def network(directory: Path, seed: int, *join: str, relay: bool = False) -> Libp
 
 async def _relay(directory: str, seed: str) -> None:
     async with trio.open_nursery() as nursery:
-        await nursery.start(network(Path(directory), int(seed), relay=True).run)
+        await nursery.start(network(Path(directory), int(seed)).run)
         print("up", flush=True)
 
 

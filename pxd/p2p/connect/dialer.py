@@ -13,7 +13,7 @@ from pxd.p2p.address.address_book import AddressBook
 from pxd.p2p.address.multiaddrs import Address, strip_zone
 from pxd.p2p.address.own_addresses import OwnAddresses
 from pxd.p2p.address.path_ranking import rank_addresses
-from pxd.p2p.connect.host import DialFailed, Host, Route
+from pxd.p2p.connect.host import Connection, DialFailed, Host, Route
 from pxd.p2p.connect.sessions import Session, Sessions
 from pxd.p2p.nat.relay import RelayClient
 from pxd.p2p.network import PeerUnreachable, StartSoon
@@ -159,13 +159,20 @@ class Dialer:
             await self._try_addresses(peer, failures, nursery.cancel_scope)
             direct_done.set()
 
+        async def try_relays(relays: list[Connection]) -> None:
+            # A peer that has rejected this node would do the same through a relay.
+            if not any(failure.is_rejection for failure in failures):
+                await self._try_relays(peer, relays, relay_failures, nursery.cancel_scope)
+
         async with trio.open_nursery() as nursery:
             nursery.start_soon(try_direct)
             with trio.move_on_after(RELAY_DELAY_S):
                 await direct_done.wait()
-            # A peer that has rejected this node would do the same through a relay.
-            if not any(failure.is_rejection for failure in failures):
-                await self._try_relays(peer, relay_failures, nursery.cancel_scope)
+            await try_relays(self._relay_client.rank_relays(peer))
+            await direct_done.wait()
+            # With only one firewall, the peer has dialed this node meanwhile.
+            if peer not in self._sessions.peers():
+                await try_relays(self._relay_client.rank_fallback_relays(peer))
         # Only a success cancels the nursery. It counts even if the connection has ended since.
         was_admitted = nursery.cancel_scope.cancel_called
         if was_admitted or peer in self._sessions.peers():
@@ -204,9 +211,13 @@ class Dialer:
                     await failed.wait()
 
     async def _try_relays(
-        self, peer: str, failures: list[DialFailed], cancel_on_success: trio.CancelScope
+        self,
+        peer: str,
+        relays: list[Connection],
+        failures: list[DialFailed],
+        cancel_on_success: trio.CancelScope,
     ) -> None:
-        for relay in self._relay_client.rank_relays(peer):
+        for relay in relays:
             try:
                 await self._relay_client.dial(relay, peer)
             except DialFailed as error:

@@ -76,7 +76,7 @@ class DialFailed(Exception):
     @property
     def is_rejection(self) -> bool:
         """Whether one of the two nodes has rejected the other, so that a retry will not help."""
-        return self.reason in ("wrong-key", "old-key", "version", "banned")
+        return self.reason in ("wrong-key", "old-key", "older", "newer", "banned")
 
 
 class Route(NamedTuple):

@@ -79,8 +79,8 @@ _REFUSAL_EXPLANATIONS = {
 class ProofFailed(Exception):
     """The key proof failed at either end.
 
-    `reason` is one word: wrong-key, old-key (the cluster's key was replaced), banned, version, or
-    protocol for a peer that does not follow the protocol.
+    `reason` is one word: wrong-key, old-key (the cluster's key was replaced), banned, older or
+    newer (the peer's version), or protocol for a peer that does not follow the protocol.
     """
 
     def __init__(self, reason: str, message: str) -> None:
@@ -255,5 +255,6 @@ async def _refuse(stream: YamuxStream, reason: str) -> None:
 
 def _raise_version_mismatch(version: int) -> NoReturn:
     raise ProofFailed(
-        "version", f"it speaks version {version} of pxd's protocol, this node {PROTOCOL_VERSION}"
+        "older" if version < PROTOCOL_VERSION else "newer",
+        f"it speaks version {version} of pxd's protocol, this node {PROTOCOL_VERSION}",
     )

@@ -24,7 +24,8 @@ REMEDIES = {
     "wrong-key": _INVITE_AGAIN,
     "old-key": _INVITE_AGAIN,
     "protocol": _INVITE_AGAIN,
-    "version": "run the same release of pxd on both machines",
+    "older": "run `pxd update` there",
+    "newer": "run `pxd update` on this machine",
     "banned": "any member can let it back in with `pxd kick --undo`",
 }
 """The remedy for each reason of a refusal."""

@@ -1,4 +1,7 @@
-"""Connects two members through a third one that was started with ``--relay``.
+"""Connects two members through a third one.
+
+Every member relays. Those that were started with ``--relay`` are asked early in each dial. Others
+are asked last, and only for a peer that is known to be alive, as behind two firewalls.
 
 The caller opens a stream to the relay and names the member that it wants. The relay opens a stream
 to that member and names the caller. From then on it copies bytes both ways. The two ends speak
@@ -41,6 +44,9 @@ MESSAGE_LIMIT = 256
 WINDOW = 256 * 1024
 """The maximum bytes that each end of a circuit buffers, and the relay in each direction."""
 
+MAX_FALLBACK_RELAYS = 3
+"""How many members that were not chosen as relays are asked in one dial."""
+
 CIRCUIT_SEPARATOR = "/p2p-circuit/p2p/"
 
 Outcome = Literal["connected", "full", "denied", "silent", "unknown"]
@@ -76,6 +82,8 @@ class RelayClient:
         """The peer ids of the members that were chosen as relays."""
         self.ticket_relays = ticket_relays
         """The peer ids of the relays in the ticket with which this node joined."""
+        self.alive_members: frozenset[str] = frozenset()
+        """The peer ids of the members that answer pings, perhaps only those of other members."""
         self._host = host
         self._sessions = sessions
 
@@ -84,7 +92,20 @@ class RelayClient:
 
         Both ends get the same order and so meet at one relay. Orders differ between pairs.
         """
-        sessions = [self._sessions.get(relay) for relay in self.chosen_relays | self.ticket_relays]
+        return self._rank(self.chosen_relays | self.ticket_relays, peer)
+
+    def rank_fallback_relays(self, peer: str) -> list[Connection]:
+        """Return the connections with other members to ask once all else has failed.
+
+        There are none for a silent peer: asking for it would only delay the next direct dial.
+        """
+        if peer not in self.alive_members:
+            return []
+        others = self.alive_members - self.chosen_relays - self.ticket_relays
+        return self._rank(others, peer)[:MAX_FALLBACK_RELAYS]
+
+    def _rank(self, relays: frozenset[str], peer: str) -> list[Connection]:
+        sessions = [self._sessions.get(relay) for relay in relays]
         direct = [
             session.connection for session in sessions if session and session.has_direct_connection
         ]

@@ -3,7 +3,9 @@
 A `Refusal` is a connection that was rejected, by the other side (`by_peer`) or by this node.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from pxd.cluster.records import FormerMember
 from pxd.p2p.address.local_network_privacy import (
@@ -13,6 +15,7 @@ from pxd.p2p.address.local_network_privacy import (
 )
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
+from pxd.views.status_types import ClusterStatus, OutdatedMachine
 
 REJECTION_SHOWN_S = 180.0
 """How long a refusal stays in the status. Peers that refused are tried again within half of it."""
@@ -20,6 +23,38 @@ SETTLING_S = 20.0
 """For this long after the start, it is normal to have no connection."""
 RECENT_S = 600.0
 REFUSALS_SHOWN = 2
+_MISMATCHES = ("older", "newer")
+
+
+def with_other_protocols(
+    status: ClusterStatus, refusals: Iterable[Refusal], names: Mapping[str, str], now: float
+) -> ClusterStatus:
+    """Add the machines whose version recently kept them from connecting. `names` are by id."""
+    mismatches = {
+        refusal.peer: refusal
+        for refusal in refusals
+        if refusal.reason in _MISMATCHES and now - refusal.at < REJECTION_SHOWN_S
+    }
+    outdated = []
+    for peer, refusal in mismatches.items():
+        # Only the address of a dial has a port.
+        host = refusal.address.rpartition(":")[0] if refusal.by_peer else refusal.address
+        name = names.get(peer) or f"the machine at {host or refusal.address}"
+        if refusal.reason == "older":
+            problem = "runs an older pxd, and cannot connect"
+            outdated.append(OutdatedMachine(name, problem, "run `pxd update` there"))
+        else:
+            problem = f"runs an older pxd than {name}, and cannot connect"
+            outdated.append(
+                OutdatedMachine(names[status.self_id], problem, "run `pxd update` here")
+            )
+    nodes = [
+        replace(node, protocol=mismatches[node.id].reason) if node.id in mismatches else node
+        for node in status.nodes
+    ]
+    # They explain why this node is alone, which the hints only guess.
+    hints = [] if outdated else status.hints
+    return replace(status, nodes=nodes, outdated=outdated, hints=hints)
 
 
 def explain_rejection(refusals: Iterable[Refusal], now: float) -> str:
@@ -30,7 +65,9 @@ def explain_rejection(refusals: Iterable[Refusal], now: float) -> str:
     recent = [
         refusal.message
         for refusal in refusals
-        if refusal.by_peer and now - refusal.at < REJECTION_SHOWN_S
+        if refusal.by_peer
+        and refusal.reason not in _MISMATCHES
+        and now - refusal.at < REJECTION_SHOWN_S
     ]
     return recent[-1] if recent else ""
 

@@ -35,6 +35,9 @@ MIN_CHANGE = 0.3
 MIN_CHANGE_S = 0.001
 """The relative change of a measurement that is worth publishing. A round trip must also change
 by `MIN_CHANGE_S`, since daemons themselves take a millisecond or two."""
+UNREACHABLE_S = 20.0
+"""How long a member must be alive and unconnected for its link to count as missing. That leaves
+time for a dial that fails, and for one through a relay."""
 
 
 class _Measurement(NamedTuple):
@@ -53,6 +56,7 @@ class LinkProber:
         self._cluster = cluster
         self._models = models
         self._measurements: dict[str, _Measurement] = {}
+        self._unconnected_since: dict[str, float] = {}
         self.meter = BandwidthProber(network, self._is_busy)
         self.all_reduces = AllReduceProber(network, cluster, self._is_busy, self._publish_paths)
 
@@ -72,6 +76,7 @@ class LinkProber:
             is_first_probe = not self._cluster.record.links
             await trio.sleep(FIRST_PROBE_S if is_first_probe else random.uniform(*PROBE_EVERY_S))
             self._reconcile_connections()
+            self._publish_unreachable()
             links = self._build_links()
             if _is_worth_publishing(self._cluster.record.links, links):
                 self._cluster.update(links=links)
@@ -106,6 +111,20 @@ class LinkProber:
             last = known.get(peer)
             if host is not None and (last is None or last.host != host):
                 self._measurements[peer] = _Measurement(host, last.gb_per_s if last else 0.0)
+
+    def _publish_unreachable(self) -> None:
+        cluster = self._cluster
+        now = trio.current_time()
+        self._unconnected_since = {
+            peer: self._unconnected_since.get(peer, now)
+            for peer, member in sorted(cluster.members.items())
+            if member.state == "alive"
+            and peer != cluster.me
+            and self._network.host_of(peer) is None
+        }
+        waited = self._unconnected_since.items()
+        unreachable = tuple(peer for peer, since in waited if now - since >= UNREACHABLE_S)
+        cluster.update(unreachable=unreachable[:MAX_LINKS])
 
     def _build_links(self) -> tuple[PeerLink, ...]:
         """Return the links to live nodes, as many as fit: first to partners in pipelines, then to

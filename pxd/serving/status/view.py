@@ -16,6 +16,7 @@ import msgspec
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.cluster.membership.member_list import Member
+from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.model_status import model_status
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
 from pxd.cluster.plans import (
@@ -130,6 +131,7 @@ def node_views(
             path=route.path if route else "",
             through=route.relay if route else "",
             relay=record.relay,
+            unreachable=find_unreachable(peer, members),
             version=record.pxd,
             tflops=record.devices[0].tflops if record.devices else 0.0,
             bandwidth_gbs=record.devices[0].bandwidth if record.devices else 0.0,

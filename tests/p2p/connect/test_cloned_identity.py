@@ -38,7 +38,7 @@ async def test_the_copy_is_told_when_the_original_comes_later(nodes: Nodes) -> N
 
 
 async def test_through_a_relay(nodes: Nodes) -> None:
-    relay = await nodes.start(relay=True)
+    relay = await nodes.start()
     original = await nodes.start(relay, seed=SEED)
     relay.use_relays(frozenset())
     original.use_relays(frozenset({relay.peer_id}))

@@ -201,8 +201,8 @@ async def test_a_banned_peer_is_not_dialled(ends: Ends) -> None:
     assert len(ends.pipe_a.sent) == sent
 
 
-@pytest.mark.parametrize("version", [1, 999])
-async def test_another_version_is_refused_by_name(ends: Ends, version: int) -> None:
+@pytest.mark.parametrize(("version", "reason"), [(1, "older"), (999, "newer")])
+async def test_another_version_is_refused_by_name(ends: Ends, version: int, reason: str) -> None:
     """Whichever side is the other one; versions before 2 sent one MAC and nothing before it."""
     a, b = prover(KEY, "a"), prover(KEY, "b")
     hello = key_proof.Hello(bytes(32), bytes(16), version).encode()
@@ -219,9 +219,9 @@ async def test_another_version_is_refused_by_name(ends: Ends, version: int) -> N
         return bytes(await stream.read(32))
 
     outcomes = await exchange(ends, dial_as_other, lambda s: b.listen(s, "a", SESSION))
-    assert outcomes == [b"version.", "version"]
+    assert outcomes == [b"version.", reason]
     outcomes = await exchange(ends, lambda s: a.dial(s, "b", SESSION), listen_as_other)
-    assert outcomes == ["version", bytes(32)]
+    assert outcomes == [reason, bytes(32)]
 
 
 @pytest.mark.parametrize("count", [0, 3, 255])
@@ -308,4 +308,4 @@ async def test_garbage_is_a_failed_proof_and_nothing_else(ends: Ends) -> None:
         [_, listener] = await exchange(ends, babble, lambda s: b.listen(s, "a", SESSION))
         [dialer, _] = await exchange(ends, lambda s: a.dial(s, "b", SESSION), babble)
         reasons |= {listener, dialer}
-    assert reasons == {"protocol", "version", "wrong-key"}
+    assert reasons - {"older"} == {"protocol", "newer", "wrong-key"}

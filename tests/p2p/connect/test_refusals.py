@@ -16,7 +16,7 @@ def test_refusals_are_bounded_and_not_logged_again_and_again(
             refused.record_and_warn("192.0.2.1", f"peer{number}", "wrong-key", "go away")
         assert len(caplog.records) == 1
         refused.record_and_warn("192.0.2.2", "peer", "wrong-key", "go away")
-        refused.record_and_warn("192.0.2.1", "peer", "version", "too old")
+        refused.record_and_warn("192.0.2.1", "peer", "older", "too old")
         now += refusals.LOG_INTERVAL_S
         refused.record_and_warn("192.0.2.1", "peer", "wrong-key", "go away")
         assert len(caplog.records) == 4

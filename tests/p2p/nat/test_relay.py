@@ -15,7 +15,7 @@ from pxd.p2p.network import PeerUnreachable
 from pxd.p2p.rpc_calls import pack, read_message
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 from tests.p2p.nat.star import Star, link
-from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
+from tests.p2p.nodes import ECHO, Text, connected, eventually
 
 FRAME = wire.Cancel(request="r")
 
@@ -63,24 +63,15 @@ async def test_the_relay_sees_neither_calls_nor_keys(
     assert b"/pxd/proof" not in seen
 
 
-async def test_nobody_is_passed_on_by_a_member_that_was_not_started_as_a_relay(
-    nodes: Nodes,
-) -> None:
-    middle = await nodes.start()
-    a, b = await nodes.start(middle), await nodes.start(middle)
-    a.use_relays(frozenset({middle.peer_id}))
-    with pytest.raises(PeerUnreachable, match="does not relay traffic"):
-        await a.call(b.peer_id, ECHO, Text("?"), timeout=10)
-
-
-async def test_a_relay_is_asked_only_if_its_record_or_a_ticket_says_that_it_is_one(
-    star: Star,
-) -> None:
+async def test_a_member_that_was_not_chosen_relays_only_to_a_peer_that_is_alive(star: Star) -> None:
     a, b = await star.member(), await star.member()
-    a.use_relays(frozenset())
-    with pytest.raises(PeerUnreachable, match="no address"):
-        await a.call(b.peer_id, ECHO, Text("?"), timeout=10)
+    a.use_relays(frozenset(), alive=frozenset({star.middle.peer_id}))
+    assert "no address" in str(await a._dialer.dial(b.peer_id))
     assert star.circuits == 0
+    a.use_relays(frozenset(), alive=frozenset({star.middle.peer_id, b.peer_id}))
+    assert await a._dialer.dial(b.peer_id) is None
+    assert a.relayed() == {b.peer_id}
+    assert a.circuit_addresses() == ()
 
 
 async def test_a_ticket_may_lead_through_a_relay(star: Star) -> None:
@@ -198,7 +189,7 @@ async def test_a_banned_member_is_passed_on_by_nobody(star: Star) -> None:
 
 
 async def test_nothing_is_relayed_over_a_relayed_connection(star: Star) -> None:
-    a, b = await star.member(), await star.nodes.start(star.middle, relay=True)
+    a, b = await star.member(), await star.nodes.start(star.middle)
     a.use_relays(frozenset({star.middle.peer_id, b.peer_id}))
     assert (await a.call(b.peer_id, ECHO, Text("hi"), timeout=10)).text == "hi"
     c = await star.nodes.start(b)
@@ -324,7 +315,7 @@ async def test_a_target_that_does_not_answer_costs_a_deadline(
 
 
 async def test_a_relay_that_dies_is_replaced_by_another(star: Star) -> None:
-    other = await star.nodes.start(star.middle, relay=True)
+    other = await star.nodes.start(star.middle)
     a, b = await star.joined()
     for node in (a, b):
         node.learn(other.peer_id, other.addresses())

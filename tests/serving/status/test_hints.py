@@ -1,9 +1,16 @@
 """The hints on why a node is alone."""
 
+import pytest
+from msgspec.structs import replace
+
 from pxd.cluster.records import FormerMember
+from pxd.doctor.versions_and_files import check_versions
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveredNode, DiscoveryStatus
-from pxd.serving.status.hints import get_connection_hints
+from pxd.serving.status.hints import REJECTION_SHOWN_S, get_connection_hints, with_other_protocols
+from pxd.views.status_text import StatusText
+from tests.api.fakes import PEERS, node, serving_status
+from tests.doctor.fakes import facts
 
 NOTHING = DiscoveryStatus("", (), ())
 
@@ -58,3 +65,24 @@ def test_an_offline_machine_is_not_expected_to_answer() -> None:
     offline = FormerMember("laptop", 1, "dead", 900.0)
     assert hinted(NOTHING, failed_dial, expects_peers=False)
     assert not hinted(NOTHING, failed_dial, former_members=(offline,))
+
+
+@pytest.mark.parametrize(
+    ("reason", "behind", "where"), [("older", "ben", "there"), ("newer", "anna", "here")]
+)
+def test_the_machine_with_the_older_protocol_is_named(reason: str, behind: str, where: str) -> None:
+    before = replace(serving_status(), nodes=[node("anna"), node("ben", state="dead")])
+    names = {each.id: each.name for each in before.nodes}
+    refusals = [Refusal("10.0.0.2:8471", PEERS["ben"], reason, 1000.0, by_peer=True)]
+    status = with_other_protocols(before, refusals, names, 1001.0)
+    text = StatusText(status)
+    assert text.headline().text.startswith(f"{behind} needs `pxd update`")
+    assert "offline" not in f"{text.headline()} {text.list_problems()}"
+    [finding] = check_versions(facts(status=status))
+    assert finding.text.startswith(f"{behind} runs an older pxd")
+    assert (finding.level, finding.remedy) == ("problem", f"run `pxd update` {where}")
+
+    del names[PEERS["ben"]]  # As for a machine that is joining.
+    [machine] = with_other_protocols(before, refusals, names, 1001.0).outdated
+    assert "the machine at 10.0.0.2" in f"{machine.name} {machine.problem}"
+    assert with_other_protocols(before, refusals, names, 1000.0 + REJECTION_SHOWN_S) == before

@@ -9,7 +9,13 @@ from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import MAX_LINKS, NodeRecord, PeerLink
 from pxd.p2p.network import PeerUnreachable
 from pxd.planning.links import GroupPath
-from pxd.serving.status.link_probe import FAILED_FOR_S, MEASURED_FOR_S, PROBE_EVERY_S, LinkProber
+from pxd.serving.status.link_probe import (
+    FAILED_FOR_S,
+    MEASURED_FOR_S,
+    PROBE_EVERY_S,
+    UNREACHABLE_S,
+    LinkProber,
+)
 from tests.serving.status.seen_member import Seen
 from tests.serving.views import view
 from tests.specs import spec
@@ -139,3 +145,18 @@ async def test_the_cluster_hears_only_of_what_moves_clearly(clock: MockClock) ->
     around.members["b"].rtt = 0.02
     await around.go(2 * LONGEST_S)
     assert around.links == (PeerLink("b", 0.02, 1.0),)
+
+
+async def test_only_a_lasting_lack_of_connection_with_a_live_member_is_published(
+    clock: MockClock,
+) -> None:
+    around = Surroundings({"b": "eth", "c": "eth", "d": "eth"})
+    del around.hosts["b"], around.hosts["c"]
+    around.members["c"].state = "suspect"
+    await around.go(UNREACHABLE_S)
+    assert around.view.record.unreachable == ()
+    await around.go(2 * LONGEST_S)
+    assert around.view.record.unreachable == ("b",)
+    around.hosts["b"] = ""  # Through a relay.
+    await around.go(LONGEST_S)
+    assert around.view.record.unreachable == ()
