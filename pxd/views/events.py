@@ -14,7 +14,7 @@ from pxd.views.status_types import Event, EventKind, NodeView
 from pxd.views.tables import AMBER, GREY
 
 WARNING_EVENTS: frozenset[EventKind] = frozenset(
-    {"crashed", "died", "missing", "interrupted", "failed", "lost"}
+    {"crashed", "isolated", "died", "missing", "interrupted", "failed", "lost"}
 )
 ROUTINE_EVENTS: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moving", "moved"})
 """These are frequent where models load on demand, so they never displace the other kinds."""
@@ -52,6 +52,10 @@ def _describe_event(event: Event, who: str) -> str:
             return f"{who} exited unexpectedly around this time"
         case "woke":
             return f"{who} woke up; it was asleep or paused for {span}"
+        case "isolated":
+            return f"{who} has lost contact with all other machines"
+        case "rejoined":
+            return f"{who} was cut off from the other machines for about {span}"
         case "joined":
             return f"{who} joined"
         case "met":
@@ -60,6 +64,8 @@ def _describe_event(event: Event, who: str) -> str:
             return f"{who} went offline"
         case "missing":
             return f"{who} is offline; this node did not see it disconnect"
+        case "lapsed":
+            return f"{who} was out of reach for about {span}"
         case "returned":
             return f"{who} is online again{after}"
         case "restarted":

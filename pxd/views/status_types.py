@@ -45,6 +45,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """How many seconds the node has been in `state`."""
     unseen: bool = False
     """Nobody saw this dead node go, so it may have been gone for longer than `since`."""
+    silent: bool = False
+    """This node has just gone offline, and its process is not known to have ended."""
     started: float = 0.0
     """When its daemon started, in seconds since the epoch by its own clock."""
     rtt_ms: float | None = None
@@ -411,18 +413,22 @@ class RemovedModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 EventKind = Literal[
-    # This node. It has `crashed` if it ended without being stopped.
+    # This node. It has `crashed` if it ended without being stopped. It is `isolated` if all others
+    # fall silent at once.
     "started",
     "stopped",
     "crashed",
     "woke",
+    "isolated",
+    "rejoined",
     # Machines. This node has `met` those that were there before it, and finds `missing` those
-    # that went while it was away.
+    # that went while it was away. One that has `lapsed` was silent, and is back without a restart.
     "joined",
     "met",
     "died",
     "left",
     "missing",
+    "lapsed",
     "returned",
     "restarted",
     "removed",

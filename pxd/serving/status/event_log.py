@@ -75,15 +75,22 @@ class EventLog:
         self._apply_observation(
             events.record_start(self.history, status, now, self._alive_at, joins=expects_peers)
         )
+        async with trio.open_nursery() as nursery:
+            # In a task of its own, since a gap between observations counts as sleep.
+            nursery.start_soon(self._keep_saved)
+            while self._observation:
+                changed = self._cluster.changed.event
+                self._observe()
+                await trio.sleep(MIN_INTERVAL_S)
+                with trio.move_on_after(MAX_INTERVAL_S):
+                    await changed.wait()
+
+    async def _keep_saved(self) -> None:
         while self._observation:
-            changed = self._cluster.changed.event
-            self._observe()
             is_due = trio.current_time() >= self._saved_at + TOUCH_EVERY_S
             if is_due or (self.history != self._saved_history and not self._last_save_failed):
                 await self._save()
             await trio.sleep(MIN_INTERVAL_S)
-            with trio.move_on_after(MAX_INTERVAL_S):
-                await changed.wait()
 
     def current(self) -> tuple[Event, ...]:
         """Return all events up to this moment, oldest first."""

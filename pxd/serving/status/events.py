@@ -7,15 +7,19 @@ The caller gets an `Observation` from `record_start`, and passes it through `obs
 status. Machines or models are *watched* if the previous observation of them is from a moment ago.
 Only then is it known when and how a change happened: a watched machine has "died" or "joined",
 while any other is just "missing" or "met". An *answer* is the response to one client's request.
+
+A *lapse* is a silence that ends without a restart. It makes one event, which replaces that of its
+beginning. What follows from it is no event, unless it lasts: the machine is *excused* meanwhile.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.records import Timestamp
+from pxd.control.rollout import SPARE_TTL_S
 from pxd.views.events import select_recent_events
 from pxd.views.status_types import (
     ClusterStatus,
@@ -30,8 +34,9 @@ SEARCH_S = 30.0
 """How long a node looks for the others before it calls them missing."""
 SETTLE_S = 3.0
 """How long a node waits after its first contact, to hear of all members."""
-SLEEP_GAP_S = 60.0
-"""A node observes more often than this, unless it is asleep."""
+SLEEP_GAP_S = 7.0
+"""A node observes more often than this, unless it is asleep. Others take about as long to call
+it offline."""
 MIN_INTERRUPTION_S = 2.0
 """A shorter interruption is no event: plans and the records of nodes arrive one by one."""
 MERGE_WINDOW_S = 60.0
@@ -41,6 +46,9 @@ MAX_NOTABLE = 300
 MAX_ROUTINE = 100
 MAX_MACHINES = 1024
 MAX_REASON = 300
+
+_BEGINNINGS: dict[EventKind, EventKind] = {"lapsed": "died", "rejoined": "isolated"}
+"""The kind of event that the end of a lapse replaces."""
 
 
 class SeenMachine(msgspec.Struct, frozen=True):
@@ -57,6 +65,9 @@ class SeenMachine(msgspec.Struct, frozen=True):
     resumed: int = 0
     lost: int = 0
     offline_at: Timestamp | None = None
+    suspected_at: Timestamp | None = None
+    """When it stopped responding, if it is a suspect now."""
+    excused_until: Timestamp = 0.0
 
 
 class SeenModel(msgspec.Struct, frozen=True):
@@ -98,6 +109,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     history: EventHistory
     at: float
     """When it was made, in seconds since the epoch."""
+    isolated_at: float | None = None
+    """Since when all other machines have been silent, if they fell silent together."""
     quiet_until_uptime: float
     """Until `ClusterStatus.uptime` reaches this, changes in the cluster are not reported."""
     seeks_cluster: bool
@@ -146,10 +159,41 @@ def observe(before: Observation, status: ClusterStatus, now: float) -> Observati
     has_live_peer = any(node.live and node.id != status.self_id for node in status.nodes)
     if state.seeks_cluster and has_live_peer:
         state = _first_contact(state, status)
+    if state.isolated_at is not None and _has_alive_peer(status):
+        this_node = _this_node(status)
+        events.append(Event(at=now, kind="rejoined", nodes=this_node, since=state.isolated_at))
+        state = _wake_up(replace(state, isolated_at=None), status)
     if status.uptime >= state.quiet_until_uptime:
+        if state.isolated_at is None and (since := _detect_isolation(state, status)):
+            events.append(Event(at=now, kind="isolated", nodes=_this_node(status)))
+            state = replace(state, isolated_at=since)
         state, changes = _watch(state, status, now)
         events += changes
     return replace(state, history=_append_events(state.history, events))
+
+
+def _has_alive_peer(status: ClusterStatus) -> bool:
+    return any(node.state == "alive" and node.id != status.self_id for node in status.nodes)
+
+
+def _detect_isolation(state: Observation, status: ClusterStatus) -> float | None:
+    """Return since when this node has been cut off, or None if it is not.
+
+    One silent machine says nothing about whose fault it is. Several and no other one do.
+    """
+    machines = state.history.machines
+    peers = [
+        node
+        for node in status.nodes
+        if node.id != status.self_id and node.id in machines and machines[node.id].online
+    ]
+    if not state.machines_watched or len(peers) < 2 or _has_alive_peer(status):
+        return None
+    if not any(node.silent for node in peers):
+        return None
+    if not all(node.silent or node.state == "suspect" for node in peers):
+        return None
+    return min(machines[node.id].suspected_at or state.at for node in peers)
 
 
 def _wake_up(state: Observation, status: ClusterStatus) -> Observation:
@@ -173,15 +217,25 @@ def _watch(
 ) -> tuple[Observation, list[Event]]:
     """Compare `status` with what was last seen. Return the new state, and the changes."""
     last = state.history
-    machines, events = _observe_machines(last.machines, status, now, watched=state.machines_watched)
+    machines, events = _observe_machines(state, status, now)
+    excused = {
+        peer for peer, seen in machines.items() if seen.suspected_at or now < seen.excused_until
+    }
+    if state.isolated_at is not None and now < state.isolated_at + SPARE_TTL_S:
+        excused = machines.keys() - {status.self_id}
     # Keep waiting for a first contact, or all members would be reported as having just joined.
     still_seeks = state.seeks_cluster and len(machines) == 1
     models = last.models
     has_plan = status.epoch is not None
     if has_plan:
-        models, model_events = _observe_models(models, status, now, watched=state.models_watched)
+        models, model_events = _observe_models(
+            models, status, now, excused, watched=state.models_watched
+        )
         events += model_events
-    events += _make_response_events(last.machines, status, now, watched=state.machines_watched)
+    for event in _make_response_events(last.machines, status, now, watched=state.machines_watched):
+        # That answers go on after a lapse is part of it.
+        if event.kind == "lost" or (state.machines_watched and not excused):
+            events.append(event)
     new_state = replace(
         state,
         history=replace(last, machines=machines, models=models),
@@ -196,6 +250,8 @@ def _append_events(history: EventHistory, new_events: Iterable[Event]) -> EventH
     """Return the history with `new_events` added, repeats merged, and the oldest dropped."""
     events = history.events
     for event in new_events:
+        if event.kind in _BEGINNINGS:
+            events = _drop_latest(events, _BEGINNINGS[event.kind], event.nodes)
         last = events[-1] if events else None
         if last and _can_merge(last, event):
             events = (*events[:-1], replace(last, count=last.count + event.count))
@@ -204,6 +260,14 @@ def _append_events(history: EventHistory, new_events: Iterable[Event]) -> EventH
     if events is history.events:
         return history
     return replace(history, events=select_recent_events(events, MAX_NOTABLE, MAX_ROUTINE))
+
+
+def _drop_latest(
+    events: tuple[Event, ...], kind: EventKind, nodes: Mapping[str, str]
+) -> tuple[Event, ...]:
+    matches = (event for event in reversed(events) if (event.kind, event.nodes) == (kind, nodes))
+    latest = next(matches, None)
+    return tuple(event for event in events if event is not latest)
 
 
 def _can_merge(last: Event, event: Event) -> bool:
@@ -218,18 +282,22 @@ def _this_node(status: ClusterStatus) -> dict[str, str]:
 
 
 def _observe_machines(
-    last_seen: Mapping[str, SeenMachine], status: ClusterStatus, now: float, *, watched: bool
+    state: Observation, status: ClusterStatus, now: float
 ) -> tuple[dict[str, SeenMachine], list[Event]]:
     """Return the machines as they are now, and the events that lead there."""
+    last_seen = state.history.machines
+    watched = state.machines_watched
     seen = dict(last_seen)
     events = []
     listed = {node.id for node in status.nodes}
     for peer, old in last_seen.items():
         if old.online and peer not in listed:
-            seen[peer] = replace(old, online=False)
+            seen[peer] = replace(old, online=False, suspected_at=None)
             kind: EventKind = "removed" if watched else "missing"
             events.append(Event(at=now, kind=kind, nodes={peer: old.name}))
     for node in status.nodes:
+        if state.isolated_at is not None and node.state == "dead":
+            continue  # It may be well.
         known = seen.get(node.id)
         online = node.live
         kinds = (
@@ -241,9 +309,13 @@ def _observe_machines(
             kinds.append("drained" if node.drained else "undrained")
         offline_at = known.offline_at if known and watched else None
         for kind in kinds:
-            since = offline_at if kind == "returned" else None
-            events.append(Event(at=now, kind=kind, nodes={node.id: node.name}, since=since))
+            since = offline_at if kind in ("returned", "lapsed") else None
+            reason = _explain_lapse(status) if kind == "lapsed" else ""
+            who = {node.id: node.name}
+            events.append(Event(at=now, kind=kind, nodes=who, since=since, reason=reason))
+        suspected_at = (known.suspected_at if known and watched else None) or now
         if online:
+            excused_until = known.excused_until if known and known.online else 0.0
             seen[node.id] = SeenMachine(
                 name=node.name,
                 online=True,
@@ -251,11 +323,27 @@ def _observe_machines(
                 started=node.started,
                 resumed=node.resumed_answers,
                 lost=_num_lost_answers(node),
+                suspected_at=suspected_at if node.state == "suspect" else None,
+                excused_until=now + SEARCH_S if "lapsed" in kinds else excused_until,
             )
         elif known and known.online:
-            seen[node.id] = replace(known, online=False, offline_at=now if watched else None)
+            seen[node.id] = replace(
+                known,
+                online=False,
+                offline_at=suspected_at if watched else None,
+                suspected_at=None,
+                # For so long, the others keep their stages for it.
+                excused_until=now + SPARE_TTL_S if node.silent else 0.0,
+            )
     _evict_oldest_machines(seen, keep=listed)
     return seen, events
+
+
+def _explain_lapse(status: ClusterStatus) -> str:
+    """Say that a lapse may have been this node's, if no third machine shows otherwise."""
+    if sum(node.live for node in status.nodes) > 2:
+        return ""
+    return "it was asleep or busy, or the network failed at either end"
 
 
 def _evict_oldest_machines(machines: dict[str, SeenMachine], keep: set[str]) -> None:
@@ -277,7 +365,8 @@ def _classify_presence_change(
     if known is None:
         return ["joined" if watched else "met"]
     if not known.online:
-        return ["returned"]
+        is_lapse = watched and known.offline_at is not None and known.started == node.started
+        return ["lapsed" if is_lapse else "returned"]
     return ["restarted"] if watched and known.started != node.started else []
 
 
@@ -308,14 +397,29 @@ def _make_response_events(
 
 
 def _observe_models(
-    last_seen: Mapping[str, SeenModel], status: ClusterStatus, now: float, *, watched: bool
+    last_seen: Mapping[str, SeenModel],
+    status: ClusterStatus,
+    now: float,
+    excused: Container[str],
+    *,
+    watched: bool,
 ) -> tuple[dict[str, SeenModel], list[Event]]:
-    """Return the models as they are now, and the events that lead there."""
-    seen = {}
+    """Return the models as they are now, and the events that lead there.
+
+    A model that is down while one of its machines is `excused` stays as it was last seen.
+    """
+    serving = {model.name for model in status.models if model.state == "serving"}
+    seen = {
+        name: replace(old, down_at=old.down_at or now)
+        for name, old in last_seen.items()
+        if watched and name not in serving and any(node in excused for node in old.nodes)
+    }
     events = []
     names = {node.id: node.name for node in status.nodes}
     blocked = [model for model in status.pending if model.is_blocked]
     for model in (*status.models, *blocked):
+        if model.name in seen:
+            continue
         old = last_seen.get(model.name)
         if old and old.state == "loaded" and not watched:
             # It was loaded before this node started or joined, so loading it now is no
@@ -381,13 +485,11 @@ def _next_model_state(old: SeenModel | None, model: ModelView, now: float) -> Se
         if model.is_blocked:
             return SeenModel("failed", down_at=old.down_at if old else None)
         return old
-    # It has stopped serving. Unless it is blocked, it stays "loaded" for `MIN_INTERRUPTION_S`.
+    # It has stopped serving, but stays "loaded" for `MIN_INTERRUPTION_S`.
     down_at = now if old.down_at is None else old.down_at
-    if model.is_blocked:
-        return SeenModel("failed", down_at=down_at)
     if now - down_at < MIN_INTERRUPTION_S:
         return replace(old, down_at=down_at)
-    return SeenModel("interrupted", down_at=down_at)
+    return SeenModel("failed" if model.is_blocked else "interrupted", down_at=down_at)
 
 
 def _is_tensor_parallel(old: SeenModel | None, model: ModelView) -> bool:

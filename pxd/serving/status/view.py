@@ -125,6 +125,7 @@ def node_views(
             stages=[] if is_offline else list(record.stages),
             problem="; ".join(filter(None, (*problems, problem))),
             since=round(now - member.since, 3),
+            silent=member.state == "dead" and not member.vanished,
             started=record.started,
             rtt_ms=None if is_offline or member.rtt is None else round(member.rtt * 1000, 3),
             connected=peer in routes or peer == own_id,

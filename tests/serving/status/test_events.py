@@ -42,6 +42,7 @@ def status(*parts: NodeView | ModelView, uptime: float = 0, plan: bool = True) -
 class Anna:
     def __init__(self, *, joins: bool = False) -> None:
         self.now = 1000.0
+        self._asleep_s = 0.0
         self._start(EventHistory(), 0, joins=joins)
 
     def _start(self, history: EventHistory, alive_at: float, *, joins: bool) -> None:
@@ -60,8 +61,18 @@ class Anna:
         self._told = told
         return self.sees(after=0, plan=False)
 
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+        self._asleep_s = seconds
+
+    def lines(self) -> list[str]:
+        return [format_event(each, {}) for each in self.state.history.events]
+
     def sees(self, *parts: NodeView | ModelView, after: float = 5, plan: bool = True) -> list[str]:
+        """Return the new events, if that is the status `after` some seconds awake."""
         self.now += after
+        self.state = msgspec.structs.replace(self.state, at=self.now - self._asleep_s)
+        self._asleep_s = 0.0
         seen = status(*parts, uptime=self.now - self._began, plan=plan)
         self.state = events.observe(self.state, seen, self.now)
         found, self._told = self.state.history.events[self._told :], len(self.state.history.events)
@@ -97,9 +108,10 @@ def test_a_day_in_a_cluster() -> None:
     assert anna.sees(dead, model(state="loading")) == ["ben went offline"]
     assert anna.sees(dead, model(state="loading", reason="why")) == ["m stopped responding: why"]
     assert anna.sees(model(state="failed", reason="NaN")) == ["m cannot be loaded: NaN"]
-    assert anna.sees(BEN, model(state="loading")) == ["ben is online again after 15 s"]
-    assert anna.sees(BEN, model("ben")) == ["m is loaded on ben, after 20 s of downtime"]
-    assert anna.sees(node("ben", drained=True), model("anna")) == [
+    back = node("ben", started=5)
+    assert anna.sees(back, model(state="loading")) == ["ben is online again after 15 s"]
+    assert anna.sees(back, model("ben")) == ["m is loaded on ben, after 20 s of downtime"]
+    assert anna.sees(node("ben", drained=True, started=5), model("anna")) == [
         "ben is drained",
         "m now runs on anna",
     ]
@@ -179,20 +191,81 @@ def test_those_who_were_there_first_have_not_joined_however_late_they_are_found(
     assert anna.sees(BEN, CARL, model("ben")) == ["carl joined"]
 
 
-def test_a_laptop_that_slept_does_not_blame_the_others() -> None:
+@pytest.mark.parametrize(("seconds", "span"), [(8, "8 s"), (7200, "2 h")])
+def test_a_laptop_that_slept_does_not_blame_the_others(seconds: float, span: str) -> None:
     anna = Anna()
     anna.sees(BEN, model("ben"))
-    assert anna.sees(BEN, after=7200) == ["anna woke up; it was asleep or paused for 2 h"]
+    anna.sleep(seconds)
+    assert anna.sees(BEN, after=0) == [f"anna woke up; it was asleep or paused for {span}"]
     assert anna.sees(node("ben", "dead"), model(state="loading")) == []
-    assert anna.sees(BEN, model("ben"), after=40) == []
+    assert anna.sees(node("anna", resumed_answers=1), BEN, model("ben"), after=40) == []
+
+
+SILENT_BEN, SILENT_CARL = (node(name, "dead", silent=True) for name in ("ben", "carl"))
+ON_ALL = model("anna", "ben", "carl")
+TROUBLES = [
+    (model(state="no_memory", reason="too little"),),
+    (model(state="failed", reason="no files"),),
+    (),
+    (model(state="loading", reason="carl has not started loading layers 1–10 yet"),),
+]
+"""What a model may go through while a machine is away, and just after its return."""
+
+
+def test_a_lapse_is_one_line_that_names_the_silent_machine() -> None:
+    anna = Anna()
+    anna.sees(BEN, CARL, ON_ALL)
+    before = anna.lines()
+    anna.sees(node("ben", "suspect"), CARL, ON_ALL)
+    for trouble in TROUBLES:
+        anna.sees(SILENT_BEN, CARL, *trouble)
+    assert anna.lines() == [*before, "ben went offline"]
+    for trouble in TROUBLES:
+        anna.sees(BEN, CARL, *trouble)
+    anna.sees(BEN, node("carl", resumed_answers=1), ON_ALL)
+    anna.sees(BEN, node("carl", resumed_answers=1), ON_ALL, after=100)
+    assert anna.lines() == [*before, "ben was out of reach for about 25 s"]
+
+
+def test_a_machine_that_was_cut_off_names_itself() -> None:
+    anna = Anna()
+    anna.sees(BEN, CARL, ON_ALL)
+    before = anna.lines()
+    anna.sees(node("ben", "suspect"), CARL, ON_ALL)
+    anna.sees(SILENT_BEN, node("carl", "suspect"), ON_ALL)
+    for trouble in TROUBLES:
+        anna.sees(SILENT_BEN, SILENT_CARL, *trouble)
+    assert anna.lines() == [*before, "anna has lost contact with all other machines"]
+    for trouble in TROUBLES:
+        anna.sees(SILENT_BEN, CARL, *trouble)
+    anna.sees(BEN, CARL, ON_ALL, after=100)
+    assert anna.lines() == [*before, "anna was cut off from the other machines for about 30 s"]
+
+
+def test_of_two_machines_either_may_have_been_cut_off() -> None:
+    anna = Anna()
+    anna.sees(BEN)
+    anna.sees(SILENT_BEN)
+    anna.sees(BEN)
+    assert anna.lines()[-1].endswith("the network failed at either end")
+
+
+@pytest.mark.parametrize("ben", [SILENT_BEN, BEN], ids=["stays-away", "returns"])
+def test_a_model_that_stays_down_after_a_silence_is_reported(ben: NodeView) -> None:
+    anna = Anna()
+    anna.sees(BEN, CARL, ON_ALL)
+    anna.sees(SILENT_BEN, CARL, ON_ALL)
+    down = model(state="loading", reason="why")
+    anna.sees(ben, CARL, down)
+    assert anna.sees(ben, CARL, down, after=600) == ["m stopped responding: why"]
 
 
 def test_neither_loads_nor_a_flapping_machine_displace_a_death() -> None:
     anna = Anna()
     anna.sees(BEN)
     anna.sees(node("ben", "dead"))
-    for _ in range(events.MAX_NOTABLE // 2 + 1):
-        anna.sees(CARL, model("anna"))
+    for started in range(events.MAX_NOTABLE // 2 + 1):
+        anna.sees(node("carl", started=started), model("anna"))
         anna.sees(node("carl", "dead"))
     kept = anna.state.history.events
     assert len(kept) == 3 + events.MAX_ROUTINE + MAX_EVENTS_PER_SUBJECT
