@@ -85,6 +85,9 @@ class Schema:
                 arguments.extend(map(self._describe, value))
             elif isinstance(value, inspect.Type):
                 arguments.append(self._describe(value))
+            elif value is not None and isinstance(info, inspect.FloatType):
+                # `typing` caches equal annotations, so imports decide between 1 and 1.0.
+                arguments.append(f"{name}={value:.12g}")
             elif value is not None:
                 arguments.append(f"{name}={value!r}")
         kind = type(info).__name__.removesuffix("Type").lower()
