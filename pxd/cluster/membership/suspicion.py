@@ -11,6 +11,8 @@ MIN_TIMEOUT_S = 3.0
 MAX_TIMEOUT_FACTOR = 1.5
 """How many times longer it lasts if no other member shares it."""
 CONFIRMATIONS = 2
+SMALL_CLUSTER_TIMEOUT_S = 6.0
+"""How long it lasts if there are too few members to confirm it. A busy laptop may need that."""
 
 
 class Suspicion:
@@ -30,10 +32,10 @@ class Suspicion:
 
     def deadline(self, num_members: int) -> float:
         """Return when to declare the member dead, given the number of live members."""
-        shortest = MIN_TIMEOUT_S * max(1.0, math.log10(num_members))
         # Neither the accused nor the first accuser can confirm.
         if num_members - 2 < CONFIRMATIONS:
-            return self.started + shortest
+            return self.started + SMALL_CLUSTER_TIMEOUT_S
+        shortest = MIN_TIMEOUT_S * max(1.0, math.log10(num_members))
         num_confirmations = max(0, len(self._accusers) - 1)
         # Falls from 1 without confirmations to 0 with all of them.
         unconfirmed = 1 - math.log(num_confirmations + 1) / math.log(CONFIRMATIONS + 1)

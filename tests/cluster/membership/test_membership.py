@@ -301,7 +301,7 @@ def test_messages_that_come_first_after_a_freeze_do_not_hide_it() -> None:
 def test_a_suspect_that_stays_silent_is_dead_in_the_end() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
-    while membership.next_wakeup <= 4.0:
+    while membership.next_wakeup <= 7.0:
         membership.tick(membership.next_wakeup)
     assert membership.members["a"].state == "dead"
 
@@ -438,7 +438,7 @@ def test_a_change_after_a_quiet_time_is_no_freeze() -> None:
     """The tick that a change calls for comes as late as the change, and excuses nobody."""
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
-    for step in range(1, 15):
+    for step in range(1, 25):
         now = step * 0.3
         while membership.next_wakeup <= now - 0.001:
             membership.tick(membership.next_wakeup)

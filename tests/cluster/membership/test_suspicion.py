@@ -34,9 +34,8 @@ def test_one_accuser_counts_once() -> None:
     assert length(10, "a", "a", "a", "a") == length(10, "a")
 
 
-def test_nobody_waits_for_confirmations_that_cannot_come() -> None:
-    assert length(3, "a") == pytest.approx(3.0)
-    assert length(2, "a") == pytest.approx(3.0)
+def test_a_busy_member_of_a_small_cluster_has_six_seconds() -> None:
+    assert length(2, "a") == length(3, "a") == length(3, "a", "b") == pytest.approx(6.0)
 
 
 def test_only_confirmations_that_matter_are_passed_on() -> None:
