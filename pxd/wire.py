@@ -522,6 +522,8 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
         token_ids: The rows' tokens, which the last stage needs for draft tokens and its MTP head.
         mtp_tokens: Unless None, the MTP head sees the step's only row, and drafts this many tokens
             after the last sample that counts.
+        follows: The step that the receiver must have run last; None for a session's first step.
+        num_acked: The head has the outcomes of this many steps, so stages may forget their results.
     """
 
     pipeline: Identifier
@@ -542,12 +544,27 @@ class Step(msgspec.Struct, frozen=True, tag="step", kw_only=True):
     moves: Annotated[tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_MOVES)] = ()
     token_ids: Annotated[tuple[TokenId, ...], msgspec.Meta(max_length=65536)] = ()
     mtp_tokens: Annotated[int, msgspec.Meta(ge=0, le=MAX_MTP_TOKENS)] | None = None
+    follows: Count | None = None
+    num_acked: Count = 0
 
     @property
     def state_blocks(self) -> list[int]:
         """The blocks that this step takes for checkpoints. Their previous content is discarded."""
         loading = (block for new in self.new_requests for block in new.state_blocks)
         return [*loading, *(block for save in self.saves for block in save.blocks)]
+
+
+class Resend(msgspec.Struct, frozen=True, tag="resend", kw_only=True):
+    """Goes from stage to stage after a loss, and has each send again what the head may lack.
+
+    That is its results from step `num_acked` on, and its `CopyDone` from event `oldest_copy` on.
+    """
+
+    pipeline: Identifier
+    session: Count
+    num_acked: Count
+    oldest_copy: Count | None = None
+    device: DeviceIndex = 0
 
 
 # --- Results: from the stages to the head ---
@@ -571,7 +588,6 @@ Vector = Annotated[bytes, msgspec.Meta(max_length=MAX_VECTOR_BYTES)]
 
 
 NackCode = Literal[
-    "unknown-pipeline",
     "not-ready",
     "unknown-request",
     "bad-step",
@@ -580,8 +596,6 @@ NackCode = Literal[
     "not-finite",
     "executor-died",
     "session-closed",
-    "unreachable",
-    "frames-lost",
 ]
 
 FailureCode = Literal[
@@ -595,6 +609,7 @@ FailureCode = Literal[
     "deadline",
     "never-fits",
     "not-started",
+    "unreachable",
     # Detected by the ingress.
     "too-slow",
     "silence",
@@ -683,7 +698,7 @@ class OffloadedBlocks(msgspec.Struct, frozen=True, tag="offloaded-blocks", kw_on
 
 
 class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
-    """Reports to the head that a stage could not run a step, or could not pass it on.
+    """Reports to the head that a stage could not run a step.
 
     The requests of the step are always lost. `requests` names others that lost their state on that
     stage. Some codes say more:
@@ -692,7 +707,6 @@ class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
         session-closed  All requests of the pipeline are lost, and none is the cause.
         out-of-memory   A smaller step may work.
         not-finite      The result was NaN or infinite.
-        frames-lost     This or earlier steps ran, but may not have reached the next stage or head.
     """
 
     pipeline: Identifier
@@ -703,7 +717,14 @@ class Nack(msgspec.Struct, frozen=True, tag="nack", kw_only=True):
     requests: Annotated[tuple[Count, ...], msgspec.Meta(max_length=65536)] = ()
 
 
-ToHead = Sampled | CopyDone | OffloadedBlocks | Nack
+class FramesLost(msgspec.Struct, frozen=True, tag="frames-lost", kw_only=True):
+    """Reports to the head that frames to or from a stage may have been lost."""
+
+    pipeline: Identifier
+    reason: Reason
+
+
+ToHead = Sampled | CopyDone | OffloadedBlocks | Nack | FramesLost
 """What stages send to the head of their pipeline."""
 
 # --- Between the head and the ingress ---
@@ -779,7 +800,7 @@ class Weights(SizedHeader, frozen=True, tag="weights", kw_only=True):
 
 # --- Encoding and decoding ---
 
-Frame = Step | ToHead | Output | Cancel | Filler | Weights
+Frame = Step | Resend | ToHead | Output | Cancel | Filler | Weights
 """Everything that travels on a data channel."""
 
 _encoder = msgspec.msgpack.Encoder()

@@ -180,6 +180,12 @@ def pipeline_status(
     )
 
 
+def may_keep_kv(pipeline: PipelinePlan, status: PipelineStatus, members: Members) -> bool:
+    """Whether the stages that are not ready may still have their KV: they are silent, or spares."""
+    has_vanished = any(members[node].vanished for node in pipeline.nodes if node in members)
+    return not has_vanished and set(status.states) <= {"ready", "dead", "planned"}
+
+
 def _combine_capabilities(
     reports: list[StageReport], pipeline: PipelinePlan, members: Members
 ) -> Capabilities:

@@ -175,6 +175,10 @@ class PipelinePlan(msgspec.Struct, frozen=True):
     """How many times longer a session takes than on the model's fastest pipeline, by estimate."""
 
     @property
+    def is_spare(self) -> bool:
+        return self.id.startswith(SPARE_PREFIX)
+
+    @property
     def head(self) -> str:
         """The node of the first stage."""
         return self.stages[0].node

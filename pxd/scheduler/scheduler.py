@@ -142,7 +142,7 @@ class Scheduler:
         return self._deadlines.earliest
 
     def announce_session(self) -> None:
-        """Send the next step even if it is empty, so that the stages drop the previous session."""
+        """Make the first step an empty one, at which the stages drop the previous session."""
         self._force_step = True
 
     def add(self, request: EngineRequest) -> None:
@@ -254,11 +254,11 @@ class Scheduler:
         step = PlannedStep(self._num_steps, cache_limits=self._cache_limits)
         step.max_tokens = self.pressure.max_tokens
         self.kv_cache.begin_step(step, self._running.values(), limits.stores)
-        # The stages answer a session's first step with the blocks that they have offloaded.
-        # That step admits nothing, since a request could not find its prefix among them yet.
-        asks_for_offloaded = self._force_step and self.kv_cache.offload.is_awaiting_slot_reports
+        # The stages answer the first step with the blocks that they have offloaded. Before that, a
+        # request could not find its prefix among them.
+        announces_session = self._force_step and not self._num_steps
         # Nor could it find a checkpoint that a cancelled request is still saving.
-        if not asks_for_offloaded and not self._saving:
+        if not announces_session and not self._saving:
             self._admit()
         for sequence in self.kv_cache.start_loads(step):
             self._preempt(sequence)

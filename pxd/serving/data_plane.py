@@ -19,7 +19,19 @@ from pxd.serving.pipeline.stage_context import OpenExecutor
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.settings import Settings
-from pxd.wire import Buffer, Cancel, CopyDone, Frame, Nack, OffloadedBlocks, Output, Sampled, Step
+from pxd.wire import (
+    Buffer,
+    Cancel,
+    CopyDone,
+    Frame,
+    FramesLost,
+    Nack,
+    OffloadedBlocks,
+    Output,
+    Resend,
+    Sampled,
+    Step,
+)
 
 REPORT_EVERY_S = 1.0
 
@@ -48,7 +60,7 @@ class DataPlane:
         self.heads = HeadHost(network, self.stages, nursery, self._metrics)
         self.ingress = ChatIngress(network, cluster, tokenizers, nursery, self._metrics, settings)
         network.on_peer(self._on_peer)
-        network.on_frames_lost(lambda peer: nursery.start_soon(self.stages.on_frames_lost, peer))
+        network.on_frames_lost(self.stages.on_frames_lost)
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -57,6 +69,8 @@ class DataPlane:
             nursery.start_soon(self.stages.run)
             while True:
                 await trio.sleep(REPORT_EVERY_S)
+                # A stage may end a session without a change of any record.
+                self.heads.on_change(self._cluster.members)
                 self.report()
 
     def report(self) -> None:
@@ -113,15 +127,12 @@ class DataPlane:
         if not up:
             reason = f"lost the connection to {self._cluster.name_of(peer)}"
             self.ingress.dispatch.on_head_lost(peer, reason)
-            self.heads.on_connection_lost(peer)
-            # This reopens the sessions just closed, if all their stages are still ready.
-            self.heads.on_change(self._cluster.members)
 
     async def on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
         match frame:
-            case Step():
-                await self.stages.receive_step(peer, frame, body)
-            case Sampled() | CopyDone() | OffloadedBlocks() | Nack():
+            case Step() | Resend():
+                self.stages.receive(peer, frame, body)
+            case Sampled() | CopyDone() | OffloadedBlocks() | Nack() | FramesLost():
                 self.heads.receive_frame(peer, frame)
             case Output():
                 self.ingress.dispatch.receive_output(peer, frame)

@@ -159,6 +159,7 @@ class ScheduledPipeline:
     def _execute(self, planned: PlannedStep) -> list[SampledToken]:
         self.steps.append(planned)
         step, body = planned.to_frame("p", self.session)
+        step = replace(step, follows=step.step - 1 if step.step else None)
         for engine in self.engines[:-1]:
             tensor, hidden = engine.step(step, body)
             step, body = replace(step, tensor=tensor), bytes(hidden)

@@ -8,7 +8,6 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.plans import StagePlan
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.p2p.network import CallFailed
 from pxd.serving.data_plane import REPORT_EVERY_S
@@ -28,7 +27,7 @@ from pxd.settings import Settings
 from pxd.wire import Output, SamplingParams, Step, Tensor
 from tests.serving.prompts import NAMES, ask, expected, prompt
 
-from .harness import LAYERS, FakeModels, ServingCluster, ServingNode
+from .harness import FakeModels, ServingCluster, ServingNode
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -142,30 +141,6 @@ async def test_stages_forget_requests_whose_pipeline_fell_apart(clock: MockClock
         cluster.nodes["c"].gate.set()
         await cluster.until(lambda: not first.caches)
         assert cluster.nodes["a"].executors == [first]
-
-
-async def test_a_stage_that_becomes_a_spare_forgets_its_requests(clock: MockClock) -> None:
-    async with ServingCluster("a", "b").running() as cluster:
-        await cluster.ready(cluster.publish("a"))
-        node = cluster.nodes["a"]
-        [executor] = node.executors
-        generation = Generation(max_tokens=400, sampling=Sampling(temperature=0))
-        async with await cluster.nodes["b"].ingress.generate(
-            None, prompt("x"), generation
-        ) as answer:
-            async for delta in answer:
-                if delta.tokens:
-                    node.gate = trio.Event()
-                    break
-            assert executor.caches
-            plan = cluster.make_plan("b")
-            spare = StagePlan(node="a", start=0, end=LAYERS)
-            plan = replace(plan, models=(replace(plan.models[0], spares=(spare,)),))
-            for each in cluster.nodes.values():
-                each.take(plan)
-        node.gate.set()
-        await cluster.until(lambda: not executor.caches)
-        assert node.executors == [executor]
 
 
 async def test_an_executor_that_dies_costs_a_pause(clock: MockClock) -> None:

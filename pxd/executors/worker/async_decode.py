@@ -125,6 +125,8 @@ class AsyncDecoder:
         predicted = replace(
             prediction.step,
             step=step.step,
+            follows=step.follows,
+            num_acked=step.num_acked,
             cache_limits=step.cache_limits,
             token_ids=step.token_ids,
             mtp_tokens=step.mtp_tokens,

@@ -6,8 +6,8 @@ validates the step, updates the KV cache, and has the `ModelRunner` run it. It r
 or, on the last stage, sampled tokens.
 
 A row that starts before its request's end means that draft tokens were rejected, so the engine
-rolls them back. A step with a new session id comes from a new scheduler, so the engine drops all
-requests and cached blocks.
+rolls them back. A session's first step comes from a new scheduler, so the engine drops all requests
+and cached blocks. It rejects the other steps of a session whose KV it does not hold.
 
 *State* is what recurrent or sliding-window layers keep per request, beside KV. A *checkpoint* is a
 copy of it for the prefix cache. The MTP (multi-token prediction) head is a layer that makes drafts.
@@ -119,10 +119,9 @@ class Engine:
         self._offloader: KVOffloader | None = None
         self._async_decoder: AsyncDecoder | None = None
         self._mtp: MtpDrafter | None = None
-        self._session: int | None = None  # if None, the next step clears the KV cache
+        self._session: int | None = None  # whose KV the cache holds
         self._cache_limits: CacheLimits | None = None
         self._cache_generation = 0
-        self._invalidated_session: int | None = None  # whose KV the last `rebuild` has discarded
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
@@ -196,9 +195,9 @@ class Engine:
         runner = self._require_runner()
         if self._async_decoder is not None:
             self._async_decoder.cancel_if_mispredicted(step, body)
-        if step.session == self._invalidated_session:
-            raise StepRejected("session-closed", "its KV cache was rebuilt with another size")
         if step.session != self._session:
+            if step.follows is not None:
+                raise StepRejected("session-closed", "its KV cache was emptied")
             self._start_session(runner, step)
         self.release(step.releases)
         self._cache_limits = step.cache_limits
@@ -275,9 +274,6 @@ class Engine:
         runner = self.runner
         if runner is None or runner.config.rebuild_cache is None:
             raise ExecutorError("there is no KV cache to rebuild")
-        # Session 0 belongs to no head: it ends the last one, and runs health checks.
-        if self._session is not None and self._session > 0:
-            self._invalidated_session = self._session
         self._end_session(runner)
         self.runner = None  # If this fails, no step may reach the cache that it has freed.
         runner.config.rebuild_cache(target)

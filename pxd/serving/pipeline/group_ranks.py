@@ -56,8 +56,8 @@ from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.wire import (
     MAX_REASON,
     LinkSpec,
-    NackCode,
-    Step,
+    Nack,
+    ToHead,
 )
 
 log = logging.getLogger("pxd.serving.stage")
@@ -361,21 +361,12 @@ class FirstRank(_Rank):
             plan_changed = self.assignment.pipeline is not pipeline
             if self._was_linked or plan_changed:
                 num_failures = 0
-                await self._close_head_session(why)
+                await self._end_session("session-closed", why)
             else:
                 num_failures += 1
                 self._report_link_failure(why, failing_since)
             await self._leave_group(executor)
             await trio.sleep(RETRY_S[min(num_failures, len(RETRY_S) - 1)])
-
-    async def _close_head_session(self, why: str) -> None:
-        """Nack the latest step, to tell the head that the group's KV cache is gone.
-
-        The stage's report says so too, but a head on another node may miss a brief change of it.
-        """
-        step = self._latest_step
-        if step is not None and step.pipeline == self.assignment.pipeline.id:
-            await self._nack(step, "session-closed", why)
 
     def _report_link_failure(self, why: str, failing_since: float) -> None:
         """Report a link that never came up. After `FAILED_AFTER_S`, the stage counts as failed."""
@@ -458,15 +449,13 @@ class FirstRank(_Rank):
     async def _before_close(self, _link_id: bytes, /) -> None:
         self._is_linked = False
 
-    async def _nack(
-        self, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
-    ) -> None:
-        if code == "session-closed":
+    async def _send_to_head(self, frame: ToHead) -> None:
+        if isinstance(frame, Nack) and frame.code == "session-closed":
             # The executor knows only that the link closed. Tell the head why.
-            if self._break_cause.has_failed:
-                code = "executor-died"
+            code = "executor-died" if self._break_cause.has_failed else frame.code
             reason = f"its group broke: {self._break_cause.why}"
-        await super()._nack(step, code, reason, requests)
+            frame = msgspec.structs.replace(frame, code=code, reason=reason)
+        await super()._send_to_head(frame)
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
@@ -481,9 +470,7 @@ class FirstRank(_Rank):
             return
         merged = self._offload_merger.add(ranks.index(sender), report)
         if merged is not None:
-            await self._send_to_head(
-                msgspec.structs.replace(merged, device=self.assignment.stage.device)
-            )
+            await self._send_offload_report(merged)
 
 
 class OtherRank(_Rank):

@@ -1,9 +1,10 @@
 """Runs a pipeline from its first stage: `Head.run` schedules steps and delivers their tokens.
 
-A *session* is one incarnation of a pipeline's scheduler. It begins when all stages are ready and
-ends when one no longer is. Every request then goes back to its ingress, which submits it again. The
-stages forget a session when they see the next one. Resizing their KV caches does not end it, but
-rebuilding one does.
+A *session* is one incarnation of a pipeline's scheduler. It begins when all stages are ready, and
+lasts as long as they keep their KV. Lost frames are sent again (`HeadWindow`). While a machine is
+away, the session is *paused*: it keeps its cache, and every request goes back to its ingress, which
+submits it again. So they do when the session ends. The stages forget a session when they see the
+next one. Resizing their KV caches does not end it, but rebuilding one does.
 
 One task runs the loop in `_run_steps`, and only that task sends steps. The other entry points
 (`submit`, `cancel`, `receive_frame`, `on_change`) are synchronous: they change the state and set
@@ -25,12 +26,14 @@ from collections import deque
 from collections.abc import Callable
 
 import trio
+from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import (
     Members,
     PipelineStatus,
     has_leaving_node,
     has_rebuilding_stage,
+    may_keep_kv,
     pipeline_status,
 )
 from pxd.cluster.plans import PipelinePlan
@@ -41,6 +44,7 @@ from pxd.scheduler.image_cache import ImageJob
 from pxd.scheduler.requests import EngineRequest, Generated
 from pxd.scheduler.scheduler import NeverFits, Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig
+from pxd.scheduler.step_window import STEP_DEADLINE_S, Downstream, HeadWindow, Outcome
 from pxd.scheduler.waiting_queue import QueueFull
 from pxd.serving.pipeline.image_runner import ImageFailed, ImageRunner
 from pxd.serving.pipeline.offload_pacer import OffloadPacer
@@ -53,23 +57,20 @@ from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.views.causes import explain_stages
 from pxd.wire import (
-    MAX_REASON,
     Buffer,
     CopyDone,
     Failure,
+    FramesLost,
     Nack,
     OffloadedBlocks,
     Output,
-    Sampled,
+    Resend,
     Step,
     ToHead,
     scored_tokens,
 )
 
 log = logging.getLogger("pxd.serving.head")
-
-STEP_DEADLINE_S = 300.0
-"""The session ends if a step, or a copy of KV blocks, takes longer than this."""
 
 OFFLOAD_INDEX_WAIT_S = 3.0
 """How long a session waits, after its first step, to learn which blocks the stages have offloaded.
@@ -116,6 +117,7 @@ class Head:
 
     def __init__(
         self,
+        model_name: str,
         pipeline: PipelinePlan,
         stages: StageHost,
         outbox: Outbox,
@@ -124,6 +126,7 @@ class Head:
     ) -> None:
         """`record_queue_time` is called with the seconds that each request waited for its first
         step."""
+        self.model_name = model_name
         self.pipeline = pipeline
         self._record_queue_time = record_queue_time
         self.cancel_scope = trio.CancelScope()
@@ -143,16 +146,16 @@ class Head:
         # The current session.
         self._scheduler: Scheduler | None = None
         """None between sessions."""
-        self._session_id = 0
+        self._window = HeadWindow(pipeline.id, session=0, now=0.0)
+        self._is_paused = False
+        self._loss_reason = ""
+        """Why frames were last lost."""
         self._encoding_scope = trio.CancelScope()
         self._has_backlog = False
         """Whether the latest step left requests waiting. New ones always wait for a step."""
         self._offload_index_deadline: float | None = None
         """When `OFFLOAD_INDEX_WAIT_S` is over; None before the session's first step."""
         self._timings = PipelineTimings(self.pass_cost)
-        self._oldest_copy_id: int | None = None
-        """The id of the oldest unfinished copy of KV blocks."""
-        self._oldest_copy_since = 0.0
 
         # The requests.
         self._next_request_id = 0
@@ -179,17 +182,34 @@ class Head:
             if self._requests:
                 self._offload_pacer.mark_busy(self._scheduler)
             self._check_deadlines()
+            self._resend_if_due()
             while (scheduled := self._schedule()) is not None:
-                step, body = scheduled
-                await self._stages.submit_local_step(self.pipeline.stages[0].device, step, body)
+                self._send(*scheduled)
             # Deliver tokens only now, so that the stages already work on the next step.
             for result in generated:
                 self._deliver(result)
-            self._offload_pacer.publish_pending(self._scheduler)
+            self._offload_pacer.publish_pending(None if self._is_paused else self._scheduler)
             self._start_next_image(nursery)
             if not self._frames:
                 with trio.move_on_at(self._next_wakeup(iteration_started_at)):
                     await self._wake.wait()
+
+    def _send(self, frame: Step | Resend, body: Buffer) -> None:
+        self._stages.receive_from_head(self.pipeline.stages[0].device, frame, body)
+
+    def _resend_if_due(self) -> None:
+        """Send again what may have been lost, and give up if that does not help."""
+        scheduler = self._scheduler
+        if scheduler is None or self._is_paused:
+            return
+        oldest_copy = scheduler.kv_cache.offload.oldest_event
+        for frame, body in self._window.poll(trio.current_time(), oldest_copy):
+            self._send(frame, body)
+        if self._window.is_stuck:
+            message = f"a step or a copy took longer than {STEP_DEADLINE_S:g} s"
+            self.close_session(Failure("session-closed", message))
+        elif self._window.is_cut:
+            self._return_requests(Failure("unreachable", self._loss_reason))
 
     def _start_next_image(self, nursery: trio.Nursery) -> None:
         scheduler = self._scheduler
@@ -238,20 +258,37 @@ class Head:
         if not self._frames:
             return []
         peer, frame = self._frames.popleft()
-        if self._scheduler is None or frame.session != self._session_id:
+        scheduler = self._scheduler
+        if scheduler is None:
             return []
-        if isinstance(frame, Sampled):
-            now = trio.current_time()
-            seconds = self._timings.get_step_seconds(frame.step, now)
-            results = self._scheduler.step_done(frame.step, frame.tokens, seconds)
-            running = self._scheduler.num_running
-            self._timings.on_step_returned(frame.step, results, now, running=running)
-            return results
-        if isinstance(frame, (CopyDone, OffloadedBlocks)):
-            self._handle_offload_report(self._scheduler, peer, frame)
+        if isinstance(frame, FramesLost):
+            self._loss_reason = frame.reason
+            self._window.on_loss(trio.current_time())
+            self._timings.on_interrupted(trio.current_time())
+        elif frame.session != self._window.session:
+            return []
+        elif isinstance(frame, (CopyDone, OffloadedBlocks)):
+            self._handle_offload_report(scheduler, peer, frame)
+        elif isinstance(frame, Nack) and frame.code in ("executor-died", "session-closed"):
+            # The stage has lost its KV cache. `on_change` opens the next session.
+            self.close_session(Failure.from_detail(frame.code, frame.reason))
         else:
-            self._handle_nack(self._scheduler, frame)
+            outcomes = self._window.receive(frame)
+            return [result for outcome in outcomes for result in self._handle_outcome(outcome)]
         return []
+
+    def _handle_outcome(self, outcome: Outcome) -> list[Generated]:
+        scheduler = self._scheduler
+        if scheduler is None:
+            return []  # An earlier outcome has ended the session.
+        if isinstance(outcome, Nack):
+            self._handle_failed_step(scheduler, outcome)
+            return []
+        now = trio.current_time()
+        seconds = self._timings.get_step_seconds(outcome.step, now)
+        results = scheduler.step_done(outcome.step, outcome.tokens, seconds)
+        self._timings.on_step_returned(outcome.step, results, now, running=scheduler.num_running)
+        return results
 
     def _handle_offload_report(
         self, scheduler: Scheduler, peer: str, frame: CopyDone | OffloadedBlocks
@@ -266,28 +303,16 @@ class Head:
         else:
             scheduler.kv_cache.offload.restore_slots(stage_index, frame.blocks)
 
-    def _handle_nack(self, scheduler: Scheduler, frame: Nack) -> None:
-        """Handle a stage's failure, which ends either one step or the whole session."""
-        if frame.code in ("executor-died", "session-closed"):
-            # The stage has lost its KV cache. `on_change` opens the next session.
-            self.close_session(Failure.from_detail(frame.code, frame.reason))
-        elif frame.code == "frames-lost" or not scheduler.survives_loss_of(frame.step):
-            # A reply may never come. That matters only if the head is waiting for one.
-            awaits_frames = self._timings.num_in_flight or scheduler.kv_cache.offload.is_copying
-            if awaits_frames:
-                self.close_session(Failure.from_detail(frame.code, frame.reason))
-                # The stages are as ready as before, so no change of a record will open a session.
-                if self._pipeline_status is not None:
-                    self._open_session(self._pipeline_status)
-        else:
-            self._handle_failed_step(scheduler, frame)
-
     def _handle_failed_step(self, scheduler: Scheduler, frame: Nack) -> None:
         """Report a failed step to the scheduler, and fail the requests that it gives up on."""
+        failure = Failure.from_detail(frame.code, frame.reason)
+        is_first_step = frame.step == 0
+        if is_first_step or not scheduler.survives_loss_of(frame.step):
+            self.close_session(failure)
+            return
         self._timings.on_step_failed(frame.step)
         out_of_memory = frame.code == "out-of-memory"
         failed = scheduler.step_failed(frame.step, frame.requests, out_of_memory=out_of_memory)
-        failure = Failure.from_detail(frame.code, frame.reason)
         if out_of_memory and not failed:
             log.warning(
                 "pipeline %s continues with smaller steps: %s", self.pipeline.id, failure.message
@@ -295,11 +320,11 @@ class Head:
         for request_id in failed:
             self._fail_request(request_id, failure)
 
-    def _schedule(self) -> tuple[Step, Buffer] | None:
+    def _schedule(self) -> Downstream | None:
         """Schedule the next step, and return its frame and body; None if none can start now."""
         scheduler = self._scheduler
         now = trio.current_time()
-        if scheduler is None:
+        if scheduler is None or self._is_paused or not self._window.has_room:
             return None
         # The first step goes out at once, as it announces the session to the stages. Later ones
         # wait for the stages' lists of offloaded blocks; see `OFFLOAD_INDEX_WAIT_S`.
@@ -329,7 +354,7 @@ class Head:
             if active_request is not None and active_request.queued_at is not None:
                 self._record_queue_time(now - active_request.queued_at)
                 active_request.queued_at = None
-        return step.to_frame(self.pipeline.id, self._session_id)
+        return self._window.add(*step.to_frame(self.pipeline.id, self._window.session))
 
     def _deliver(self, result: Generated) -> None:
         """Send a request's new tokens, or its failure, to its ingress."""
@@ -377,10 +402,9 @@ class Head:
     def _next_wakeup(self, iteration_started_at: float) -> float:
         """Return when the loop must wake up. Its last pass handled all timers up to
         `iteration_started_at`."""
-        request_deadline = self._scheduler.next_deadline if self._scheduler else math.inf
-        # Poll a few times per deadline, so that a stuck step is noticed without any event.
-        next_check = trio.current_time() + STEP_DEADLINE_S / 4
-        wake_at = min(request_deadline, next_check)
+        if self._scheduler is None or self._is_paused:
+            return math.inf
+        wake_at = min(self._scheduler.next_deadline, self._window.next_wakeup)
         if (
             self._offload_index_deadline is not None
             and self._offload_index_deadline > iteration_started_at
@@ -391,7 +415,7 @@ class Head:
         return wake_at
 
     def _check_deadlines(self) -> None:
-        """End requests that have passed their deadline, and a session that makes no progress."""
+        """End requests that have passed their deadline."""
         scheduler = self._scheduler
         now = trio.current_time()
         if scheduler is None:
@@ -403,17 +427,6 @@ class Head:
                 self._fail_request(
                     request_id, Failure.from_detail("deadline", f"it timed out while {state}")
                 )
-        # Restart the copy timer unless the same copy is still the oldest.
-        copy = scheduler.kv_cache.offload.oldest_event
-        if copy is None or copy != self._oldest_copy_id:
-            self._oldest_copy_id = copy
-            self._oldest_copy_since = now
-        if (
-            max(self._timings.get_oldest_step_age(now), now - self._oldest_copy_since)
-            > STEP_DEADLINE_S
-        ):
-            message = f"a step or a copy took longer than {STEP_DEADLINE_S:g} s"
-            self.close_session(Failure("session-closed", message))
 
     def submit(self, ingress: str, submission: Submission) -> None:
         """Queue a request.
@@ -422,10 +435,12 @@ class Head:
         The last means that another suspect of an executor's death still awaits its first token.
         """
         scheduler = self._scheduler
-        if scheduler is None:
+        if scheduler is None or self._is_paused:
             if self._pipeline_status is None:
                 raise CallFailed("not-ready", "the pipeline is being set up")
             raise CallFailed("not-ready", explain_stages(self._pipeline_status.unready_stages))
+        if self._window.is_cut:
+            raise CallFailed("not-ready", self._loss_reason)
         self._check_submission(ingress, submission)
 
         request_id = self._next_request_id
@@ -486,7 +501,7 @@ class Head:
         self._wake.set()
 
     def on_change(self, members: Members) -> None:
-        """Open or close the session as the stages' reports demand."""
+        """Open, pause, resume or close the session as the stages' reports demand."""
         is_leaving = has_leaving_node(self.pipeline, members)
         is_rebuilding = has_rebuilding_stage(self.pipeline, members)
         self._offload_pacer.is_cache_ending = is_leaving or is_rebuilding
@@ -495,43 +510,54 @@ class Head:
         # Do not wait for the self-test, which needs a session itself.
         state = pipeline_status(self.pipeline, members, require_self_test=False)
         self._pipeline_status = state
-        if state.is_ready and self._scheduler is None:
-            self._open_session(state)
-        elif not state.is_ready and self._scheduler is not None:
+        if self._scheduler is None:
+            if state.is_ready:
+                self._open_session(state)
+        elif state.is_ready:
+            self._resume()
+            self._resize(self._scheduler, state)
+        else:
             reason = explain_stages(state.unready_stages)
             if "restarting" in state.states:
                 self.close_session(Failure.from_detail("executor-died", reason))
+            elif may_keep_kv(self.pipeline, state, members):
+                self._pause(Failure.from_detail("unreachable", reason))
             else:
-                self.close_session(Failure("session-closed", reason[:MAX_REASON]))
-        elif self._scheduler is not None:
-            self._resize(self._scheduler, state)
+                self.close_session(Failure.from_detail("session-closed", reason))
+
+    def _pause(self, failure: Failure) -> None:
+        if not self._is_paused:
+            self._is_paused = True
+            self._return_requests(failure)
+            self._wake.set()
+
+    def _resume(self) -> None:
+        """End a pause. A stage that has lost its KV meanwhile refuses the `Resend`."""
+        if self._is_paused:
+            self._is_paused = False
+            self._window.resume(trio.current_time())
+            self._timings.on_interrupted(trio.current_time())
+            self._wake.set()
 
     def _resize(self, scheduler: Scheduler, state: PipelineStatus) -> None:
         """Adapt the scheduler to the stages' KV capacity, which changes with the plan."""
         capabilities = state.capabilities
         before = scheduler.config.capabilities
-        if capabilities.cache_generation != before.cache_generation:
-            self.close_session(
-                Failure("session-closed", "a KV cache was rebuilt with another size")
-            )
+        resized = replace(
+            before, kv_tokens=capabilities.kv_tokens, max_requests=capabilities.max_requests
+        )
+        if capabilities != resized:
+            self.close_session(Failure("session-closed", "a stage has another KV cache now"))
             self._open_session(state)
             return
-        kv_tokens = capabilities.kv_tokens
-        if (kv_tokens, capabilities.max_requests) == (before.kv_tokens, before.max_requests):
+        if capabilities == before:
             return
+        kv_tokens = capabilities.kv_tokens
         log.debug("pipeline %s now has a KV cache of %d tokens", self.pipeline.id, kv_tokens)
         for request_id in scheduler.resize(kv_tokens, capabilities.max_requests):
             reason = f"the KV cache has shrunk to {scheduler.kv_cache.capacity} tokens"
             self._fail_request(request_id, Failure.from_detail("never-fits", reason))
         self._wake.set()
-
-    def on_connection_lost(self, peer: str) -> None:
-        """Close the session if frames may have been lost on the way to or from `peer`."""
-        has_stage = any(stage.node == peer for stage in self.pipeline.stages)
-        if self._scheduler is not None and has_stage:
-            self.close_session(
-                Failure.from_detail("unreachable", "the connection to a machine was lost")
-            )
 
     def _open_session(self, state: PipelineStatus) -> None:
         config = SchedulerConfig(
@@ -546,7 +572,7 @@ class Head:
         self._shrink_steps_after_crashes(self._scheduler)
         self._scheduler.announce_session()
         # Random, so that it also differs from the sessions before a restart of this node.
-        self._session_id = secrets.randbits(47)
+        self._window = HeadWindow(self.pipeline.id, secrets.randbits(47), trio.current_time())
         self._offload_index_deadline = None
         self._timings = PipelineTimings(self.pass_cost)
         self._wake.set()
@@ -567,25 +593,31 @@ class Head:
             pressure.shrink(pressure.max_tokens, running=1)
 
     def close_session(self, failure: Failure) -> None:
-        """Give every request back to its ingress, which may submit it again elsewhere."""
+        """Discard the scheduler, and with it all that the stages have cached."""
         if failure.code == "executor-died" and self._timings.num_in_flight:
             self._death_times.append(trio.current_time())
-        # Queued requests were in no step, so they did not cause the executor's death.
-        queued = set(self._scheduler.queued) if self._scheduler else set()
+        self._return_requests(failure)
         self._scheduler = None
+        self._is_paused = False
         self._encoding_scope.cancel()
         self._timings = PipelineTimings(self.pass_cost)
-        self._oldest_copy_id = None
-        self._oldest_copy_since = 0.0
-        if self._requests:
-            log.warning(
-                "pipeline %s aborted %d requests: %s",
-                self.pipeline.id,
-                len(self._requests),
-                failure.message,
-            )
-        not_started = Failure("not-started", f"not started: {failure.message}"[:MAX_REASON])
+
+    def _return_requests(self, failure: Failure) -> None:
+        """Give every request back to its ingress, which may submit it again elsewhere."""
+        scheduler = self._scheduler
+        if scheduler is None or not self._requests:
+            return
+        log.warning(
+            "pipeline %s aborted %d requests: %s",
+            self.pipeline.id,
+            len(self._requests),
+            failure.message,
+        )
+        # Queued requests were in no step, so they did not cause an executor's death.
+        queued = set(scheduler.queued)
+        not_started = Failure.from_detail("not-started", f"not started: {failure.message}")
         for request_id in list(self._requests):
+            scheduler.cancel(request_id)
             self._fail_request(request_id, not_started if request_id in queued else failure)
 
     def send_heartbeats(self, *, only_if_prefill_advanced: bool = False) -> None:
@@ -615,6 +647,8 @@ class Head:
         timings = self._timings
         if scheduler is None:
             return HeadReport()
+        if self._is_paused:
+            return HeadReport(held_tokens=scheduler.held_tokens)
         pool = scheduler.kv_cache.pool
         return HeadReport(
             running=scheduler.num_running,

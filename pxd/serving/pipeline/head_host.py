@@ -74,14 +74,20 @@ class HeadHost:
             for pipeline in model.all_pipelines
             if pipeline.head == self._network.peer_id
         }
+        spares = {
+            (model.name, spare.device_and_layers) for model in plan.models for spare in model.spares
+        }
         for pipeline_id in self._heads.keys() - wanted.keys():
-            self._heads.pop(pipeline_id).cancel_scope.cancel()
+            head = self._heads[pipeline_id]
+            # While its stage stays loaded, the pipeline may return, and resume its session.
+            if (head.model_name, head.pipeline.stages[0].device_and_layers) not in spares:
+                self._heads.pop(pipeline_id).cancel_scope.cancel()
         for pipeline_id in wanted.keys() - self._heads.keys():
             pipeline, model = wanted[pipeline_id]
             record_queue_time = self._metrics.queue_time.labels(model.name).observe
             count_encoded_image = self._metrics.images_encoded.labels(model.name).inc
             images = ImageRunner(model, pipeline, self._stages, count_encoded_image)
-            head = Head(pipeline, self._stages, self._outbox, record_queue_time, images)
+            head = Head(model.name, pipeline, self._stages, self._outbox, record_queue_time, images)
             self._heads[pipeline_id] = head
             self._nursery.start_soon(head.run)
         for pipeline_id, (pipeline, model) in wanted.items():
@@ -92,11 +98,6 @@ class HeadHost:
         """Update the heads. Call it whenever a record or a member's state has changed."""
         for head in self._heads.values():
             head.on_change(members)
-
-    def on_connection_lost(self, peer: str) -> None:
-        """Note a lost connection. Call `on_change` afterwards to open new sessions."""
-        for head in self._heads.values():
-            head.on_connection_lost(peer)
 
     def on_peer_gone(self, peer: str) -> None:
         """Note that `peer` is dead, has left or has restarted, so nobody waits for its tokens."""

@@ -104,11 +104,11 @@ class KvCacheResizer:
                     await self._budget_changed.wait()
             pipeline = self._assignment.pipeline
             members = self._host.cluster.members
-            if (
-                shrinking
-                and not pipeline_status(pipeline, members, require_self_test=False).is_ready
+            if shrinking and (
+                pipeline.is_spare
+                or not pipeline_status(pipeline, members, require_self_test=False).is_ready
             ):
-                # The session is over, so no step will say that the memory is no longer used.
+                # No step will come to say that the memory is no longer used.
                 self._owner.end_session()
             stage = self._assignment.stage
             try:

@@ -1,26 +1,20 @@
 """Runs steps in the executor of one stage, and forwards their results.
 
-`submit_step` submits a step, `_on_result` queues its result, and `_forward_results` sends that on.
-Steps stay in order. At most `MAX_IN_FLIGHT` are in `_running` and `_results` together.
+`receive` submits a step, `_on_result` queues its result, and `_forward_results` sends that on.
+Hidden states go to the next stage. Sampled tokens and failures (`Nack`) go to the head. Which steps
+run, and what is sent again after a loss, is up to `StageWindow`.
 
-A stage is a range of a model's layers, and its executor is the process that computes them. A step
-is one forward pass of a batch. Hidden states go to the next stage. Sampled tokens and failures
-(`Nack`) go to the head, which schedules the pipeline.
-
-Each step in those two queues holds one unit of `_in_flight_limit`, which `_forward_results` or
-`_take_lost_steps` releases. Nothing may await between adding a step to `_running` and submitting
-it, because results are matched by order. `tests/serving/pipeline/test_stage.py` tests order and
-lost steps.
+Nothing may await between adding a step to `_running` and submitting it, because results are matched
+by order. `tests/serving/pipeline/test_stage.py` tests order and lost steps.
 """
 
 import contextlib
 import logging
-import math
 from collections import deque
 from typing import NamedTuple
 
-import msgspec
 import trio
+from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.executors.client.worker_process import WorkerExecutor
@@ -30,24 +24,27 @@ from pxd.executors.protocol import (
     StepResult,
 )
 from pxd.p2p.network import NetworkError
+from pxd.scheduler.step_window import MAX_WINDOW, StageWindow
+from pxd.serving.cluster import ChangeSignal
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter
 from pxd.serving.pipeline.supervisor import Supervisor
 from pxd.wire import (
+    MAX_REASON,
     Buffer,
+    CopyDone,
+    FramesLost,
     Nack,
     NackCode,
-    Sampled,
+    OffloadedBlocks,
+    Resend,
     Step,
     ToHead,
 )
 
 log = logging.getLogger("pxd.serving.stage")
 
-MAX_IN_FLIGHT = 64
-
-_Result = tuple[Step, Sampled | Nack | tuple[Step, Buffer] | ExecutorError]
-"""A step with its result: sampled tokens, the next stage's step and hidden states, or a failure."""
+RETRY_REPORT_S = 0.5
 
 
 class _Neighbors(NamedTuple):
@@ -66,10 +63,16 @@ def _find_neighbors(assignment: Assignment) -> _Neighbors:
     return _Neighbors(upstream_node, next_stage)
 
 
+def _make_nack(step: Step, code: NackCode, reason: str) -> Nack:
+    return Nack(
+        pipeline=step.pipeline, session=step.session, step=step.step, code=code, reason=reason
+    )
+
+
 class Stage:
     """Runs the steps of one stage, as the `Workload` of its `supervisor`.
 
-    The head gets a `Nack` for every step that is lost.
+    The head is told whenever frames may have been lost here, and when the session is.
     """
 
     def __init__(self, host: StageContext, assignment: Assignment) -> None:
@@ -78,12 +81,15 @@ class Stage:
         self.supervisor = Supervisor(host, assignment, self.reporter)
         self.cancel_scope = trio.CancelScope()
         self.finished = trio.Event()
-        self._in_flight_limit = trio.Semaphore(MAX_IN_FLIGHT)
+        self.served_pipeline_id = ""
+        """The id of its pipeline or, for a spare, of the last one."""
+        self._window = StageWindow()
+        self._window_changed = ChangeSignal()
         self._running: deque[tuple[Step, float]] = deque()
         """The steps that the executor has not answered yet, each with its time of arrival."""
-        # Unbounded, but `_in_flight_limit` limits how many results there can be.
-        self._send_result, self._results = trio.open_memory_channel[_Result](math.inf)
-        self._latest_step: Step | None = None
+        self._unreported_loss: str | None = None
+        """Why frames may have been lost, until the head has been told."""
+        self._frames_lost = ChangeSignal()
         self.bind(assignment.model, assignment.pipeline)
 
     @property
@@ -96,10 +102,17 @@ class Stage:
         return self._neighbors.upstream_node
 
     def bind(self, model: ModelPlan, pipeline: PipelinePlan) -> None:
-        """Serve this pipeline from now on, with the layers already loaded."""
+        """Serve this pipeline from now on, with the layers already loaded.
+
+        The session stays until another one begins, because its pipeline may return.
+        """
         self.supervisor.bind(model, pipeline)
         assignment = self.assignment
         self._neighbors = _find_neighbors(assignment)
+        if assignment.is_rank_zero and not pipeline.is_spare:
+            self.served_pipeline_id = pipeline.id
+            # The head may not have noticed that it was a spare, or that its daemon has restarted.
+            self._on_loss("it has just joined the pipeline")
         # A model that resumes after an outage takes requests at once, and is tested meanwhile.
         untested = self._host.requires_self_test and assignment.is_first_stage and not model.resumes
         self.reporter.bind(pipeline.id, untested=untested)
@@ -110,126 +123,146 @@ class Stage:
             with self.cancel_scope:
                 await self.supervisor.run(self)
         finally:
-            self._take_lost_steps()
             self.finished.set()
 
     def start(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
         """Report that the layers are loaded, and start forwarding results; see `Workload`."""
         self._report_loaded()
         nursery.start_soon(self._forward_results)
+        nursery.start_soon(self._report_losses)
         nursery.start_soon(self._report_offload, executor)
 
     def _report_loaded(self) -> None:
         self.reporter.update(state="ready", reason="")
 
-    async def abort_steps(self, code: NackCode, reason: str, *, corrupt: bool = False) -> None:
-        """Nack all steps in flight, because the executor has ended; see `Workload`."""
-        lost = self._take_lost_steps()
-        if corrupt and not lost and self._latest_step is not None:
-            # Later stages have cached KV computed from wrong results, so the session must end.
-            lost = [self._latest_step]
-        for step in lost:
-            await self._nack(step, code, reason)
+    async def abort_steps(self, code: NackCode, reason: str) -> None:
+        """End the session, because the executor has ended; see `Workload`."""
+        self._running.clear()
+        await self._end_session(code, reason)
 
-    async def submit_step(self, step: Step, body: Buffer) -> None:
-        """Have the executor run a step; waits while `MAX_IN_FLIGHT` steps are already in flight."""
-        try:
-            # `acquire` would let all other tasks run before each step.
-            self._in_flight_limit.acquire_nowait()
-        except trio.WouldBlock:
-            await self._in_flight_limit.acquire()
+    async def _end_session(self, code: NackCode, reason: str) -> None:
+        """Tell the head that the KV is gone.
+
+        The stage's report says so too, but a head on another node may miss a brief change of it.
+        """
+        if (first_step := self._window.end_session()) is not None:
+            await self._send_to_head(_make_nack(first_step, code, reason))
+
+    def receive(self, frame: Step | Resend, body: Buffer) -> None:
+        """Take a frame from the previous stage, or from the head."""
         report = self.reporter.report
         executor = self.supervisor.executor
         if report.state != "ready" or executor is None:
-            self._in_flight_limit.release()
-            await self._nack(step, "not-ready", report.reason or report.state)
-            return
+            self._on_loss(report.reason or report.state)
+        elif isinstance(frame, Resend):
+            self._window.resend(frame)
+            self._window_changed.notify()
+        elif len(self._running) >= MAX_WINDOW:
+            self._on_loss("too many steps are waiting")
+        else:
+            match self._window.admit(frame):
+                case "run":
+                    self._submit(executor, frame, body)
+                case "gap":
+                    self._on_loss("a step has not arrived")
+                case "drop":
+                    self._window_changed.notify()  # It may have refused the step.
+
+    def _submit(self, executor: WorkerExecutor, step: Step, body: Buffer) -> None:
         self.supervisor.on_step_starting(has_tokens=bool(step.rows))
-        self._latest_step = step
         self._running.append((step, trio.current_time()))
-        # If the executor has died, all of its steps are nacked together.
+        # If the executor has died, `abort_steps` follows.
         with contextlib.suppress(ExecutorDied):
             executor.submit(step, body, self._on_result)
 
     def _on_result(self, result: StepResult) -> None:
         """Handle the result of the executor's oldest step."""
         if isinstance(result, ExecutorDied):
-            return  # The step stays in `_running`, for `abort_steps` to nack.
+            return  # `abort_steps` follows.
         step, arrived_at = self._running.popleft()
         now = trio.current_time()
         if isinstance(result, Nack):
             self.supervisor.on_step_failed(result.code)
-        elif not isinstance(result, ExecutorError) and not self._host.has_encoded_image_since(
-            arrived_at
-        ):
+        elif isinstance(result, ExecutorError):
+            result = _make_nack(step, "executor-failed", str(result))
+        elif not self._host.has_encoded_image_since(arrived_at):
             # Time the step, as no vision encoder has slowed it down. Its wait for the previous step
             # does not count.
             started = max(arrived_at, self.supervisor.replied_at)
             self.reporter.timings.record_step(step.rows, now - started)
         self.supervisor.replied_at = now
-        self._send_result.send_nowait((step, result))
+        if isinstance(result, tuple):
+            self._window.add_result(*result)
+        else:
+            self._window.add_result(result)
+        self._window_changed.notify()
 
     async def _forward_results(self) -> None:
         """Send each step's result to the next stage or to the head."""
-        async for step, result in self._results:
-            self._in_flight_limit.release()
-            if step.pipeline != self.assignment.pipeline.id:
-                await self._nack(step, "unknown-pipeline", "this stage serves another pipeline now")
-            elif isinstance(result, Nack):
-                await self._nack(step, result.code, result.reason, result.requests)
-            elif isinstance(result, ExecutorError):
-                await self._nack(step, "executor-failed", str(result))
-            elif isinstance(result, Sampled):
-                await self._send_to_head(result)
+        while True:
+            outgoing = self._window.next_frame()
+            if outgoing is None:
+                await self._window_changed.event.wait()
+                continue
+            frame, body = outgoing
+            if isinstance(frame, Step | Resend):
+                await self._send_to_next_stage(frame, body)
             else:
-                await self._send_to_next_stage(step, *result)
+                await self._send_to_head(frame)
 
-    async def _send_to_next_stage(self, step: Step, next_step: Step, hidden_states: Buffer) -> None:
-        receiver = self._neighbors.next_stage or self.assignment.pipeline.stages[0]
-        next_step = msgspec.structs.replace(next_step, device=receiver.device)
-        try:
-            await self._host.network.send(receiver.node, next_step, hidden_states)
-        except NetworkError as error:
-            await self._nack(step, "unreachable", f"cannot reach the next stage: {error}")
+    async def _send_to_next_stage(self, frame: Step | Resend, body: Buffer) -> None:
+        if (receiver := self._neighbors.next_stage) is not None:
+            await self._send(receiver.node, replace(frame, device=receiver.device), body)
 
     async def _send_to_head(self, frame: ToHead) -> None:
-        try:
-            await self._host.network.send(self.assignment.pipeline.head, frame)
-        except NetworkError as error:
-            log.warning("the head of %s is unreachable: %s", self.assignment, error)
+        if isinstance(frame, Nack):
+            frame = replace(frame, reason=self._prefix_name(frame.reason))
+        await self._send(self.assignment.pipeline.head, frame, b"")
 
-    async def on_frames_lost(self, peer: str) -> None:
-        """Nack the latest step if frames to `peer` may be lost, so that the head does not wait."""
-        # Every stage reports failed steps and finished copies to the head.
-        step = self._latest_step
-        pipeline = self.assignment.pipeline
+    async def _send(self, peer: str, frame: Step | Resend | ToHead, body: Buffer) -> None:
+        if frame.pipeline != self.assignment.pipeline.id:
+            return  # If that pipeline returns, `bind` reports the loss.
+        try:
+            await self._host.network.send(peer, frame, body)
+        except NetworkError as error:
+            name = self._host.cluster.name_of(peer)
+            self._on_loss(f"it cannot reach {name}: {error}")
+
+    def _prefix_name(self, reason: str) -> str:
+        return f"{self._host.settings.name}: {reason}"[:MAX_REASON]
+
+    def on_frames_lost(self, peer: str) -> None:
+        """Note that the channel to `peer` has broken."""
         next_stage = self._neighbors.next_stage
         next_node = next_stage.node if next_stage else None
-        receivers = pipeline.head, next_node
-        if peer in receivers and step is not None and step.pipeline == pipeline.id:
-            name = self._host.cluster.name_of(peer)
-            await self._nack(step, "frames-lost", f"the connection to {name} was lost")
+        if self.assignment.is_rank_zero and peer in (self.assignment.pipeline.head, next_node):
+            self._on_loss(f"it has lost the connection to {self._host.cluster.name_of(peer)}")
+
+    def _on_loss(self, reason: str) -> None:
+        self._unreported_loss = reason
+        self._frames_lost.notify()
+
+    async def _report_losses(self) -> None:
+        """Tell the head of lost frames, and keep trying while it is out of reach."""
+        while True:
+            reason = self._unreported_loss
+            if reason is None:
+                await self._frames_lost.event.wait()
+                continue
+            self._unreported_loss = None
+            pipeline_id = self.assignment.pipeline.id
+            log.debug("stage %s may have lost frames: %s", self.assignment, reason)
+            await self._send_to_head(
+                FramesLost(pipeline=pipeline_id, reason=self._prefix_name(reason))
+            )
+            if self._unreported_loss is not None:
+                await trio.sleep(RETRY_REPORT_S)
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            await self._send_to_head(
-                msgspec.structs.replace(report, device=self.assignment.stage.device)
-            )
+            await self._send_offload_report(report)
 
-    async def _nack(
-        self, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
-    ) -> None:
-        await self._host.nack(self.assignment.pipeline.head, step, code, reason, requests)
-
-    def _take_lost_steps(self) -> list[Step]:
-        """Forget the steps submitted to the executor, and return them."""
-        lost = []
-        with contextlib.suppress(trio.WouldBlock):
-            while True:
-                finished_step, _ = self._results.receive_nowait()
-                lost.append(finished_step)
-        lost += [step for step, _ in self._running]
-        self._running.clear()
-        for _ in lost:
-            self._in_flight_limit.release()
-        return lost
+    async def _send_offload_report(self, report: CopyDone | OffloadedBlocks) -> None:
+        report = replace(report, device=self.assignment.stage.device)
+        self._window.add_report(report)
+        await self._send_to_head(report)

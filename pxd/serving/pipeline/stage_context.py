@@ -4,7 +4,6 @@ A stage is a range of a model's layers on one device, or on a tensor-parallel (T
 `StageContext` is the part of `StageHost` that stages use, so that they need not import it.
 """
 
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
@@ -20,23 +19,14 @@ from pxd.executors.kv_cache.offload_files import delete_model
 from pxd.executors.protocol import (
     ProbeResult,
 )
-from pxd.p2p.network import Network, NetworkError
+from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
 from pxd.settings import Settings, parse_fast_paths
 from pxd.units import format_layer_range
-from pxd.wire import (
-    MAX_REASON,
-    CollectiveKind,
-    Nack,
-    NackCode,
-    Shard,
-    Step,
-)
-
-log = logging.getLogger("pxd.serving.stage")
+from pxd.wire import CollectiveKind, Shard
 
 WeightsKey = tuple[str, str, int, int]
 """A stage's model name and variant id, its first layer, and the layer after its last."""
@@ -140,22 +130,3 @@ class StageContext(ABC):
     async def delete_offloaded_kv(self, model: str) -> None:
         """Delete a model's KV on this node's disk, as wrong weights may have computed it."""
         await trio.to_thread.run_sync(delete_model, self.settings.files.kv_offload, model)
-
-    async def nack(
-        self, head: str, step: Step, code: NackCode, reason: str, requests: tuple[int, ...] = ()
-    ) -> None:
-        """Tell `head` that a step has failed. If the head cannot be reached, only log that."""
-        frame = Nack(
-            pipeline=step.pipeline,
-            session=step.session,
-            step=step.step,
-            code=code,
-            reason=f"{self.settings.name}: {reason}"[:MAX_REASON],
-            requests=requests,
-        )
-        try:
-            await self.network.send(head, frame)
-        except NetworkError as error:
-            log.warning(
-                "cannot report to the head %s that a step failed (%s): %s", head, code, error
-            )

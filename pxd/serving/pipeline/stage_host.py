@@ -23,7 +23,7 @@ from pxd.serving.pipeline.stage_context import Assignment, OpenExecutor, StageCo
 from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.write_budget import WriteBudget
 from pxd.settings import Settings
-from pxd.wire import Buffer, Frame, Step
+from pxd.wire import Buffer, Frame, Resend, Step
 
 log = logging.getLogger("pxd.serving.stage")
 SHRINK_TIMEOUT_S = 60.0
@@ -113,7 +113,7 @@ class StageHost(StageContext):
         retiring = {pipeline.id for model in models for pipeline in model.retiring}
         for (pipeline_id, _), stage in self._stages.items():
             is_first = stage.assignment.is_first_stage
-            head = heads.get(pipeline_id) if is_first else None
+            head = heads.get(stage.served_pipeline_id) if is_first else None
             stage.reporter.publish_metrics(
                 head or HeadReport(), is_retiring=is_first and pipeline_id in retiring
             )
@@ -275,28 +275,23 @@ class StageHost(StageContext):
         stage = self._stages.get((pipeline, device))
         return stage.supervisor.executor if stage is not None else None
 
-    async def submit_local_step(self, device: int, step: Step, body: Buffer) -> None:
-        """Take a step from a head of this node, whose first stage is on `device`."""
-        await self.receive_step(
-            self.network.peer_id, msgspec.structs.replace(step, device=device), body
-        )
+    def receive_from_head(self, device: int, frame: Step | Resend, body: Buffer) -> None:
+        """Take a frame from a head of this node, whose first stage is on `device`."""
+        self.receive(self.network.peer_id, msgspec.structs.replace(frame, device=device), body)
 
-    async def receive_step(self, peer: str, step: Step, body: Buffer) -> None:
-        """Take a step from `peer`: the previous stage's node, or this node itself at the head."""
-        stage = self._stages.get((step.pipeline, step.device))
-        planned = self._plan.pipeline(step.pipeline) if self._plan else None
-        if stage is not None and peer != stage.upstream_node:
-            log.warning("dropped a step from %s, which is not the stage before this one", peer)
-        elif stage is not None and memoryview(body).nbytes == step.tensor.nbytes:
-            await stage.submit_step(step, body)
-        elif planned is None:
-            log.info("dropped a step of an unknown pipeline from %s", peer)
+    def receive(self, peer: str, frame: Step | Resend, body: Buffer) -> None:
+        """Take a frame from `peer`: the previous stage's node, or this node itself at the head."""
+        stage = self._stages.get((frame.pipeline, frame.device))
+        was_body_skipped = isinstance(frame, Step) and memoryview(body).nbytes < frame.tensor.nbytes
+        if stage is None or was_body_skipped:
+            # A stage reports a loss to the head when it joins the pipeline.
+            log.debug("dropped a frame from %s for a stage that was not set up", peer)
+        elif peer != stage.upstream_node:
+            log.warning("dropped a frame from %s, which is not the stage before this one", peer)
         else:
-            # The stage is missing, or was set up only after the frame's body had been skipped.
-            _, pipeline = planned
-            await self.nack(pipeline.head, step, "not-ready", "the stage is not set up yet")
+            stage.receive(frame, body)
 
-    async def on_frames_lost(self, peer: str) -> None:
-        """Notify the heads whose steps may have been lost on the way to `peer`."""
-        for stage in tuple(self._stages.values()):
-            await stage.on_frames_lost(peer)
+    def on_frames_lost(self, peer: str) -> None:
+        """Notify the heads whose frames may have been lost on the way to `peer`."""
+        for stage in self._stages.values():
+            stage.on_frames_lost(peer)

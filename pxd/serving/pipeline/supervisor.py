@@ -89,8 +89,8 @@ class Workload(Protocol):
     def start(self, nursery: trio.Nursery, executor: WorkerExecutor, /) -> None:
         """Begin to use a loaded executor. Tasks in `nursery` are cancelled when the cycle ends."""
 
-    async def abort_steps(self, code: NackCode, reason: str, /, *, corrupt: bool = False) -> None:
-        """Fail the steps of an executor that ended. If `corrupt`, earlier results may be wrong."""
+    async def abort_steps(self, code: NackCode, reason: str, /) -> None:
+        """Fail the steps and the session of an executor that has ended."""
 
 
 class _HealthCheckTimer:
@@ -158,14 +158,13 @@ class Supervisor:
         """Serve this pipeline from now on, with the layers already loaded."""
         self.assignment = msgspec.structs.replace(self.assignment, model=model, pipeline=pipeline)
         skipped = self.assignment.num_skipped_layers
-        if skipped != self._reporter.report.skipped:
+        # Skipping other layers ends the session, which a spare keeps for its pipeline's return.
+        if skipped != self._reporter.report.skipped and not pipeline.is_spare:
             self._reporter.reset_speeds()
             self._reporter.update(skipped=skipped)
             if self.executor is not None:
                 with contextlib.suppress(ExecutorDied):
                     self.executor.skip_to(self.assignment.stage.start + skipped)
-        # The next step would free the old session too, but a spare may get none for a long time.
-        self.end_session()
 
     def resize(self, stage: StagePlan) -> None:
         """Adopt a new plan's `kv_bytes`. The KV cache is resized in the background."""
@@ -259,7 +258,7 @@ class Supervisor:
                 self._reporter.update(
                     state="loading", progress=0.0, reason="", capabilities=Capabilities()
                 )
-                await workload.abort_steps("not-ready", reason, corrupt=failed_health_check)
+                await workload.abort_steps("session-closed", reason)
                 continue
 
             was_stable = trio.current_time() - started_at > STABLE_AFTER_S
@@ -270,7 +269,7 @@ class Supervisor:
             pause = backoff_s if died else RETRY_FAILED_S
             log.error("stage %s: %s; restarting in %g s", self.assignment, reason, pause)
             self._report_failure(reason, died=died)
-            await workload.abort_steps("executor-died", reason, corrupt=failed_health_check)
+            await workload.abort_steps("executor-died", reason)
             await trio.sleep(pause)
             if not died:
                 self._reporter.update(state="loading", progress=0.0, reason="")
@@ -330,7 +329,7 @@ class Supervisor:
 
         self._reporter.update(state="loading", progress=0.0, capabilities=Capabilities())
         why = f"it is reloading {self._reload_reason}"
-        await workload.abort_steps("not-ready", why, corrupt=self._may_be_corrupt)
+        await workload.abort_steps("session-closed", why)
         if self._may_be_corrupt:
             await self._host.delete_offloaded_kv(self.assignment.model.name)
 
@@ -398,7 +397,7 @@ class Supervisor:
         self._reload_reason = None
         self._may_be_corrupt = False
         self._health_check_timer.reset()
-        if skipped := self.assignment.num_skipped_layers:
+        if skipped := self._reporter.report.skipped:
             executor.skip_to(stage.start + skipped)
         log.info("stage %s is ready (executor pid %d)", self.assignment, executor.pid)
         mark_gpu_working(self._host.cluster, stage.device)

@@ -84,6 +84,7 @@ class PipelineTimings:
         self._in_flight: dict[int, _SentStep] = {}
         """The steps in flight, by id."""
         self._last_returned_at = -math.inf
+        self._interrupted_at = -math.inf
         self._watchdog = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
         self._lone_step_id: int | None = None
         self._lone_draft_tokens = 0
@@ -128,6 +129,12 @@ class PipelineTimings:
     def on_step_failed(self, step: int) -> None:
         self._in_flight.pop(step, None)
 
+    def on_interrupted(self, now: float) -> None:
+        """Do not measure the steps in flight, which a lapse has held up."""
+        self._interrupted_at = now
+        self._last_returned_at = now
+        self._lone_prompt = None
+
     def get_step_seconds(self, step: int, now: float) -> float:
         """Return the time that a step in flight has taken; 0 for any other.
 
@@ -147,8 +154,8 @@ class PipelineTimings:
         num_decoding = running if only_decodes else 0
         seconds = self.get_step_seconds(step, now)
         sent = self._in_flight.pop(step)
-        if sent.sent_at < self.encoding_until:
-            # The vision encoder has slowed this step down.
+        if sent.sent_at < max(self.encoding_until, self._interrupted_at):
+            # The vision encoder or a lapse has slowed this step down.
             self._last_returned_at = now
             self._num_decoding = 0
             self._lone_prompt = None
@@ -195,10 +202,6 @@ class PipelineTimings:
             if result.request == prompt.request_id:
                 self._speed.record_ttft(prompt.num_tokens, result.cached, now - prompt.submitted_at)
                 self._lone_prompt = None
-
-    def get_oldest_step_age(self, now: float) -> float:
-        """Return how many seconds the oldest step has been in flight."""
-        return now - min((step.sent_at for step in self._in_flight.values()), default=now)
 
     def is_stalled(self, now: float) -> bool:
         """Whether a step takes far longer than earlier ones did."""

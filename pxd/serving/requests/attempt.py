@@ -66,6 +66,8 @@ class RequestAttempt:
         self.submit_scope = trio.CancelScope()
         """Surrounds the call to the head. `fail` cancels it."""
         self.has_token = False
+        self.num_prefilled = 0
+        """How many tokens of the prompt the head has reported as done."""
         self.is_closed = False
         """Whether the attempt has failed or was closed. Further outputs are dropped."""
         self.can_fail_over = True
@@ -91,6 +93,7 @@ class RequestAttempt:
         else:
             self.progress.clear_image_encoding()
             if output.prefilled:
+                self.num_prefilled = output.prefilled
                 self.progress.show_prefill(output.prefilled / self.num_tokens)
         if self._reserve_buffer(output):
             self._send.send_nowait((trio.current_time(), output))

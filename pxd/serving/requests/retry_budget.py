@@ -15,6 +15,7 @@ class RetryBudget:
 
     def __init__(self) -> None:
         self.num_failures = 0
+        self._max_prefilled = 0
         self._num_failovers = 0
         self._executor_deaths: set[tuple[str, Incarnations]] = set()
         """Pipeline ids with their executors' restart counts, so that each death counts once."""
@@ -40,6 +41,10 @@ class RetryBudget:
         num_deaths = len(self._executor_deaths)
         if num_deaths >= MAX_EXECUTOR_DEATHS:
             raise GenerationFailed(f"gave up after {num_deaths} engine crashes: {reason}")
+        if attempt.num_prefilled > self._max_prefilled:
+            # A long prompt may meet any number of lapses, as long as it gets further each time.
+            self._max_prefilled = attempt.num_prefilled
+            self.num_failures = 0
         self.num_failures += 1
         if self.num_failures > MAX_ATTEMPTS_WITHOUT_PROGRESS:
             raise GenerationFailed(

@@ -248,7 +248,7 @@ def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
     for is_rebuilt in (False, True):
         if is_rebuilt:
             pipeline.infos = [pipeline.engines[0].rebuild(CacheTarget(1 << 26, 512))]
-            with pytest.raises(AssertionError, match=r"session-closed.*rebuilt"):
+            with pytest.raises(AssertionError, match=r"session-closed.*emptied"):
                 pipeline.run(prompts[:1], 1)
             pipeline.start()
         for prompt, output in zip(prompts, pipeline.run(prompts, 5), strict=True):

@@ -290,6 +290,14 @@ def test_another_session_begins_with_nothing() -> None:
     assert (memory.requests, memory.held, memory.kept) == (0, 0, 0)
 
 
+def test_a_session_whose_kv_is_gone_is_refused() -> None:
+    driven = Driven()
+    driven.step([(1, 0, [1] * 64, 0)], **opened(1, 0))
+    driven.step([], session=1)
+    cached = opened(2, 0, 1, cached=64, hits=(0,))
+    assert driven.refused([(2, 64, [1], 1)], follows=0, **cached).code == "session-closed"
+
+
 def test_nothing_is_loaded_twice() -> None:
     driven = Driven()
     with pytest.raises(ExecutorError, match="already holds a stage"):

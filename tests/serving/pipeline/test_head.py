@@ -23,7 +23,17 @@ from pxd.serving.pipeline import head as head_module
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.submission import Submission
 from pxd.settings import Settings
-from pxd.wire import Buffer, Nack, Output, Sampled, SampledToken, SamplingParams, Step
+from pxd.wire import (
+    Buffer,
+    FramesLost,
+    Nack,
+    Output,
+    Resend,
+    Sampled,
+    SampledToken,
+    SamplingParams,
+    Step,
+)
 from tests.scheduler.configs import with_capabilities
 from tests.serving.views import Member
 
@@ -61,7 +71,7 @@ class Watched:
         self.flying: deque[Step] = deque()
         self.waits: list[float] = []
         self.settings = Settings(data_dir=Path("/nonexistent"), name="a")
-        self.head = Head(PIPELINE, self, self, self.waits.append, self)  # type: ignore[arg-type]
+        self.head = Head("m", PIPELINE, self, self, self.waits.append, self)  # type: ignore[arg-type]
         self.members = {
             stage.node: Member(NodeRecord(id=stage.node, name=stage.node, stages=(READY,)))
             for stage in STAGES
@@ -71,8 +81,9 @@ class Watched:
         self.deadlines: dict[tuple[str, str], float] = {}
         self.asked = 0
 
-    async def submit_local_step(self, device: int, step: Step, body: Buffer) -> None:
-        self.flying.append(step)
+    def receive_from_head(self, device: int, frame: Step | Resend, body: Buffer) -> None:
+        if isinstance(frame, Step) and frame not in self.flying:
+            self.flying.append(frame)
 
     def put(self, peer: str, output: Output) -> None:
         """Whatever is said is of a request that is here, and goes on where it was."""
@@ -172,7 +183,11 @@ class Watched:
             self.head.on_change(self.members)
 
     def a_connection_is_lost(self) -> None:
-        self.head.on_connection_lost("b")
+        self.head.receive_frame("b", FramesLost(pipeline="p", reason="so"))
+
+    def a_machine_sleeps_or_wakes(self) -> None:
+        member = self.members["b"]
+        member.state = "dead" if member.is_live else "alive"
         self.head.on_change(self.members)
 
     def time_passes(self, seconds: int) -> None:
@@ -223,6 +238,7 @@ single = st.one_of(
     st.tuples(st.just("a_step_fails"), st.tuples(codes)),
     st.tuples(st.just("a_stage_restarts"), st.just(())),
     st.tuples(st.just("a_connection_is_lost"), st.just(())),
+    st.tuples(st.just("a_machine_sleeps_or_wakes"), st.just(())),
     st.tuples(st.just("time_passes"), st.tuples(st.integers(1, 20))),
 )
 work = st.integers(1, 20).map(lambda count: [("a_step_returns", (False,))] * count)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.executors.protocol import CacheTarget, LoadSpec, StageInfo
-from pxd.serving.pipeline.head import STEP_DEADLINE_S
+from pxd.scheduler.step_window import STEP_DEADLINE_S
 from pxd.serving.pipeline.kv_cache_resizer import OFFLOAD_WAIT_S
 from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S
 from tests.scheduler.configs import with_capabilities

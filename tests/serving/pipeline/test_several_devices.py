@@ -76,6 +76,6 @@ async def test_a_report_from_a_device_without_a_stage_is_ignored(clock: MockCloc
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         [head] = cluster.nodes["a"].heads._heads.values()
-        frame = CopyDone(pipeline=head.pipeline.id, session=head._session_id, event=0, device=3)
+        frame = CopyDone(pipeline=head.pipeline.id, session=head._window.session, event=0, device=3)
         await cluster.nodes["b"].network.send("a", frame)
         assert (await ask(cluster.nodes["b"], "hello"))[0] == expected("hello", 20, 2)

@@ -1,4 +1,4 @@
-"""How many steps a stage takes, and what becomes of them when its executor dies."""
+"""How many steps a stage takes, and what it keeps loaded."""
 
 from pathlib import Path
 
@@ -10,66 +10,25 @@ from msgspec.structs import replace
 from pxd.cluster.plans import SPARE_PREFIX, Epoch, PipelinePlan, StagePlan, pipeline_id
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.serving.pipeline.stage import MAX_IN_FLIGHT
-from pxd.wire import ModelVariant, Nack, Sampled, Step, Tensor
+from pxd.scheduler.step_window import MAX_WINDOW
+from pxd.wire import ModelVariant, Step, Tensor
 from tests.serving.harness import ArithmeticExecutor, FakeModels, ServingCluster
 from tests.serving.prompts import NAMES, ask, expected
 
-SESSION = 7
 
-
-def make_step(pipeline: str, number: int) -> Step:
-    return Step(
-        pipeline=pipeline, session=SESSION, step=number, rows=(), tensor=Tensor("i32", (0,))
-    )
-
-
-async def feed_too_many(cluster: ServingCluster, nursery: trio.Nursery) -> list[int]:
-    """Feed node a with two steps more than it takes; returns those that it has taken so far."""
-    plan = cluster.publish("a")
-    await cluster.ready(plan)
-    [pipeline] = plan.models[0].pipelines
-    node, fed = cluster.nodes["a"], []
-    node.gate = trio.Event()
-
-    async def feed() -> None:
-        for number in range(MAX_IN_FLIGHT + 2):
-            await node.stages.receive_step("a", make_step(pipeline.id, number), b"")
-            fed.append(number)
-
-    nursery.start_soon(feed)
-    await trio.testing.wait_all_tasks_blocked()
-    return fed
-
-
-def answers(cluster: ServingCluster, kind: type[Nack | Sampled]) -> list[int]:
-    """Those to steps of `make_step`, not to what the head sends."""
-    found = [frame for _, _, frame in cluster.frames if isinstance(frame, kind)]
-    return [frame.step for frame in found if frame.session == SESSION]
-
-
-async def test_steps_beyond_what_is_under_way_wait_and_keep_their_order(
-    clock: trio.testing.MockClock,
-) -> None:
-    everything = [*range(MAX_IN_FLIGHT + 2)]
-    async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
-        fed = await feed_too_many(cluster, nursery)
-        assert fed == everything[:MAX_IN_FLIGHT]
-        cluster.nodes["a"].gate.set()
-        await cluster.until(lambda: len(answers(cluster, Sampled)) == len(everything))
-        assert answers(cluster, Sampled) == fed == everything
-
-
-async def test_every_step_that_a_dead_executor_had_is_answered(
-    clock: trio.testing.MockClock,
-) -> None:
-    async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
-        fed = await feed_too_many(cluster, nursery)
-        cluster.nodes["a"].executors[0].die("killed by signal 9")
-        await cluster.until(lambda: len(fed) == MAX_IN_FLIGHT + 2)
-        await cluster.until(lambda: len(answers(cluster, Nack)) == len(fed))
-        assert sorted(answers(cluster, Nack)) == fed
-        assert not answers(cluster, Sampled)
+async def test_a_stage_takes_only_so_many_steps(clock: trio.testing.MockClock) -> None:
+    async with ServingCluster("a").running() as cluster:
+        plan = cluster.publish("a")
+        await cluster.ready(plan)
+        [pipeline] = plan.models[0].pipelines
+        node = cluster.nodes["a"]
+        node.gate = trio.Event()
+        [executor] = node.executors
+        for session in range(2 * MAX_WINDOW):
+            tensor = Tensor("i32", (0,))
+            step = Step(pipeline=pipeline.id, session=session, step=0, rows=(), tensor=tensor)
+            node.stages.receive("a", step, b"")
+        assert executor._steps.statistics().current_buffer_used <= MAX_WINDOW
 
 
 async def test_what_stays_loaded_as_a_spare_is_not_loaded_again(
@@ -141,40 +100,6 @@ async def test_a_stage_skips_what_the_previous_one_runs(clock: trio.testing.Mock
         assert executors[1].start == 5
         await cluster.ready(cluster.publish("a", "b"))
         assert [executor.start for executor in executors] == [5, 3]
-
-
-async def test_a_step_lost_between_two_stages_is_noticed_by_the_head(
-    clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As when both machines slept, and one was awake before the other."""
-    async with ServingCluster(*NAMES).running() as cluster:
-        await cluster.ready(cluster.publish(*NAMES))
-        cluster.nodes["c"].delay = 1.0
-        # No record has to change for this.
-        monkeypatch.setattr(cluster, "on_change", lambda: None)
-
-        async def cut() -> None:
-            await cluster.until(lambda: cluster.nodes["b"].executors[0].steps > 2)
-            cluster.hub.cut("b", "c")
-            cluster.hub.heal("b", "c")
-
-        began = trio.current_time()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cut)
-            assert (await ask(cluster.nodes["a"], "hello", 5))[0] == expected("hello", 5, 3)
-        assert trio.current_time() - began < 30
-
-
-async def test_every_stage_tells_the_head_of_frames_lost_on_the_way_to_it(
-    clock: trio.testing.MockClock,
-) -> None:
-    async with ServingCluster(*NAMES).running() as cluster:
-        await cluster.ready(cluster.publish(*NAMES))
-        for name in ("b", "c"):
-            await cluster.nodes[name].stages.on_frames_lost("a")
-        await trio.sleep(1)
-        reported = [peer for peer, _, frame in cluster.frames if isinstance(frame, Nack)]
-        assert sorted(reported) == ["b", "c"]
 
 
 async def test_the_report_says_when_requests_queue_for_capacity(

@@ -198,7 +198,7 @@ def test_a_step_waits_for_those_before_it() -> None:
         timings.on_step_sent(step, DECODE, 100.0)
     timings.on_step_returned(7, [], 100.0 + 0.9 * STALLED_S)
     assert not timings.is_stalled(100.0 + 1.8 * STALLED_S)
-    assert (timings.num_in_flight, timings.get_oldest_step_age(110.0)) == (1, 10.0)
+    assert timings.num_in_flight == 1
 
 
 def work(timings: StageTimings, factor: float, seconds: float = 60.0) -> None:

@@ -101,11 +101,14 @@ async def test_a_conversation_goes_on_where_it_began(
 ) -> None:
     """The arithmetic model keeps no blocks, so the heads are told that it does not: only the
     ingress believes that there are caches."""
-    config = head_module.SchedulerConfig
+    get_status = head_module.pipeline_status
+    capabilities = Capabilities(kv_tokens=4096)
     monkeypatch.setattr(
         head_module,
-        "SchedulerConfig",
-        lambda **options: config(**options | {"capabilities": Capabilities(kv_tokens=4096)}),
+        "pipeline_status",
+        lambda *arguments, **options: replace(
+            get_status(*arguments, **options), capabilities=capabilities
+        ),
     )
     async with ServingCluster("a", "b", "c").running() as cluster:
         for node in cluster.nodes.values():
@@ -273,13 +276,11 @@ async def test_one_death_of_an_executor_counts_once(clock: MockClock) -> None:
         nursery.start_soon(records.run)
         nursery.start_soon(records.look_again)
         victim, node = cluster.nodes["a"], cluster.nodes["b"]
-        victim.gate = trio.Event()
+        victim.pace = 1.0
 
         async def strike() -> None:
             await cluster.until(lambda: victim.running == 1)
             victim.executors[0].die("killed by signal 9")
-            await trio.sleep(0.7)
-            victim.gate.set()
 
         nursery.start_soon(strike)
         generation = Generation(max_tokens=20, sampling=Sampling(temperature=0))
