@@ -77,10 +77,10 @@ def main(
     dry: Annotated[bool, typer.Option("--dry", help="Only show the schedule.")] = False,
 ) -> None:
     """Run real daemons on this machine, stream completions from all of them, and inject faults by a
-    seed: killed daemons and executors, frozen ones, partitions, lost packets, drains, joins and
-    leaves, copied identities, another model, other weights, full disks. Every completion is
-    compared with that of an undisturbed run. Then bits are flipped in an executor's memory and
-    in files: each must be noticed, named and repaired."""
+    seed: killed daemons and executors, frozen ones, partitions, resets, gaps, lost packets,
+    drains, joins and leaves, copied identities, another model, other weights, full disks. Every
+    completion is compared with that of an undisturbed run. Then bits are flipped in an executor's
+    memory and in files: each must be noticed, named and repaired."""
     groups |= ring
     options = ChaosOptions(seed=seed, minutes=minutes, nodes=nodes, clients=clients, groups=groups)
     if dry:

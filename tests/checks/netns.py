@@ -101,6 +101,11 @@ class Namespace:
             rules.append(f"outgoing {family} daddr {other} drop")
         self.nft(*rules)
 
+    def reset_connections(self, *others: str) -> None:
+        """Abort all TCP connections with these addresses, as a router does that restarts."""
+        for other in others:
+            self.sh("ss", "--kill", "--tcp", "dst", f"[{other}]" if ":" in other else other)
+
     def lose(self, percent: int) -> None:
         """Drop this share of incoming packets."""
         self.nft(f'incoming iifname != "lo" numgen random mod 100 < {percent} drop')

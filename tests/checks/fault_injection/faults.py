@@ -32,6 +32,8 @@ DESCRIPTIONS: dict[Kind, str] = {
     "freeze": "SIGSTOP",
     "hang": "SIGSTOP of the executors",
     "partition": "cut off",
+    "reset": "connections reset",
+    "gap": "no packets",
     "narrow": "large packets lost",
     "drain": "drain",
     "leave": "SIGTERM",
@@ -78,6 +80,8 @@ class FaultInjector:
             "freeze": self._freeze,
             "hang": self._hang,
             "partition": self._partition,
+            "reset": self._reset,
+            "gap": self._gap,
             "narrow": self._narrow,
             "drain": self._drain,
             "leave": self._leave,
@@ -181,6 +185,26 @@ class FaultInjector:
         await trio.to_thread.run_sync(self._testbed.part, indices)
         yield
         await trio.to_thread.run_sync(self._testbed.heal)
+
+    def _list_other_addresses(self, node: Node) -> list[str]:
+        machines = (other.env.machine for other in self._cluster.nodes if other is not node)
+        return [address for machine in machines if machine for address in machine.addresses]
+
+    @asynccontextmanager
+    async def _reset(self, nodes: list[Node]) -> AsyncIterator[None]:
+        [node] = nodes
+        assert node.env.machine
+        others = self._list_other_addresses(node)
+        await trio.to_thread.run_sync(node.env.machine.reset_connections, *others)
+        yield
+
+    @asynccontextmanager
+    async def _gap(self, nodes: list[Node]) -> AsyncIterator[None]:
+        [node] = nodes
+        assert node.env.machine
+        await trio.to_thread.run_sync(node.env.machine.block, *self._list_other_addresses(node))
+        yield
+        await trio.to_thread.run_sync(node.env.machine.heal)
 
     @asynccontextmanager
     async def _link(self, nodes: list[Node]) -> AsyncIterator[None]:

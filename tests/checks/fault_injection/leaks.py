@@ -9,6 +9,7 @@ import msgspec
 import psutil
 import trio
 
+from pxd.cluster.plans import SPARE_PREFIX
 from tests.checks.fault_injection.cluster import RUN_VARIABLE, Cluster, Node, Status
 
 SPARE_DESCRIPTORS = 8
@@ -84,13 +85,14 @@ def requests(name: str, status: Status) -> list[str]:
 
 
 def blocks(name: str, status: Status) -> list[str]:
-    """KV blocks that were not freed, at the heads of pipelines or at their stages."""
+    """KV blocks that were not freed, at the heads of pipelines or at their stages. A spare keeps
+    its session."""
     held = [
         f"{name} says that {node['name']} holds {stage['kv_held']} KV blocks of "
         f"[{stage['start']},{stage['end']})"
         for node in status["nodes"]
         for stage in node["stages"]
-        if stage["kv_held"]
+        if stage["kv_held"] and not stage["pipeline"].startswith(SPARE_PREFIX)
     ]
     return held + [
         f"{name} says that pipeline {number} of {model['name']} has {kv['free']} free KV blocks "

@@ -25,6 +25,7 @@ LISTEN_PORT = 8471
 DISK_MIB = 16
 BALLAST = "ballast"
 PIECE_BYTES = 4096
+NETWORK_KINDS: tuple[Kind, ...] = ("partition", "reset", "gap", "narrow", "link", "stranger")
 
 
 class NodeEnv:
@@ -87,7 +88,7 @@ def testbed(root: Path, names: Sequence[str]) -> Iterator[Testbed]:
             if "disk" not in missing and (why := _mount(stack, directory)):
                 missing["disk"] = why
         if why := netns.why_not():
-            missing["partition"] = missing["narrow"] = missing["link"] = missing["stranger"] = why
+            missing |= dict.fromkeys(NETWORK_KINDS, why)
             yield Testbed([on_loopback(directory) for directory in directories], missing)
             return
         network = stack.enter_context(netns.network())

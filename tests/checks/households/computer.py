@@ -168,6 +168,10 @@ class Computer:
     def sleep(self) -> None:
         """Freeze all processes, and drop all packets from and to other machines."""
         self._signal_all(signal.SIGSTOP)
+        self.drop_packets()
+
+    def drop_packets(self) -> None:
+        """Lose all traffic with other machines, until `wake`."""
         self.host.nft('incoming iifname != "lo" drop', 'outgoing oifname != "lo" drop')
 
     def wake(self) -> None:

@@ -4,7 +4,7 @@ Speeds are compared in the seconds that the cards charge, which do not depend on
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import chain, pairwise
@@ -38,6 +38,7 @@ ANSWER_TOKENS = 8
 INTERRUPTED_ANSWER_TOKENS = 200
 OUTPUT_TOKENS_PER_QUESTION = 100
 NAP_S = 60.0
+GAP_S = 8.0
 GAME_SHARE = 0.9
 """What a game takes of a card's offer."""
 
@@ -77,8 +78,14 @@ class Month:
         if self._second_model:
             with self._event("a second model arrives, and is uploaded anew", Promise.STAYS):
                 self._second_model.arrive(self._laptop)
+        if len(self._home.computers) > 1:
+            with self._event(f"{self._laptop.name}'s connections are reset", Promise.ANSWER):
+                self._interrupt_answer(self._reset)
+            with self._event(f"{self._laptop.name} loses its Wi-Fi briefly", Promise.ANSWER):
+                self._interrupt_answer(self._gap)
         with self._event(f"{self._laptop.name} sleeps for a minute", Promise.ANSWER):
-            self._nap()
+            self._interrupt_answer(self._nap)
+            self._check_as_it_was("the nap")
         if self._second_model:
             with self._event("the second model is updated", Promise.STAYS):
                 self._second_model.update()
@@ -155,24 +162,49 @@ class Month:
         passes = chain(*passes_by_device(self._home.computers, turn.start, turn.end))
         return sum(one.seconds for one in passes if one.tokens > MAX_DRAFT_TOKENS + 1)
 
-    def _nap(self) -> None:
+    def _interrupt_answer(self, lapse: Callable[[Future[Turn]], None]) -> None:
+        """A lapse must not change the answer. Unless stages move, it must not cost the cache."""
         home = self._home
         answer = self._agent.send_in_background(TURN_INPUT_TOKENS, INTERRUPTED_ANSWER_TOKENS)
         self._agent.wait_for_first_token()
+        stages = self._stages
+        lapse(answer)
+        turn = answer.result()
+        if self._stages == stages == home.stages():
+            by_device = passes_by_device(home.computers, turn.first_token_at, turn.end)
+            num_reread = max(
+                sum(one.tokens for one in passes if one.tokens > MAX_DRAFT_TOKENS + 1)
+                for passes in by_device
+            )
+            seen = f"{num_reread:,} of the agent's tokens are read again"
+            home.say(f"  {seen}")
+            home.expect(num_reread <= MAX_REREAD_TOKENS, Promise.ANSWER, seen)
+        self._check_answer(answer)
+
+    def _reset(self, _: Future[Turn]) -> None:
+        others = (other for other in self._home.computers if other is not self._laptop)
+        self._laptop.host.reset_connections(*chain(*(other.host.addresses for other in others)))
+
+    def _gap(self, _: Future[Turn]) -> None:
+        self._laptop.drop_packets()
+        time.sleep(GAP_S)
+        self._laptop.wake()
+
+    def _nap(self, answer: Future[Turn]) -> None:
+        home = self._home
         self._laptop.sleep()
         wake_at = time.monotonic() + NAP_S
         if self._laptop is not home.owner:
             self._wait_until_missed()
-            if self._wait_for_decision(home.owner).state == "serving":
+            if eventually(lambda: home.model().state == "serving", wake_at - time.monotonic()):
                 answer.result()  # Its passes would count towards the question's.
+                self._stages = home.stages()
                 loss = self._find_loss(MAX_NAP_SLOWDOWN)
                 home.expect(not loss, Promise.KEEPS, f"a mere nap moves it, and {loss}")
             else:
                 self._check_without(self._laptop)
         time.sleep(max(0, wake_at - time.monotonic()))
         self._laptop.wake()
-        self._check_answer(answer)
-        self._check_as_it_was("the nap")
 
     def _wait_until_missed(self) -> None:
         if not eventually(lambda: not all(node.live for node in self._home.owner.status().nodes)):
