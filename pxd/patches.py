@@ -22,7 +22,7 @@ import msgspec
 ImportStructure = dict[frozenset[str], dict[str, set[str]]]
 """What transformers' modules define: the names by module, by the packages that they need."""
 
-TRANSFORMERS = ("5.19.0", "5.23.0")
+TRANSFORMERS = ("5.19.0", "5.27.1")
 CHECKED_ON = {
     "huggingface-hub": ("1.33.0", "2.4.0"),
     "libp2p": ("0.8.1",),

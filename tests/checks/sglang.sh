@@ -25,4 +25,4 @@ export START_COLD=1
 export PYTHONPATH="$PWD/tests/sglang/cpu_kernels${PYTHONPATH:+:$PYTHONPATH}"
 
 # The contract's tests of other executors belong to scripts/test.
-exec python -m pytest tests/sglang pytests/executors/contract -m "" -k sglang "$@"
+exec python -m pytest tests/sglang tests/executors/contract -m "" -k sglang "$@"

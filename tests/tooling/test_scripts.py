@@ -37,6 +37,20 @@ def test_help_prints_the_usage_and_does_nothing_else(name: str, tmp_path: Path) 
     assert set(tmp_path.rglob("*")) == before
 
 
+def test_paths_and_modules_that_scripts_name_exist() -> None:
+    """No other test runs the long checks, so a move would break them unnoticed."""
+    scripts = [*(ROOT / "scripts" / name for name in SCRIPTS), *ROOT.glob("[st]*/**/*.sh")]
+    gone = []
+    for script in scripts:
+        text = script.read_text()
+        paths = re.findall(r"(?:(?<=\s)|(?<=\$PWD/))\w*(?:tests|scripts)/[\w/.-]*\w", text)
+        modules = re.findall(r"(?<=\s)(?:tests|scripts)(?:\.\w+)+", text)
+        for name in (*paths, *(module.replace(".", "/") for module in modules)):
+            if not (ROOT / name).exists() and not (ROOT / f"{name}.py").exists():
+                gone.append(f"{script.relative_to(ROOT)}: {name}")
+    assert not gone
+
+
 @pytest.mark.parametrize(
     ("file", "extras"),
     [

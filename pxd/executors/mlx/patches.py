@@ -20,7 +20,7 @@ from pxd.patches import Patch, defer_package_init
 
 Call = Callable[..., Any]
 
-CHECKED_ON = {"mlx": ("0.32.4",), "mlx-lm": ("0.32.2",), "mlx-vlm": ("0.8.6",)}
+CHECKED_ON = {"mlx": ("0.32.5",), "mlx-lm": ("0.32.2",), "mlx-vlm": ("0.8.6",)}
 PRIVATE_NAMES = (
     "mlx_lm.models.cache:RotatingKVCache._temporal_order",
     "mlx_lm.utils:_get_classes",

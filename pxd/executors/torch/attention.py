@@ -82,6 +82,7 @@ class TransformersCacheShim:
 
     is_compileable = False
     is_sliding = (False,)
+    layers = ()
 
     def get_seq_length(self, *_args: Any, **_kwargs: Any) -> int:
         return 0

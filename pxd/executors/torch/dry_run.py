@@ -17,7 +17,7 @@ from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim
 from pxd.executors.torch.attention_kernels import causal_attention
 from pxd.executors.torch.cache_ids import indexer_cache_id
 from pxd.executors.torch.kv_cache import KVShape
-from pxd.executors.torch.recurrent import LayerState, Mixer, MixerCache
+from pxd.executors.torch.recurrent import LayerState, Mixer, MixerCache, get_cache_parameter
 from pxd.executors.torch.sparse import Indexer
 
 DRY_RUN_TOKENS = 3
@@ -140,7 +140,6 @@ def run_without_weights(
         # Some indexers select by a mask, whose values a dry run does not know.
         all_selected = cast(Any, fx_config).patch(meta_nonzero_assume_all_nonzero=True)
         with torch.enable_grad(), attention_backend(backend), all_selected:
-            output = model(
-                input_ids=tokens, position_ids=positions, past_key_values=backend, use_cache=True
-            )
+            cache = {get_cache_parameter(model): backend}
+            output = model(input_ids=tokens, position_ids=positions, use_cache=True, **cache)
     return DryRun(trace, backend, output.logits)

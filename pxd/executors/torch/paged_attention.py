@@ -359,9 +359,7 @@ class PagedAttention(TransformersCacheShim):
             indexer(tokens, len(slots), partial(store, tokens, slots))
             for tokens, slots in self._indexer_chunks
         ]
-        # Padding with position 0 is safe: a part is narrower only if it chose all its positions.
-        width = max(part.shape[2] for part in parts)
-        return torch.cat([F.pad(part, (0, width - part.shape[2])) for part in parts], dim=1)
+        return torch.cat(parts, dim=1)
 
     def _attend_sparsely(
         self, layer: int, queries: torch.Tensor, params: AttentionParams, topk_indices: torch.Tensor

@@ -76,6 +76,13 @@ class MixerCache:
     def is_recording_past(self, _layer: int) -> bool:
         return False
 
+    def increase_count(self, _layer: int, _state_idx: int) -> None:
+        """Do nothing. transformers counts the tokens only to roll them back."""
+
+    def get_recurrent_states_to_keep(self, _layer: int) -> int:
+        """Ask for no states but the last."""
+        return 0
+
     def get_conv_state(self, _layer: int, state_idx: int = 0) -> torch.Tensor | None:
         """Return the convolution's last inputs, float ``(requests, channels, kernel)``."""
         return self.state.get(f"conv {state_idx}")
@@ -201,10 +208,10 @@ def _forward_through_backend(module: Any, *args: Any, **kwargs: Any) -> torch.Te
     kwargs |= zip(_get_parameter_names(type(module).forward), args, strict=False)
     # The mixer needs no mask, as nothing is padded.
     hidden = kwargs["hidden_states"]
-    backend = kwargs[_get_cache_parameter(module)]
+    backend = kwargs[get_cache_parameter(module)]
 
     def mixer(inputs: torch.Tensor, cache: MixerCache | None) -> torch.Tensor:
-        return type(module).forward(module, inputs, **{_get_cache_parameter(module): cache})
+        return type(module).forward(module, inputs, **{get_cache_parameter(module): cache})
 
     return (
         mixer(hidden, None)
@@ -213,10 +220,13 @@ def _forward_through_backend(module: Any, *args: Any, **kwargs: Any) -> torch.Te
     )
 
 
-def _get_cache_parameter(mixer: nn.Module) -> str:
-    """Return the name of the parameter in which a mixer takes its cache."""
-    names = _get_parameter_names(type(mixer).forward)
-    return "cache_params" if "cache_params" in names else "past_key_values"
+def get_cache_parameter(module: nn.Module) -> str:
+    """Return the name of the parameter in which a model or a mixer takes its cache.
+
+    transformers 5.19, and code that comes with a model, have the older names.
+    """
+    names = _get_parameter_names(type(module).forward)
+    return next((name for name in ("cache", "cache_params") if name in names), "past_key_values")
 
 
 @cache

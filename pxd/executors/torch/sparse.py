@@ -20,7 +20,7 @@ StoreKeys = Callable[[torch.Tensor], torch.Tensor]
 
 Indexer = Callable[[slice, int, StoreKeys], torch.Tensor]
 """For n consecutive tokens of the batch, which end a sequence of the given length, returns the
-chosen positions, int32 ``(1, n, k)``. If there are too few, some lie after their token."""
+chosen positions, int32 ``(1, n, k)``. If there are too few, the rest are -1."""
 
 
 class _IndexerCache(NamedTuple):
@@ -28,7 +28,7 @@ class _IndexerCache(NamedTuple):
 
     store: StoreKeys
 
-    def update_indexer(self, keys: torch.Tensor, _layer: int) -> torch.Tensor:
+    def update_compressed_states(self, keys: torch.Tensor, *_args: Any) -> torch.Tensor:
         """See `StoreKeys` for shapes and dtypes."""
         return self.store(keys)
 
@@ -37,46 +37,38 @@ def route_indexers(layer: nn.Module) -> None:
     """Make a decoder layer's indexer run through `AttentionBackend.run_indexer`."""
     attention: Any = getattr(layer, "self_attn", None)
     if getattr(attention, "indexer", None) is not None:
-        attention.register_forward_pre_hook(_supply_empty_mask, with_kwargs=True)
         attention.indexer.forward = partial(_forward_per_request, attention.indexer)
-
-
-def _supply_empty_mask(_module: nn.Module, args: Any, kwargs: dict[str, Any]) -> Any:
-    """Supply an empty mask. The model makes none for pxd's attention, but slices it anyway."""
-    if kwargs["attention_mask"] is None:
-        kwargs["attention_mask"] = torch.empty(1, 1, 0, 0)
-    return args, kwargs
 
 
 def _forward_per_request(
     module: Any,
-    hidden: torch.Tensor,
-    queries: torch.Tensor,
+    *,
+    hidden_states: torch.Tensor,
+    q_resid: torch.Tensor,
     position_embeddings: tuple[torch.Tensor, torch.Tensor],
-    mask: torch.Tensor,
-    positions: torch.Tensor,
-    past_key_values: Any,
+    attention_mask: torch.Tensor,
+    cache: Any,
+    **_kwargs: Any,
 ) -> torch.Tensor:
     """Replace an indexer's `forward`, and return the chosen positions of all tokens.
 
-    `past_key_values` is pxd's attention backend, or None in a pass without a cache.
+    `cache` is pxd's attention backend, or None in a pass without a cache.
     """
     original_forward: Callable[..., torch.Tensor] = partial(type(module).forward, module)
-    if past_key_values is None:
-        return original_forward(hidden, queries, position_embeddings, mask, positions)
+    if cache is None:
+        return original_forward(hidden_states, q_resid, position_embeddings, attention_mask)
 
     def indexer(tokens: slice, seq_len: int, store: StoreKeys) -> torch.Tensor:
-        causal_mask = torch.arange(seq_len, device=hidden.device) <= positions[:, tokens, None]
+        # An indexer's mask counts the tokens that are no padding, before and after each position.
+        counts = torch.arange(seq_len + 1, device=hidden_states.device)[None]
         return original_forward(
-            hidden[:, tokens],
-            queries[:, tokens],
+            hidden_states[:, tokens],
+            q_resid[:, tokens],
             tuple(part[:, tokens] for part in position_embeddings),
-            causal_mask,
-            positions[:, tokens],
-            past_key_values=_IndexerCache(store),
+            counts,
+            cache=_IndexerCache(store),
         )
 
-    topk_indices: torch.Tensor = past_key_values.run_indexer(
-        module.layer_idx, indexer, hidden.shape[1]
-    )
+    num_tokens = hidden_states.shape[1]
+    topk_indices: torch.Tensor = cache.run_indexer(module.layer_idx, indexer, num_tokens)
     return topk_indices

@@ -18,6 +18,7 @@ from pxd.executors.loading.model_files import check_skip
 from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.torch.attention import AttentionBackend, attention_backend
 from pxd.executors.torch.partial_model import SkippedLayer, StageBoundary
+from pxd.executors.torch.recurrent import get_cache_parameter
 from pxd.executors.torch.split import TorchSplitPlan
 from pxd.executors.torch.stage_images import apply_images
 
@@ -98,7 +99,8 @@ class TorchStage:
             adaptive_threads(self.threads, torch.set_num_threads),
             image_hooks,
         ):
-            logits = self.model(**kwargs, past_key_values=backend, use_cache=use_cache).logits
+            kwargs[get_cache_parameter(self.model)] = backend
+            logits = self.model(**kwargs, use_cache=use_cache).logits
         outgoing = self._boundary.outgoing
         per_layer_inputs = self._boundary.per_layer_inputs
         self._boundary.incoming = self._boundary.outgoing = self._boundary.per_layer_inputs = None

@@ -34,8 +34,12 @@ LAYERS = 6
 TEXTS = {request: [(7 * n * request + n * n) % 250 for n in range(80)] for request in (1, 2, 3)}
 SCORED = dict.fromkeys(TEXTS, SamplingParams(temperature=0, logprobs=5))
 CHANGES: dict[str, dict[str, Any]] = {
-    # transformers applies `time_step_min` to several tokens, but not to a single one.
-    "nemotron_h": {"hybrid_override_pattern": "ME*M-*", "chunk_size": 8, "time_step_min": 1e-7},
+    "nemotron_h": {
+        "hybrid_override_pattern": "ME*M-*",
+        "chunk_size": 8,
+        # transformers applies this to several tokens, but not to a single one.
+        "time_step_limit": [0.0, 100.0],
+    },
     "glm_moe_dsa": {
         "indexer_types": ["full", "full", "shared", "full", "full", "shared"],
         "index_n_heads": 32,  # With few, many positions score 0, and any of them may be chosen.

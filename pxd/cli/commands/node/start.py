@@ -47,15 +47,10 @@ HELP = build_help(
 
 CRASHED = "the node has crashed; this is a bug in pxd"
 
-_DETACH = inspect.Parameter(
-    "detach",
-    inspect.Parameter.KEYWORD_ONLY,
-    default=False,
-    annotation=Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")],
-)
+_Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")]
 
 
-def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
+def start(context: typer.Context, *, detach: _Detach = False, **options: Any) -> None:
     del options["help_all"]
     restart_mode = os.environ.pop(self_restart.RESTART_MODE_VAR, None)
     if restart_mode:
@@ -78,6 +73,7 @@ def start(context: typer.Context, *, detach: bool, **options: Any) -> None:
 
 
 # Typer reads the options from the signature.
+_DETACH = inspect.signature(start).parameters["detach"]
 start.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
     [CONTEXT_PARAMETER, _DETACH, *build_typer_parameters(), HELP_ALL_PARAMETER]
 )
