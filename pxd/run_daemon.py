@@ -16,11 +16,16 @@ import trio
 import pxd
 from pxd import hardware, identity
 from pxd.cluster.records import Device
-from pxd.executors.client.devices import load_cached_devices, measure_devices, query_free_memory
+from pxd.executors.client.devices import (
+    is_unused_gpu_free,
+    load_cached_devices,
+    measure_devices,
+    query_free_memory,
+)
 from pxd.executors.client.executor_choice import add_preferred_executor
 from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
 from pxd.executors.client.ready_executors import ReadyExecutors
-from pxd.executors.client.unusable_gpu import UNUSED_GPU
+from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, UNUSED_GPU
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
 from pxd.executors.protocol import ExecutorError
 from pxd.process import log_output, memory, scratch
@@ -37,6 +42,7 @@ log = logging.getLogger("pxd.node")
 
 TRIM_EVERY_S = 10.0
 DRIVER_CHECK_S = 30.0
+FULL_GPU_CHECK_S = 10.0
 
 
 class _NodeResources(NamedTuple):
@@ -134,7 +140,7 @@ class _Daemon:
                 self._node = node
                 node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
                 if resources.unused_gpu_reasons:
-                    tasks.start_soon(_restart_for_late_driver, node, resources.num_gpus)
+                    tasks.start_soon(_restart_for_late_gpu, node, self._settings, resources)
                 await node.run(self._on_started)
             if node.after_stop != "new-identity":
                 return
@@ -169,14 +175,19 @@ def _count_working_gpus() -> int:
     return 0 if maker == "NVIDIA" and not hardware.nvidia_driver() else len(gpus)
 
 
-async def _restart_for_late_driver(node: "Node", num_gpus: int) -> None:
-    """Restart once a further GPU works, as a node's devices are fixed at its start."""
+async def _restart_for_late_gpu(node: "Node", settings: Settings, started: _NodeResources) -> None:
+    """Restart once a further GPU works, as a node's devices are fixed at its start. Its driver may
+    have come late, or another program may have held its memory."""
+    was_gpu_full = any(FULL_GPU_HINT in reason for reason in started.unused_gpu_reasons)
     while True:
-        await trio.sleep(DRIVER_CHECK_S)
-        if await trio.to_thread.run_sync(_count_working_gpus) > num_gpus:
-            log.info("a GPU's driver has come up; restarting to use it")
-            await node.restart_when_idle()
-            return
+        await trio.sleep(FULL_GPU_CHECK_S if was_gpu_full else DRIVER_CHECK_S)
+        num_gpus = await trio.to_thread.run_sync(_count_working_gpus)
+        if num_gpus > started.num_gpus:
+            break
+        if was_gpu_full and await is_unused_gpu_free(settings, started.devices, num_gpus):
+            break
+    log.info("a further GPU works now; restarting to use it")
+    await node.restart_when_idle()
 
 
 async def _trim_memory_regularly() -> None:

@@ -36,9 +36,11 @@ from pxd.executors.client.gpu_visibility import (
 )
 from pxd.executors.client.unusable_gpu import (
     CPU_ONLY_HINT,
+    FULL_GPU_HINT,
     INSTALL_LLAMA_CPP_HINT,
     detect_gpu_vendor,
     explain_unused_gpu,
+    is_gpu_full,
 )
 from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
@@ -49,6 +51,7 @@ log = logging.getLogger("pxd.executors")
 
 MAX_ERROR_CHARACTERS = 300
 FREE_MEMORY_TIMEOUT_S = 30.0
+MIN_FREE_TO_MEASURE = 1 << 30
 MIN_INTEGRATED_GAIN = 2.0
 """An integrated GPU takes the CPU's memory, so it must be this many times faster to be used."""
 
@@ -148,6 +151,32 @@ async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
     return tuple(updated)
 
 
+async def is_unused_gpu_free(settings: Settings, devices: Sequence[Device], num_gpus: int) -> bool:
+    """Whether a GPU that is not among `devices` can be measured now. The driver lists `num_gpus`,
+    or none if it is Vulkan's."""
+    used = {device.gpu: device for device in devices if device.gpu is not None}
+    executors = (LLAMA_CPP,) if LLAMA_CPP in installed_kinds() else ()
+    for gpu in sorted(set(range(max(num_gpus, len(used) + 1))) - used.keys()):
+        [card] = await query_free_memory([Device(kind="cuda", gpu=gpu, executors=executors)])
+        if card.free is not None and card.free < MIN_FREE_TO_MEASURE:
+            continue  # A measurement would take the last memory of the program that runs there.
+        environment = device_environment(gpu)
+        try:
+            # Measure as a start does, or the node would restart in vain.
+            if kinds := devices[0].executors if used else executors:
+                measured = await measure_device(kind=kinds[-1], environment=environment)
+            else:
+                measured = await choose_executor(settings.executor, environment=environment)
+        except (ExecutorError, ExecutorDied) as error:
+            log.debug("GPU %d is still unusable: %s", gpu, error)
+            continue
+        # Vulkan lists a GPU once for each of its drivers.
+        is_used = any(measured.uuid == device.uuid != "" for device in used.values())
+        if measured.has_own_memory and not is_used:
+            return True
+    return False
+
+
 async def _measure_both_formats(
     settings: Settings, requested: tuple[tuple[int, ...], int] | None
 ) -> tuple[tuple[Device, ...], list[str]]:
@@ -165,7 +194,7 @@ async def _measure_both_formats(
         devices_for_gguf, warnings = _choose_for_llama_cpp_only(
             gguf_devices, num_cpus, are_requested=bool(requested)
         )
-        return devices_for_gguf, problems + warnings
+        return devices_for_gguf, problems or warnings
 
     if gpus is None:
         devices, reasons = await _measure_all_for_safetensors(settings)
@@ -239,6 +268,7 @@ async def measure_for_gguf(
     """
     measured: dict[object, Device] = {}  # by a GPU's UUID or index, or else by kind
     problems: list[str] = []
+    full_gpus: set[int] = set()
 
     async def measure(gpu: int | None) -> Device | None:
         try:
@@ -247,7 +277,11 @@ async def measure_for_gguf(
         except (ExecutorError, ExecutorDied) as error:
             what = "the CPU" if gpu is None else f"GPU {gpu}"
             reason = str(error)[:MAX_ERROR_CHARACTERS]
-            problems.append(f"llama.cpp fails on {what}: {reason}; {INSTALL_LLAMA_CPP_HINT}")
+            remedy = INSTALL_LLAMA_CPP_HINT
+            if gpu is not None and is_gpu_full(str(error)):
+                remedy = FULL_GPU_HINT
+                full_gpus.add(gpu)
+            problems.append(f"llama.cpp fails on {what}: {reason}; {remedy}")
             return None
         # If there is no such GPU, the worker has measured the CPU instead.
         gpu = gpu if device.kind in GPU_KINDS else None
@@ -263,7 +297,7 @@ async def measure_for_gguf(
     candidates = range(MAX_DEVICES - 1) if gpus is None else gpus
     for gpu in candidates:
         device = await measure(gpu)
-        if gpus is None and (device is None or device.gpu is None):
+        if gpus is None and gpu not in full_gpus and (device is None or device.gpu is None):
             break  # The GPU failed, or there is none with this index.
     if with_cpu and "cpu" not in measured:
         await measure(None)
@@ -410,7 +444,9 @@ async def _measure_all_for_safetensors(settings: Settings) -> tuple[list[Device]
         except (ExecutorError, ExecutorDied) as error:
             what = "the CPU" if gpu is None else f"GPU {gpu}"
             why = str(error)[:MAX_ERROR_CHARACTERS]
-            problems.append(f"{what} is not used: {why}; with --devices it is not tried again")
+            is_full = gpu is not None and is_gpu_full(str(error))
+            remedy = FULL_GPU_HINT if is_full else "with --devices it is not tried again"
+            problems.append(f"{what} is not used: {why}; {remedy}")
             continue
         if gpu is None or device.has_own_memory:
             devices.append(device)

@@ -7,6 +7,7 @@ from importlib import metadata
 from pxd import hardware
 from pxd.executors.client.environments import is_in_this_environment
 from pxd.executors.protocol import GpuUnusable
+from pxd.executors.worker.step_errors import mentions_out_of_memory
 from pxd.install_advice import how_to_add, is_from_installer, is_from_wheel
 
 GPU_REQUIRED_VAR = "PXD_NEEDS_GPU"
@@ -14,6 +15,7 @@ GPU_REQUIRED_VAR = "PXD_NEEDS_GPU"
 UNUSED_GPU = "unused GPU"
 LOST_GPU = "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
+FULL_GPU_HINT = "pxd takes it up once other programs have freed its memory"
 CPU_ONLY_HINT = "`pxd start --devices cpu` runs without the GPU"
 INSTALL_LLAMA_CPP_HINT = f"to get the right build for this machine, {how_to_add('llama.cpp')}"
 _MAX_REASON = 300  # characters
@@ -38,8 +40,15 @@ def detect_gpu_vendor() -> str:
     return vendor or ("NVIDIA" if hardware.has_nvidia_card() else "")
 
 
+def is_gpu_full(failure: str) -> bool:
+    """Whether measuring a GPU has failed for lack of its memory."""
+    return mentions_out_of_memory(failure) or "no memory left" in failure
+
+
 def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
     """Return why the GPU of `vendor` is idle, and the remedy. `failure` is the executors' error."""
+    if is_gpu_full(failure):
+        return "it has too little free memory", FULL_GPU_HINT
     install = "run `scripts/install`"
     if is_from_installer():
         install = "run `pxd update`"

@@ -15,6 +15,7 @@ from pxd.cluster.records import Device, device_labels
 from pxd.executors.backends import Backend
 from pxd.executors.client import devices, executor_choice
 from pxd.executors.client.devices import (
+    is_unused_gpu_free,
     load_cached_devices,
     measure_devices,
     query_free_memory,
@@ -22,7 +23,7 @@ from pxd.executors.client.devices import (
 )
 from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
-from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
+from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, GPU_REQUIRED_VAR
 from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
 from pxd.memory_budget import GPU_MARGIN, assign_memory_offers
@@ -43,8 +44,11 @@ class Box:
         self.warnings: list[str] = []
         self.kinds: tuple[str, ...] = ("mlx", "torch", "sglang")
         self.llama_gpus: dict[str, Device] = {}
+        self.full_gpus: set[str] = set()
 
     async def measure(self, *, kind: str, environment: Mapping[str, str], **_: object) -> Device:
+        if environment["CUDA_VISIBLE_DEVICES"] in self.full_gpus and kind != "mlx":
+            raise ExecutorDied("CUDA error: out of memory")
         if kind == "llama.cpp":
             cpu = Device(memory=64 * GIB, tflops=1, overhead=7)
             device = self.llama_gpus.get(environment["GGML_VK_VISIBLE_DEVICES"], cpu)
@@ -260,6 +264,17 @@ async def test_a_gpu_that_fails_is_left_out_until_the_next_start(box: Box) -> No
     assert await box.offers() == {"cuda:0": 24, "cuda:2": 8, "cpu": 48}
     assert box.warnings[0].startswith("GPU 1 is not used: no kernel image")
     assert not load_cached_devices(box.settings())
+
+
+@pytest.mark.parametrize("gpu", ["0", "1"])
+async def test_a_full_gpu_is_found_once_it_is_free(box: Box, gpu: str) -> None:
+    box.full_gpus = {gpu}
+    found = await measure_devices(box.settings(), box.warnings.append)
+    assert FULL_GPU_HINT in box.warnings[0]
+    num_gpus = int(gpu) + 1
+    assert not await is_unused_gpu_free(box.settings(), found, num_gpus)
+    box.full_gpus = set()
+    assert await is_unused_gpu_free(box.settings(), found, num_gpus)
 
 
 async def test_corrected_speeds_are_stored_but_not_offers(box: Box) -> None:
