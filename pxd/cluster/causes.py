@@ -72,6 +72,9 @@ class Support(msgspec.Struct, frozen=True, array_like=True, order=True):
 Supports = Annotated[tuple[Support, ...], msgspec.Meta(max_length=MAX_SOFTWARE)]
 Stages = Annotated[tuple[StageStatus, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)]
 
+Lack = Literal["context", "images", "speed", "conversation", "files"]
+"""What a pipeline lacks of the one that it replaces. The first three make a model *degraded*."""
+
 CauseCode = Literal[
     # Temporary: these end by themselves.
     "planning",  # The leader has yet to plan the model.
@@ -79,7 +82,7 @@ CauseCode = Literal[
     "turn",  # The model waits for its turn after `Cause.models`.
     "unload",  # It waits for `Cause.models` to be unloaded.
     "replaced",  # `Cause.models` are replacing it.
-    "slow-repair",  # It waits for `Cause.machines`, without which it would be degraded.
+    "awaits-machine",  # It waits for `Cause.machines`, as a repair would have `Cause.lack`.
     # The stages in `Cause.pipelines` are not ready.
     "stages",
     # The model does not fit; `Cause.shortage` has the details.
@@ -107,6 +110,9 @@ class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
     models: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()
     machines: Annotated[tuple[MachineName, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()
     """The offline machines on which the model has served."""
+    lack: Lack | None = None
+    context: Count = 0
+    """If the `lack` is context, the tokens that would fit."""
     shortage: Shortage | None = None
     support: Supports = ()
     pipelines: Annotated[tuple[Stages, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()

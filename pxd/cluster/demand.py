@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from pxd.cluster.records import MAX_DEMANDS, ModelDemand, NodeRecord
+from pxd.cluster.records import MAX_DEMANDS, ModelDemand, NodeRecord, WaitingPrompt
 
 MAX_REMEMBERED = 4 * MAX_DEMANDS
 
@@ -21,6 +21,7 @@ class ModelUse(msgspec.Struct, frozen=True, kw_only=True):
 
     waiting_since: float | None = None
     """Since when requests wait for it to be loaded, or for more context; None if none do."""
+    waiting_prompts: frozenset[WaitingPrompt] = frozenset()
     running: bool = False
     context_needed: int = 0
     """The context that its requests need, or that the last ones needed."""
@@ -48,9 +49,16 @@ def _update_use(
     if any(demand.waiting for demand in demands.values()):
         waiting_since = now if before.waiting_since is None else before.waiting_since
     busy = [demand for demand in demands.values() if demand.running or demand.waiting]
+    prompts = (
+        prompt
+        for demand in demands.values()
+        if demand.waiting
+        for prompt in demand.prompts or (WaitingPrompt(demand.tokens),)
+    )
     use = msgspec.structs.replace(
         before,
         waiting_since=waiting_since,
+        waiting_prompts=frozenset(prompts),
         running=any(demand.running for demand in demands.values()),
         context_needed=max((demand.tokens for demand in busy or demands.values()), default=0),
         stops=frozenset((node, demand.stop) for node, demand in demands.items() if demand.stop),

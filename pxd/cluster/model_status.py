@@ -90,7 +90,7 @@ def _state_without_pipeline(cause: Cause) -> ModelState:
     """Return the state of a model that has no current pipeline because of `cause`."""
     if cause.code in NO_MEMORY_CODES:
         return "no_memory"
-    if cause.code == "slow-repair":
+    if cause.code == "awaits-machine":
         return "interrupted"
     is_failure = cause.code in ("stages", "unsupported", "bad-plan")
     return "failed" if is_failure else "waiting"

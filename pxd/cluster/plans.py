@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.cluster.causes import Cause, MachineName, Support
+from pxd.cluster.causes import Cause, Lack, MachineName, Support
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_spec import ModelSpec
 from pxd.planning.model import (
@@ -207,6 +207,18 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         return placement_of(self.stages)
 
 
+class SuspendedPipeline(msgspec.Struct, frozen=True):
+    """A pipeline that has lost a machine. Its stages are spares, and it resumes as it was."""
+
+    pipeline: PipelinePlan
+    machines: Annotated[tuple[tuple[Identifier, MachineName], ...], msgspec.Meta(max_length=1024)]
+    """Their peer ids and names, since records are dropped."""
+    held_tokens: Count = 0
+    """The longest conversation in its KV cache; 0 if a machine is known to have lost its part."""
+    prefill_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    """How long reading that again would take, by estimate."""
+
+
 class Standby(msgspec.Struct, frozen=True, order=True):
     """A node keeps layers [start, end) on its disk, to take over if another node is lost."""
 
@@ -237,6 +249,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     pipelines: Annotated[tuple[PipelinePlan, ...], msgspec.Meta(max_length=1024)] = ()
     spares: Annotated[tuple[StagePlan, ...], msgspec.Meta(max_length=1024)] = ()
     """Loaded layers that no pipeline needs now, kept for when a node is lost or comes back."""
+    suspended: Annotated[tuple[SuspendedPipeline, ...], msgspec.Meta(max_length=1024)] = ()
     standby: Annotated[tuple[Standby, ...], msgspec.Meta(max_length=1024)] = ()
     state: Literal["planned", "waiting", "failed", "outgoing", "stopped"] = "planned"
     """`outgoing`: it is served until other models have replaced it. `stopped`: it takes no new
@@ -311,22 +324,41 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
         return sorted(frozenset.intersection(*nodes)) if nodes else []
 
 
-class Baseline(msgspec.Struct, frozen=True, kw_only=True):
-    """How a model has served with these files and options. Later plans are held to it."""
+class Service(msgspec.Struct, frozen=True, kw_only=True):
+    """How a model has served, on its last pipeline that was not degraded."""
 
-    revision: Revision
-    options: ModelOptions
     context: Count
     """The most tokens that it has had, up to an agent's."""
+    has_images: bool = False
     pipeline: Identifier
-    """Its last pipeline that was not degraded. The next four fields describe that."""
     placement: Placement
     host_layers: Count
     machines: Annotated[dict[Identifier, MachineName], msgspec.Meta(max_length=1024)]
     """Their names by peer id, since records are dropped."""
     session_s: Annotated[float, msgspec.Meta(ge=0)]
-    is_degraded: bool = False
-    """Whether its present pipelines are several times slower."""
+    lacks: Annotated[tuple[Lack, ...], msgspec.Meta(max_length=3)] = ()
+    """What its present pipelines lack of this."""
+
+
+class Pin(msgspec.Struct, frozen=True, array_like=True):
+    name: Name
+    revision: Revision
+    options: ModelOptions
+
+
+class Baseline(Service, frozen=True, kw_only=True):
+    """The service that a model is held to, with these files, options and other pinned models.
+
+    Nodes save it to disk, so a new field needs a default.
+    """
+
+    revision: Revision
+    options: ModelOptions
+    other_pins: Annotated[tuple[Pin, ...], msgspec.Meta(max_length=64)] = ()
+    listed_context: Count = 0
+    """What clients were last told, which may exceed an agent's context."""
+    former: Service | None = None
+    """A better service that it has lacked for too long to be held to it, but returns to."""
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -341,8 +373,18 @@ class Plan(msgspec.Struct, frozen=True):
     baselines: Annotated[dict[Name, Baseline], msgspec.Meta(max_length=MAX_BASELINES)] = {}
 
     def served_context(self, name: str) -> int:
-        """Return the tokens of context that a model must not lose; 0 if it has not served."""
+        """Return the tokens of context that a model should keep; 0 if it has not served."""
         return self.baselines[name].context if name in self.baselines else 0
+
+    def has_served_images(self, name: str) -> bool:
+        """Whether a request with images should wait for them, rather than be refused."""
+        return name in self.baselines and self.baselines[name].has_images
+
+    def unmet_service(self, name: str) -> Service | None:
+        """Return how a degraded model has served before; None if it is not degraded."""
+        baseline = self.baselines.get(name)
+        services = (baseline, baseline.former) if baseline else ()
+        return next((service for service in services if service and service.lacks), None)
 
     def model(self, name: str) -> ModelPlan | None:
         """Return the model with exactly that name."""

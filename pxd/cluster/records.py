@@ -357,6 +357,12 @@ class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
         return self.layer_ranges == ((0, self.layers),)
 
 
+class WaitingPrompt(msgspec.Struct, frozen=True, array_like=True, order=True):
+    tokens: Count
+    """0 if it is not tokenized yet."""
+    has_images: bool = False
+
+
 class ModelDemand(msgspec.Struct, frozen=True, array_like=True):
     """The requests that a node's clients have, or lately had, for a model."""
 
@@ -373,6 +379,9 @@ class ModelDemand(msgspec.Struct, frozen=True, array_like=True):
     """For how many seconds it is to stay loaded once it is idle; None for no limit."""
     stop: Count = 0
     """For a few seconds after somebody has stopped the model here, a number for that command."""
+    prompts: Annotated[tuple[WaitingPrompt, ...], msgspec.Meta(max_length=4)] = ()
+    """The shortest and the longest that wait, with images and without; empty if nothing is known of
+    them."""
 
 
 class LastUsed(msgspec.Struct, frozen=True, array_like=True, order=True):

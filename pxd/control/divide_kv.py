@@ -2,7 +2,8 @@
 
 All stages and ranks of a pipeline get the same number of tokens. Pipelines that share a node rise
 together until it is full (max-min fairness): first to their contexts, then beyond, for concurrent
-requests and the prefix cache. Encoders and most spares keep only what they reserve.
+requests and the prefix cache. Encoders and spares keep only what they reserve, except for the
+stages of suspended pipelines.
 
 For llama.cpp the result is only a limit. It allocates two contexts at most, and some state.
 """
@@ -63,15 +64,15 @@ def divide_kv(
     free = usable - bytes_reserved_by_models(models)
     caches = _collect_caches(models)
     free = _grant_fixed_caches(caches, fixed, free)
+    spares = {}
+    for model in models:
+        spares[model.name], free = _size_spares(model, free)
     all_caches = list(caches.values())
     free = _grow_caches(all_caches, free, num_contexts=1)
     # llama.cpp's caches get their second context first. They hold that memory already, and should
     # not be rebuilt for memory that nobody uses.
     preallocated = [cache for cache in all_caches if cache.is_preallocated]
     free = _grow_caches(preallocated, free, num_contexts=2)
-    spares = {}
-    for model in models:
-        spares[model.name], free = _size_spares(model, free)
     _grow_caches(all_caches, free, num_contexts=MAX_RUNNING)
     return [
         replace(
@@ -104,14 +105,13 @@ def _size_spares(
 ) -> tuple[tuple[StagePlan, ...], BytesByDevice]:
     """Return the model's spares with their `kv_bytes`, and the bytes that stay free.
 
-    While a GGUF model waits for a lost node, its other stages are spares. They keep their caches if
-    memory allows. Shrunk ones would serve slowly after the return, until they are rebuilt again.
+    The stages of a suspended pipeline keep their caches, unless other stages reserve that memory.
     """
-    keeps_caches = model.spec.cost.gguf and not model.pipelines
+    suspended = {stage for entry in model.suspended for stage in entry.pipeline.placement}
     spares = []
     for spare in model.spares:
         sized = shrink_to_reserved_kv(model, spare)
-        if keeps_caches:
+        if spare.device_and_layers in suspended:
             extra_bytes = min(spare.kv_bytes - sized.kv_bytes, free[spare.device_id])
             free = free - BytesByDevice({spare.device_id: extra_bytes})
             sized = sized.with_kv_bytes([sized.kv_bytes + extra_bytes])

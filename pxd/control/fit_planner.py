@@ -48,21 +48,28 @@ class FitPlanner:
             pass
 
     def _keep_served_context(self, name: str) -> bool:
-        """Make a model's served context its minimum if a new pipeline could get less (rule 9).
+        """Raise a model's minimum context if a new pipeline could get less than it should (rule 9).
 
-        Otherwise it may lend that memory, as a long request gets it back. Returns whether the
-        minimum has changed.
+        It gets the served context if that fits at all, as with layers on a CPU, and else that of
+        its floor. Otherwise it may lend that memory, as a long request gets it back. Returns
+        whether the request has changed.
         """
         request = self._requests[name]
-        served = self._snapshot.served_context(name)
-        raised = with_min_context(request, served)
-        if raised == request:
+        floor = request.floor
+        wanted = max(self._snapshot.served_context(name), floor.context)
+        if floor.lack or with_min_context(request, wanted) == request:
             return False
         taken = self._bytes_of_other_pinned(name)
-        if longest_context(replace(request, current_plan=None), taken) >= served:
+        if longest_context(replace(request, current_plan=None), taken) >= wanted:
             return False
-        self._requests[name] = raised
-        return True
+        if longest_context(with_min_context(request, wanted), taken):
+            changed = with_min_context(request, wanted)
+        elif not floor.context or longest_context(with_min_context(request, floor.context), taken):
+            changed = with_min_context(request, floor.context)
+        else:
+            changed = replace(request, floor=floor._replace(lack="context"))
+        self._requests[name] = changed
+        return changed != request
 
     def fits(self, contexts: ContextByModel, *, keep_others: bool = False) -> bool:
         """Return whether these models fit, each with at least the given context.
@@ -92,7 +99,7 @@ class FitPlanner:
         settings = ((request.model.name, request.basis.inputs.settings) for request in requests)
         taken = bytes_reserved_by_models(others)
         # `taken` is either empty or the memory of all other models, so a bool identifies it.
-        key = (tuple(settings), bool(taken))
+        key = (tuple(settings), tuple(request.floor for request in requests), bool(taken))
         if key not in self._plan_cache:
             plans = self._plan_pinned_first(requests, contexts, taken)
             self._plan_cache[key] = {plan.name: plan for plan in plans}
@@ -122,6 +129,11 @@ class FitPlanner:
         """Return a model's context in the current plan, in tokens; 0 if it is not planned."""
         model = self._snapshot.model(name)
         return planned_context(model) if model else 0
+
+    def min_context(self, name: str) -> int:
+        """Return the tokens of context that a model gets whatever its requests need."""
+        request = self._requests.get(name)
+        return request.basis.inputs.settings.min_kv_tokens if request else 0
 
     def max_context(self, name: str) -> int:
         """Return a model's context in tokens if all other models free what memory they can; 0 if

@@ -50,7 +50,9 @@ def _merge_baselines(plans: Sequence[Plan]) -> dict[str, Baseline]:
     for plan in plans:
         for name, baseline in plan.baselines.items():
             versions = (merged.get(name, baseline), baseline)
-            merged[name] = min(versions, key=lambda version: (version.context, version.session_s))
+            merged[name] = min(
+                versions, key=lambda old: (old.context, old.session_s, not old.lacks)
+            )
     return merged
 
 
@@ -115,8 +117,10 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         if pipeline.placement not in placements and pipeline_status(pipeline, members).is_loaded
     ]
     spares = {spare.device_and_layers: spare for version in compatible for spare in version.spares}
+    suspended = {entry.pipeline.id: entry for version in compatible for entry in version.suspended}
     merged = replace(
         best,
+        suspended=tuple(suspended.values()),
         pipelines=tuple(pipeline for pipeline in candidates if pipeline.placement in placements),
         retiring=tuple(retiring),
         spares=tuple(spares.values()),
@@ -129,11 +133,11 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
 def _drop_degraded_pipelines(
     name: str, pipelines: list[PipelinePlan], snapshot: Snapshot
 ) -> list[PipelinePlan]:
-    """Leave out a side's slow repair, if another side has brought a pipeline back (rule 10)."""
+    """Leave out a side's degraded repair, if another side has brought a pipeline back (rule 9)."""
     degraded_ids: set[str] = set()
     for plan in filter(None, (snapshot.plan, *snapshot.diverged_plans)):
         model = plan.model(name)
-        if model and name in plan.baselines and plan.baselines[name].is_degraded:
+        if model and plan.unmet_service(name):
             degraded_ids.update(pipeline.id for pipeline in model.pipelines)
     others = [pipeline for pipeline in pipelines if pipeline.id not in degraded_ids]
     can_serve = any(pipeline_status(pipeline, snapshot.members).is_loaded for pipeline in others)

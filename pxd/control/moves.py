@@ -1,21 +1,23 @@
 """Decides how many replicas a model should have, and whether it may be planned from scratch.
 
-A busy pipeline is moved only if the user asks for it, or if it has had to do without a much faster
-device (rules 6, 10 and 11 of README.md). Idle ones move for a clear gain: see
+A busy pipeline is moved only if the user asks for it, if it is degraded, or if it has had to do
+without a much faster device (rules 6, 9 and 10 of README.md). Idle ones move for a clear gain: see
 `pxd.planning.replan`.
 """
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from pxd.cluster.causes import Cause
 from pxd.cluster.partial_copies import copies_of
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plan_memory import bytes_reserved_by_models, planned_context
-from pxd.cluster.plans import ModelPlan
+from pxd.cluster.plans import ModelPlan, Service
 from pxd.cluster.records import StageReport
-from pxd.control.baselines import session_seconds
+from pxd.control.baselines import degraded_session_s, session_seconds
 from pxd.control.inputs import (
     find_surviving_stages,
     offers_key,
@@ -27,7 +29,6 @@ from pxd.control.several_models import PlanRequest, plan_models, with_min_contex
 from pxd.control.snapshot import FullReplan, ReconcilerState, Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.planning.replan import choose_replan_context, replan
 from pxd.planning.result import MAX_STORED_RANGES, PlanInputs, ReplanInputs, Spare
 from pxd.wire import MAX_REPLICAS
 
@@ -36,6 +37,8 @@ IDLE_S = 30.0
 lose its prefix cache."""
 AWAY_S = 30.0
 """How long a node may be away before a plan from scratch leaves it out."""
+BACK_S = 60.0
+"""How long a machine or memory must be back before a degraded model moves there unasked."""
 RETURN_GAIN = 2.0
 IDLE_RETURN_GAIN = 1.3
 """How many times faster a session must get for a busy or an idle model to return to a device."""
@@ -86,10 +89,13 @@ def build_replan_inputs(
             on_disk=on_disk,
             stored=stored,
         )
-        if baseline is None or _would_move_without_timings(basis):
+        if baseline is None or len(baseline.machines) <= 1:
             return replace(basis, rebalance=True)
-        # Resume now, and optimize later.
-        state.full_replans[name] = replace(state.full_replans[name], was_repaired=True)
+        # Machines that have just booted answer their first pings late. So a split resumes now, and
+        # is optimized later.
+        state.full_replans[name] = replace(
+            state.full_replans[name], offers_key=frozenset(), lost=basis.previous
+        )
         return basis
     basis = ReplanInputs(
         inputs=inputs,
@@ -212,11 +218,11 @@ def _check_full_replan_due(
 
     if uses_missing_device(basis.inputs, basis.previous):
         # Repair quickly now, and optimize later.
-        state.full_replans[name] = replace(last_replan, was_repaired=True)
+        state.full_replans[name] = replace(last_replan, lost=last_replan.lost or basis.previous)
         return False
     if options_changed:
         return True
-    if _should_return(basis, current, last_replan, snapshot, timers):
+    if _should_speed_up(basis, current, last_replan, snapshot, timers):
         return True
     if is_loading(current, snapshot) or may_device_return:
         return False
@@ -224,29 +230,45 @@ def _check_full_replan_due(
     has_stages = current.pipelines or current.spares
     if has_stages and not is_idle(name, snapshot, timers):
         return False
-    if last_replan.was_repaired and not current.pipelines:
-        return _would_move_without_timings(basis)
+    if last_replan.lost and not current.pipelines:
+        return False
 
     has_extra_replicas = not current.options.replicas and len(current.pipelines) > 1
-    nodes_changed = last_replan.was_repaired or offers_key(basis.inputs) != last_replan.offers_key
+    was_repaired = not set(last_replan.lost).issubset(basis.previous)
+    nodes_changed = was_repaired or offers_key(basis.inputs) != last_replan.offers_key
     is_other_waiting = any(use.waiting for other, use in snapshot.uses.items() if other != name)
     was_memory_freed = num_other_models < last_replan.max_other_models and not is_other_waiting
     lacks_context = planned_context(current) < min(AGENT_CONTEXT, current.max_context)
-    may_grow = lacks_context and _has_gained_memory(basis.inputs, last_replan)
+    lacks_images = current.why_no_images == Cause("vision-no-memory")
+    may_grow = (lacks_context or lacks_images) and _has_gained_memory(basis.inputs, last_replan)
     return has_extra_replicas or nodes_changed or was_memory_freed or may_grow
 
 
-def _would_move_without_timings(basis: ReplanInputs) -> bool:
-    """Whether a plan from scratch drops the previous pipelines even if no link is measured.
+def is_return_due(
+    variants: Sequence[PlanRequest], service: Service, snapshot: Snapshot, timers: Timers
+) -> bool:
+    """Whether a degraded model can have its earlier `service` again, and should move now.
 
-    A machine that has just booted answers its first pings late.
+    `variants` has the one with the vision encoder first.
     """
-    untimed = replace(basis, inputs=replace(basis.inputs, links=()), rebalance=True)
-    pipelines = replan(choose_replan_context(untimed)).pipelines
-    return not any(pipeline.placement in basis.previous for pipeline in pipelines)
+    request = variants[0] if service.has_images else variants[-1]
+    name = request.model.name
+    current = snapshot.model(name)
+    if not (current and current.pipelines) or (service.has_images and request.model.why_no_images):
+        return False
+    session_s = _estimate_fresh_session_s(
+        request.model, request.basis, service.context, snapshot, is_repair=True
+    )
+    if session_s >= degraded_session_s(service):
+        return False
+    is_needed = any(
+        prompt.tokens > planned_context(current) or (prompt.has_images and current.why_no_images)
+        for prompt in snapshot.usage_of(name).waiting_prompts
+    )
+    return timers.has_lasted(("back", name), BACK_S) or is_needed
 
 
-def _should_return(
+def _should_speed_up(
     basis: ReplanInputs,
     current: ModelPlan,
     last_replan: FullReplan,
@@ -256,7 +278,7 @@ def _should_return(
     """Whether a machine or memory is back, without which the model is much slower."""
     name = current.name
     baseline = snapshot.baselines.get(name)
-    is_degraded = baseline is not None and baseline.is_degraded
+    is_degraded = baseline is not None and "speed" in baseline.lacks
     if not is_degraded and not _has_gained_memory(basis.inputs, last_replan):
         return False
     min_gain = IDLE_RETURN_GAIN if is_idle(name, snapshot, timers) else RETURN_GAIN
@@ -280,16 +302,31 @@ def _estimate_gain(basis: ReplanInputs, current: ModelPlan, snapshot: Snapshot) 
     if baseline and baseline.host_layers and baseline.pipeline == current.pipelines[0].id:
         # Its experts are still in RAM, though the plan's offers may have room for them by now.
         current_s = baseline.session_s
-    others = (model for model in snapshot.models if model.name != current.name)
+    if current_s == math.inf:
+        return 0.0
+    context = min(snapshot.served_context(current.name), planned_context(current))
+    return current_s / _estimate_fresh_session_s(current, basis, context, snapshot)
+
+
+def _estimate_fresh_session_s(
+    model: ModelPlan,
+    basis: ReplanInputs,
+    context: int,
+    snapshot: Snapshot,
+    *,
+    is_repair: bool = False,
+) -> float:
+    """Estimate a session after a plan from scratch with at least this `context`, if all other
+    models stay as they are; infinite if there is no such plan."""
+    others = (other for other in snapshot.models if other.name != model.name)
     request = PlanRequest(
-        replace(current, pipelines=(), retiring=(), spares=()),
+        replace(model, pipelines=(), retiring=(), spares=()),
         ReplanInputs(inputs=basis.inputs, max_pipelines=1, on_disk=basis.on_disk),
     )
-    request = with_min_context(request, snapshot.served_context(current.name))
-    [fresh] = plan_models([request], bytes_reserved_by_models(others))
-    if not fresh.pipelines or current_s == math.inf:
-        return 0.0
-    return current_s / session_seconds(fresh, fresh.pipelines[0])
+    [fresh] = plan_models([with_min_context(request, context)], bytes_reserved_by_models(others))
+    if not fresh.pipelines:
+        return math.inf
+    return session_seconds(fresh, fresh.pipelines[0], is_repair=is_repair)
 
 
 def _update_last_replan(
@@ -299,7 +336,7 @@ def _update_last_replan(
     last_replan = state.full_replans.get(current.name)
     if last_replan is None:
         # A new leader learns from its predecessor's plan which devices were tried.
-        tried = current.basis.inputs if current.basis else replace(inputs, offers=())
+        tried = replace(inputs, offers=current.offers)
         last_replan = FullReplan(offers_key(tried), _memory_by_device(tried), num_other_models)
     elif num_other_models > last_replan.max_other_models:
         last_replan = replace(last_replan, max_other_models=num_other_models)

@@ -4,7 +4,7 @@ A variant is a way to load a model, here with or without that encoder. Stages of
 no use to another. A pinned model is one that the owner chose to keep loaded.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
@@ -12,12 +12,13 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.partial_copies import lacks_vision_encoder
 from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan
-from pxd.control.baselines import max_repair_session_s
 from pxd.control.describe import Description
+from pxd.control.floors import choose_floor
 from pxd.control.groups import get_tp_constraints
 from pxd.control.inputs import inputs_from_members, members_supporting, with_fixed_layers
-from pxd.control.moves import build_replan_inputs
+from pxd.control.moves import build_replan_inputs, is_return_due
 from pxd.control.several_models import (
+    NO_FLOOR,
     PlanRequest,
     keep_existing_pipelines,
     plan_models,
@@ -41,10 +42,6 @@ def build_plan_requests(
         if description.cause is None
     }
     return _choose_variants(variants, snapshot)
-
-
-def _with_served_context(request: PlanRequest, snapshot: Snapshot) -> PlanRequest:
-    return with_min_context(request, snapshot.served_context(request.model.name))
 
 
 def _build_variant_requests(
@@ -78,8 +75,14 @@ def _build_variant_requests(
                 stored=basis.stored,
             )
             requests.append(PlanRequest(variant, from_scratch, grouping=tp_constraints))
-    max_session_s = max_repair_session_s(name, snapshot, timers)
-    return [replace(request, max_session_s=max_session_s) for request in requests]
+    service = snapshot.plan.unmet_service(name) if snapshot.plan else None
+    if service and is_return_due(requests, service, snapshot, timers):
+        rebalanced = (replace(old, basis=replace(old.basis, rebalance=True)) for old in requests)
+        return [with_min_context(request, service.context) for request in rebalanced]
+    return [
+        replace(request, floor=choose_floor(request.model, snapshot, timers))
+        for request in requests
+    ]
 
 
 def _list_variants(name: str, description: Description, snapshot: Snapshot) -> list[ModelPlan]:
@@ -155,13 +158,30 @@ def _choose_variants(
         if not _may_switch_variant(chosen[name], is_text_only=chosen[name] is text_only):
             continue
         other_pinned = [chosen[other] for other in chosen if other in pinned and other != name]
-        num_unplaced = _count_unplaced([*other_pinned, _with_served_context(with_vision, snapshot)])
-        without_vision = [*other_pinned, _with_served_context(text_only, snapshot)]
-        if num_unplaced > 0 and _count_unplaced(without_vision) < num_unplaced:
-            chosen[name] = text_only
-        else:
-            chosen[name] = with_vision
+        served_context = snapshot.served_context(name)
+        chosen[name] = _choose_variant(with_vision, text_only, other_pinned, served_context)
     return chosen
+
+
+def _choose_variant(
+    with_vision: PlanRequest,
+    text_only: PlanRequest,
+    other_pinned: list[PlanRequest],
+    served_context: int,
+) -> PlanRequest:
+    """Take the variant that keeps the served context, else meets its floor, else fits at all."""
+    demands: list[Callable[[PlanRequest], PlanRequest]] = [
+        lambda request: with_min_context(request, max(served_context, request.floor.context)),
+        lambda request: with_min_context(request, request.floor.context),
+        lambda request: replace(request, floor=NO_FLOOR),
+    ]
+    for with_demand in demands:
+        num_unplaced = _count_unplaced([*other_pinned, with_demand(with_vision)])
+        if num_unplaced == 0:
+            break
+        if _count_unplaced([*other_pinned, with_demand(text_only)]) < num_unplaced:
+            return text_only
+    return with_vision
 
 
 def _may_switch_variant(request: PlanRequest, *, is_text_only: bool) -> bool:

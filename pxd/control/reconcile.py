@@ -23,11 +23,13 @@ from pxd.cluster.plan_acceptance import find_model_plan_error
 from pxd.cluster.plan_memory import BytesByDevice, usable_bytes
 from pxd.cluster.plans import MAX_BASELINES, MAX_PENDING, Baseline, Epoch, ModelPlan, Plan
 from pxd.control.allocated_context import round_up_context, with_allocated_context
-from pxd.control.baselines import update_baselines, with_absent_machines
+from pxd.control.baselines import update_baselines
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
 from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
+from pxd.control.floors import with_absent_machines
 from pxd.control.inputs import placements_to_keep
+from pxd.control.lapses import update_suspended
 from pxd.control.merge import merge_plans
 from pxd.control.plan_requests import build_plan_requests
 from pxd.control.residency import Residents, choose_residents
@@ -49,6 +51,7 @@ def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decisio
         placements=dict(state.placements), full_replans=dict(state.full_replans)
     )
     merged = replace(snapshot, plan=merge_plans(snapshot))
+    merged = replace(merged, plan=update_suspended(merged))
     described = {name: describe(name, merged) for name in _list_wanted_models(merged)}
     baselines = update_baselines(described, merged, timers)
     if merged.plan:
@@ -169,7 +172,11 @@ def _finalize(
     sources = {entry.name: entry.source for entry in snapshot.settings.names}
     return [
         replace(
-            with_allocated_context(model, snapshot.model(model.name), needs.get(model.name, 0)),
+            with_allocated_context(
+                model,
+                snapshot.model(model.name),
+                max(needs.get(model.name, 0), planner.min_context(model.name)),
+            ),
             source=sources.get(model.name, ""),
             cause=model.cause and with_absent_machines(model.cause, model.name, snapshot),
             resumes=is_recovering(model, snapshot.model(model.name), snapshot.members),

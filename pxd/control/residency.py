@@ -24,6 +24,7 @@ import msgspec
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.model_status import ModelStatus, model_status
 from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
+from pxd.control.rollout import SPARE_TTL_S
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 
@@ -36,7 +37,7 @@ FAILED_S = 5.0
 RETRY_S = 30.0
 """For how long requests get the cause of a failed load, before the next one tries again."""
 NO_FIT_S = 120.0
-"""How long a model keeps its stages for a node without which it no longer fits."""
+"""How long a model keeps its stages for memory without which it no longer fits."""
 CONTESTED_NO_FIT_S = 30.0
 """Replaces `NO_FIT_S` while a drain or another model waits."""
 
@@ -203,7 +204,9 @@ class _Residency:
             return False
         uses = self._snapshot.uses
         is_contested = is_draining or any(uses[other].waiting for other in uses if other != name)
-        wait_s = CONTESTED_NO_FIT_S if is_contested else NO_FIT_S
+        wait_s = SPARE_TTL_S if model.suspended else NO_FIT_S
+        if is_contested:
+            wait_s = CONTESTED_NO_FIT_S
         return not self._timers.has_lasted(("no fit", name), wait_s)
 
     def _context_in_use(self, name: str) -> int:

@@ -34,7 +34,7 @@ from pxd.cluster.plan_memory import (
     shrink_to_reserved_kv,
     usable_bytes,
 )
-from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan, SuspendedPipeline
 from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import quarantined_models
 from pxd.control.snapshot import Snapshot
@@ -54,8 +54,11 @@ OFFLOAD_S = 20.0
 """How long a stopped model may go on offloading its KV cache."""
 URGENT_OFFLOAD_S = 2.0
 """Replaces `OFFLOAD_S` while requests wait for a model."""
-SPARE_TTL_S = 600.0
-"""How long an unneeded stage stays loaded while nothing else needs its memory."""
+NAP_S = 600.0
+"""The longest absence of a machine that a conversation is meant to outlast."""
+SPARE_TTL_S = NAP_S + 60.0
+"""How long an unneeded stage stays loaded while nothing else needs its memory. A machine that wakes
+takes a while to be back on the network."""
 
 
 class _MemoryLedger:
@@ -103,17 +106,49 @@ def roll_out(
     rolled_out = []
     for model in models:
         model = msgspec.structs.replace(model, retiring=tuple(retiring[model.name]))
-        unused = [
-            stage
-            for stage in _unused_stages(model, snapshot.model(model.name), members)
-            if not timers.has_lasted(
-                (model.name, stage.device_id, stage.start, stage.end), SPARE_TTL_S
-            )
-        ]
-        spares = _reserve_spares(model, unused, ledger, members)
+        model = _with_spares(model, ledger, snapshot, timers)
         if model.retiring or model.state not in ("outgoing", "stopped"):
-            rolled_out.append(msgspec.structs.replace(model, spares=spares))
+            rolled_out.append(model)
     return rolled_out
+
+
+def _with_spares(
+    model: ModelPlan, ledger: _MemoryLedger, snapshot: Snapshot, timers: Timers
+) -> ModelPlan:
+    """Set a model's `spares`, and keep its pipelines `suspended` while their stages are spares."""
+    members = snapshot.members
+    old = snapshot.model(model.name)
+    unused = [
+        stage
+        for stage in _unused_stages(model, old, members)
+        if not timers.has_lasted((model.name, *stage.device_and_layers), SPARE_TTL_S)
+    ]
+    spares = _reserve_spares(model, unused, ledger, members)
+    kept = {spare.device_and_layers for spare in spares}
+    online = {node for node, member in members.items() if member.is_live}
+    intact = (
+        entry
+        for entry in _keep_suspended(model, old, timers)
+        if all(
+            stage.device_and_layers in kept or stage.node not in online
+            for stage in entry.pipeline.stages
+        )
+    )
+    return msgspec.structs.replace(model, spares=spares, suspended=tuple(intact))
+
+
+def _keep_suspended(
+    model: ModelPlan, old: ModelPlan | None, timers: Timers
+) -> Iterator[SuspendedPipeline]:
+    """Yield the suspended pipelines that have neither been replaced nor expired."""
+    if old is None or old.variant_id != model.variant_id or model.state in ("outgoing", "stopped"):
+        return
+    old_ids = {pipeline.id for pipeline in old.pipelines}
+    if any(pipeline.id not in old_ids for pipeline in model.pipelines):
+        return
+    for entry in old.suspended:
+        if not timers.has_lasted(("suspended", entry.pipeline.id), SPARE_TTL_S):
+            yield entry
 
 
 def _pipelines_to_retire(
@@ -220,6 +255,7 @@ def _with_former_offers(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
     if old is None or model.basis is None:
         return model
     nodes = {spare.node for spare in old.spares}.union(*(line.nodes for line in old.all_pipelines))
+    nodes.update(*(entry.pipeline.nodes for entry in old.suspended))
     offered = {offer.id for offer in model.basis.inputs.offers}
     former = (offer for offer in old.offers if offer.node in nodes and offer.id not in offered)
     return msgspec.structs.replace(model, former_offers=tuple(former))
@@ -234,7 +270,7 @@ def _with_loaded_variant(model: ModelPlan, old: ModelPlan | None) -> ModelPlan:
         return msgspec.structs.replace(model, variant=old.variant)
     # The variants differ in the vision encoder. Keep the old one only if it has stages loaded,
     # together with the matching reason for refusing images.
-    if not (old.all_pipelines or old.spares):
+    if not (old.all_pipelines or old.spares or old.suspended):
         return model
     return msgspec.structs.replace(model, variant=old.variant, why_no_images=old.why_no_images)
 
@@ -253,7 +289,9 @@ def _unused_stages(
         placed_stage for pipeline in model.all_pipelines for placed_stage in pipeline.placement
     }
     stages = (stage for pipeline in old.all_pipelines for stage in pipeline.stages)
-    for stage in (*stages, *old.spares):
+    # A machine that returns before the others of its pipeline may not be among the spares any more.
+    suspended = (stage for entry in old.suspended for stage in entry.pipeline.stages)
+    for stage in (*stages, *suspended, *old.spares):
         member = members.get(stage.node)
         if stage.device_and_layers in to_skip or member is None or stage.other_ranks:
             continue

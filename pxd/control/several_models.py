@@ -25,11 +25,12 @@ share nodes.
 import math
 from collections.abc import Sequence
 from functools import lru_cache
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
+from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause, Lack
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models, with_min_kv
 from pxd.cluster.plans import (
     MAX_SLOWDOWN,
@@ -67,6 +68,20 @@ NOTICEABLE_RATIO = 1.3
 """Estimates of speed that differ by less count as equal."""
 
 
+class Floor(NamedTuple):
+    """What a new pipeline must offer. Otherwise the model waits for a machine that it has lost."""
+
+    context: int = 0
+    """`FitPlanner` checks this, as the model may lend some of it."""
+    session_s: float = math.inf
+    """Its session must be shorter."""
+    lack: Lack | None = None
+    """Set if no pipeline will do, since each would lack this."""
+
+
+NO_FLOOR = Floor()
+
+
 class PlanRequest(msgspec.Struct, frozen=True):
     """A model to plan."""
 
@@ -79,8 +94,7 @@ class PlanRequest(msgspec.Struct, frozen=True):
     """Its entry in the cluster's current plan, unless that is for other weights or options."""
     grouping: TpConstraints | None = None
     """The limits on tensor-parallel (TP) groups. None unless a node has `--tp`."""
-    max_session_s: float = math.inf
-    """The model waits for a lost machine rather than take a pipeline that is this slow."""
+    floor: Floor = NO_FLOOR
 
 
 def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> list[ModelPlan]:
@@ -99,14 +113,16 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
     loaded = [
         request.current_plan for request, kept in zip(requests, guaranteed, strict=True) if not kept
     ]
-    kept_for_recovery = bytes_reserved_by_models(filter(None, loaded))
+    kept_for_recovery = bytes_reserved_by_models(filter(None, loaded), whole_cache=True)
+    is_any_suspended = any(plan and plan.suspended for plan in loaded)
     plans: list[ModelPlan] = []
     for index, request in enumerate(requests):
         later_plans = filter(None, guaranteed[index + 1 :])
         taken = reserved + bytes_reserved_by_models(plans) + bytes_reserved_by_models(later_plans)
         plan = None
-        # A model that has run before first tries to do without the memory of those stages.
-        if kept_for_recovery and request.basis.previous and guaranteed[index] is not None:
+        # The others first try to do without the memory of those stages.
+        should_try = is_any_suspended or request.basis.previous
+        if kept_for_recovery and should_try and guaranteed[index] is not None:
             plan = _plan_model(request, taken + kept_for_recovery, guaranteed[index])
         if plan is None or not plan.pipelines:
             plan = _plan_model(request, taken, guaranteed[index])
@@ -123,7 +139,7 @@ def _blame_other_models(
     others = tuple(other.model.name for other in all_requests if other is not request)
     if plan.cause is None or plan.cause.shortage is None:
         return plan
-    if request.max_session_s < math.inf and (cause := _plan_model(request, BytesByDevice()).cause):
+    if request.floor != NO_FLOOR and (cause := _plan_model(request, BytesByDevice()).cause):
         return replace(plan, cause=cause)  # It would wait for its lost machine in any case.
     if not others or not can_hold_model(request.basis.inputs):
         return plan
@@ -334,15 +350,20 @@ def _plan_model_cached(
         shortage = with_vision_saving(cluster_plan.shortage, basis.inputs, plan.spec.cost)
         cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
         return replace(plan, state="waiting", cause=cause)
-    if request.max_session_s < math.inf:
+    lack = request.floor.lack
+    if lack is None and request.floor.session_s < math.inf:
         session_s = min(
             rated_session_seconds(
                 basis.inputs, pipeline.placement, plan.max_context, is_repair=True
             )
             for pipeline in cluster_plan.pipelines
         )
-        if session_s >= request.max_session_s:
-            return replace(plan, state="waiting", cause=Cause("slow-repair"))
+        if session_s >= request.floor.session_s:
+            lack = "speed"
+    if lack:
+        context = cluster_plan.context if lack == "context" else 0
+        cause = Cause("awaits-machine", lack=lack, context=context)
+        return replace(plan, state="waiting", cause=cause)
     return _with_pipelines(plan, cluster_plan, request.current_plan)
 
 

@@ -40,6 +40,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The baselines from before the leader's restart. They count while there is no `plan`."""
     diverged_plans: tuple[Plan, ...] = ()
     """The plans of members that have just come back, from a partition or from sleep."""
+    dismissed: frozenset[str] = frozenset()
+    """The machines that will not return, as the owner has had them forgotten or kicked."""
     choice: ModelChoice
     """The pinned models: those that the owner chose to keep loaded."""
     settings: SettingsTable = SettingsTable()
@@ -75,8 +77,8 @@ class FullReplan(msgspec.Struct, frozen=True):
     """The fewest bytes that each device has offered since then."""
     max_other_models: int
     """The most other models that have been loaded at once since then."""
-    was_repaired: bool = False
-    """Whether a pipeline has lost a node since then. What took over was chosen in a hurry."""
+    lost: tuple[Placement, ...] = ()
+    """The pipelines that lost a node since then. What took over was chosen in a hurry."""
 
 
 @dataclass

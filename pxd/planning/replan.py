@@ -39,11 +39,17 @@ from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, group_by_machine
 from pxd.planning.fixed_layers import has_fixed_layers
 from pxd.planning.layout_choice import make_room_for_layout
 from pxd.planning.loaded_stages import join_loaded_stages
-from pxd.planning.model import Placement, covers_all_layers, node_ids_of
+from pxd.planning.model import AGENT_CONTEXT, Placement, covers_all_layers, node_ids_of
 from pxd.planning.planner import build_cluster_plan, divide_into_pipelines, plan_fixed_layers
 from pxd.planning.problem import Problem, with_rated_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs
-from pxd.planning.session import SessionTimer, TimedPipeline, as_placement, sessions_per_hour
+from pxd.planning.session import (
+    PROMPT_TOKENS,
+    SessionTimer,
+    TimedPipeline,
+    as_placement,
+    sessions_per_hour,
+)
 from pxd.planning.spares import LoadedRanges
 from pxd.planning.stored_layers import follow_disks
 from pxd.planning.tensor_parallel.groups import devices_of
@@ -534,6 +540,16 @@ def rated_session_seconds(
         num_prompts = timer.session.mean_context / timer.session.prompt
         seconds += num_prompts * timer.prompt_seconds(order, ends)
     return float(seconds)
+
+
+def prefill_seconds(inputs: PlanInputs, placement: Placement, tokens: int) -> float:
+    """Estimate how long a pipeline reads a prompt of so many tokens; 0 if it cannot serve."""
+    problem = Problem(inputs)
+    if not can_serve(problem, placement):
+        return 0.0
+    timer = SessionTimer(problem, context=tokens * AGENT_CONTEXT // PROMPT_TOKENS)
+    _, order, ends = timer.time_placement(placement)
+    return timer.prompt_seconds(order, ends) * tokens / timer.session.prompt
 
 
 def _claim_equivalent_nodes(

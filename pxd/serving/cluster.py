@@ -96,6 +96,8 @@ class Cluster:
         """The plan in force. Only `PlanSync` sets it."""
         self.model_settings = SettingsTable()
         """The settings and aliases of all models. Only `AccessControl` changes it."""
+        self.banned: frozenset[str] = frozenset()
+        """The peers that were kicked. Only `AccessControl` changes it."""
         self._gossip = gossip
         self._state_file = state_file
         self._clock = clock
@@ -208,6 +210,12 @@ class Cluster:
             if former.state != "forgotten"
         }
         return gone | {peer: member.record.name for peer, member in self.members.items()}
+
+    @property
+    def dismissed(self) -> frozenset[str]:
+        """The machines that will not return, as the owner has had them forgotten or kicked."""
+        former_members = self.record.former_members
+        return self.banned | {former.id for former in former_members if former.state == "forgotten"}
 
     def name_of(self, peer: str) -> str:
         member = self.members.get(peer)

@@ -3,10 +3,11 @@
 import logging
 from typing import NamedTuple
 
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import ModelPlan
 from pxd.serving.cluster import Cluster
-from pxd.serving.context import context_limits, explain_context, is_too_short_for_agents
+from pxd.serving.context import explain_context, is_too_short_for_agents
 from pxd.wire import ModelOptions
 
 log = logging.getLogger("pxd.serving.context")

@@ -82,6 +82,7 @@ class Leader:
             plan=cluster.plan,
             saved_baselines={} if cluster.plan else self._read_saved_baselines(),
             diverged_plans=diverged_plans,
+            dismissed=cluster.dismissed,
             choice=cluster.choice,
             settings=cluster.model_settings,
             uses=cluster.model_uses(),

@@ -124,7 +124,7 @@ class MemoryOffers:
     def _is_short(self) -> bool:
         """Whether a model lacks memory, so that a few more bytes may matter."""
         plan = self._cluster.plan
-        if plan and any(baseline.is_degraded for baseline in plan.baselines.values()):
+        if plan and any(map(plan.unmet_service, plan.baselines)):
             return True
         return any(status.state == "no_memory" for status in self._cluster.statuses().values())
 

@@ -3,13 +3,14 @@
 from collections.abc import Iterable, Sequence
 from typing import assert_never
 
-from pxd.cluster.causes import Cause, StageStatus, Support
+from pxd.cluster.causes import Cause, Lack, StageStatus, Support
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import FormerMember
-from pxd.control.baselines import REPAIR_WAIT_S, find_absent_machines
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
+from pxd.control.lapses import find_absent_machines
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list
 from pxd.views.shortage import explain_shortage
@@ -37,11 +38,8 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
             return f"it is waiting for {others} to unload"
         case "replaced":
             return f"it will be unloaded once {others} is loaded"
-        case "slow-repair":
-            return (
-                f"it is waiting for {format_list(cause.machines)} to return, because it would be "
-                f"much slower otherwise. Requests wait up to {REPAIR_WAIT_S:g} s for that"
-            )
+        case "awaits-machine":
+            return _explain_wait_for_machine(cause, model, members)
         case "stages":
             return " | ".join(map(explain_stages, cause.pipelines))
         case "no-executor":
@@ -75,15 +73,55 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
             assert_never(cause.code)
 
 
-def explain_degraded(model: str, plan: Plan | None, members: Members) -> str:
-    """Say why a model runs several times slower than it did; empty if it does not."""
-    baseline = plan.baselines.get(model) if plan else None
-    if baseline is None or not baseline.is_degraded:
+def explain_degraded(name: str, plan: Plan | None, members: Members) -> str:
+    """Say what a model lacks of its earlier service, why, and what to do; empty if nothing."""
+    service = plan.unmet_service(name) if plan else None
+    model = plan.model(name) if plan else None
+    if service is None or model is None:
         return ""
-    reasons = [f"{name} is offline" for name in find_absent_machines(baseline, members)]
-    reasons += _explain_excluded_nodes(model, members)
-    why = "; ".join(reasons) or f"memory is short on {format_list(baseline.machines.values())}"
-    return f"degraded, much slower by estimate: {why}. It moves back by itself"
+    context = context_limits(model, members).advertised
+    losses = []
+    if context < service.context:
+        losses.append(f"has {context:,} of its {service.context:,} tokens of context")
+    if "images" in service.lacks:
+        losses.append("takes no images")
+    if "speed" in service.lacks:
+        losses.append("is much slower by estimate")
+    if not losses:
+        return f"{name} is about to get its full context back"
+    absent = find_absent_machines(service.machines, members)
+    why = _explain_lost_machines(absent, name, members)
+    if not why:
+        why = f"memory is short on {format_list(service.machines.values())}"
+    advice = _advise_on_absent(absent) if absent else "That ends by itself once the memory is back"
+    return f"{why}, so {name} {format_list(losses)}. {advice}"
+
+
+def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str:
+    losses: dict[Lack | None, str] = {
+        "context": f"would have only {cause.context:,} tokens of context",
+        "images": "would take no images",
+        "speed": "would be much slower",
+        "conversation": "would have to read its conversation again",
+        "files": "would have to download layers",
+    }
+    why = _explain_lost_machines(cause.machines, model, members) or "a machine is missing"
+    text = f"{why}, and otherwise {model} {losses.get(cause.lack, 'would be degraded')}"
+    if cause.machines:
+        return f"{text}, so it waits. {_advise_on_absent(cause.machines)}"
+    if cause.context:
+        return f"{text}; `pxd set {model} --context {cause.context}` accepts that"
+    return text
+
+
+def _explain_lost_machines(absent: Sequence[str], model: str, members: Members) -> str:
+    offline = [f"{name} is offline" for name in absent]
+    return "; ".join(offline or _explain_excluded_nodes(model, members))
+
+
+def _advise_on_absent(absent: Sequence[str]) -> str:
+    which = absent[0] if len(absent) == 1 else "NAME"
+    return f"Bring {format_list(absent)} back, or do without: `pxd forget {which}`"
 
 
 def suggest_shorter_context(cause: Cause | None, model: str) -> str:

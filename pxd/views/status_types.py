@@ -316,8 +316,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_degraded(self) -> bool:
-        """Whether it serves much slower than it did, or waits so that it need not."""
-        return self.cause == "slow-repair" or (self.state == "serving" and bool(self.degraded))
+        """Whether it serves with less than it did, or waits so that it need not."""
+        return self.cause == "awaits-machine" or (self.state == "serving" and bool(self.degraded))
 
     @property
     def is_blocked(self) -> bool:

@@ -1,5 +1,5 @@
-"""Runs `reconcile` through random histories of requests, commands, joins, deaths, partitions and
-other programs' memory, and checks the rules of pxd/control/README.md at every step.
+"""Runs `reconcile` through random histories of requests, commands, visitors, deaths, naps, tight
+boots and other programs' memory, and checks the rules of pxd/control/README.md.
 
 `python -m tests.control.histories 3000` runs so many; a second number is the first seed.
 """
@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.causes import Support
+from pxd.cluster.context_limits import context_limits, listed_context
 from pxd.cluster.demand import DemandTracker
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_entry import ModelEntry
@@ -23,22 +24,33 @@ from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.cluster.plan_memory import is_overcommitted, iter_kv_capacities, planned_context
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
-from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
+from pxd.cluster.plans import Baseline, ModelPlan, PipelinePlan, Plan, spares_as_pipelines
+from pxd.cluster.records import (
+    Device,
+    ModelChoice,
+    ModelDemand,
+    NodeRecord,
+    StageReport,
+    WaitingPrompt,
+)
 from pxd.cluster.replicated import next_stamp
 from pxd.control.reconcile import reconcile
 from pxd.control.snapshot import ReconcilerState, Snapshot, SpecQuery
+from pxd.planning.model import VisionCost
 
 GIB = 1 << 30
 LAYERS, CONTEXT = 4, 16384
 SIZES = {"tiny": 0.4, "red": 2.0, "green": 3.0, "blue": 5.0, "broken": 1.0}
 """GiB of weights. The stages of `broken` fail to load."""
+VISION_GIB = {"green": 1.0}
 KV_GIB, SPARE_GIB = 1.0, 0.3
 """What a model's whole context takes, and more than all else that a stage needs."""
 LOAD_S, MAX_RUN_S, KEEP_ALIVE_S = 2.0, 12.0, 60.0
 MAX_WAIT_S, MAX_OWNER_WAIT_S = 150.0, 12.0
 EVENTS = 10
-REPAIR_WAIT_S = 90.0
+REPAIR_WAIT_S, BACK_S, NAP_S, LISTED_S = 90.0, 60.0, 600.0, 3600.0
+OUTAGE_S, DROP_AFTER_S = 120.0, 60.0
+CHAT_TOKENS, CONVERSATION_TOKENS = 100, 8000
 MUCH_SLOWER = 5.0
 """By the crude measure of `step_seconds`. The planner's estimate then surely differs threefold."""
 
@@ -51,6 +63,9 @@ class Request:
     since: float
     """When it began to wait, or to run on `pipeline`."""
     pipeline: str = ""
+    has_images: bool = False
+    held_at: float = -math.inf
+    """When it was last seen to need what a model lacks."""
 
 
 def _spec(query: SpecQuery) -> ModelSpec:
@@ -63,7 +78,11 @@ def _spec(query: SpecQuery) -> ModelSpec:
         context=CONTEXT,
     )
     support = (Support(query.software),)
-    return ModelSpec(revision=query.revision, context=CONTEXT, cost=cost, support=support)
+    spec = ModelSpec(revision=query.revision, context=CONTEXT, cost=cost, support=support)
+    if query.model not in VISION_GIB:
+        return spec
+    vision = VisionCost(int(VISION_GIB[query.model] * GIB), 0)
+    return replace(spec, cost_with_vision=replace(cost, vision=vision), why_no_images=None)
 
 
 class History:
@@ -82,8 +101,13 @@ class History:
         self.loading: dict[tuple[object, ...], float] = {}
         self.disturbed_at = self.joined_at = -math.inf
         """When a machine last went, or a command last changed what is wanted."""
-        self.served: dict[str, int] = {}
-        """The context with which each model has served since the owner's last command."""
+        self.served: dict[str, tuple[int, float]] = {}
+        """The context with which each model has served since the owner's last command, and when it
+        last had that."""
+        self.held_tokens = 0
+        """The conversation that every head reports."""
+        self.saved_baselines: dict[str, Baseline] = {}
+        self.dismissed: frozenset[str] = frozenset()
         self.log: list[str] = []
         for _ in range(self.rng.randint(1, 3)):
             self.join()
@@ -93,11 +117,12 @@ class History:
         events += [self.drain, self.speed_up, self.set_options, self.pull, self.elect]
         events += [self.leave_and_return] * 2
         events += [self.change_memory, self.sleep_under_load, self.take_and_free_memory]
+        events += [self.lose_machine, self.lose_visitor, self.boot_tightly, self.nap]
         for _ in range(EVENTS):
             event = self.rng.choice(events)
             self.log.append(f"{self.now:.1f} {event.__name__} {event()}")
             self.pass_time(self.rng.choice((0.1, 1.0, 3.0, 10.0, 40.0)))
-        self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S + 700)
+        self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S + LISTED_S + 1400)
         plan = self.plan
         self.pass_time(2000)
         assert self.plan is plan, "it does not come to rest"
@@ -111,8 +136,10 @@ class History:
 
     def ask(self) -> object:
         name, tokens = self.rng.choice([*SIZES]), self.rng.choice((1024, 1024, 4096, CONTEXT))
-        self.requests.append(Request(name, tokens, self.rng.uniform(1, MAX_RUN_S), self.now))
-        return name, tokens
+        has_images = name in VISION_GIB and self.rng.random() < 0.3
+        seconds = self.rng.uniform(1, MAX_RUN_S)
+        self.requests.append(Request(name, tokens, seconds, self.now, has_images=has_images))
+        return name, tokens, has_images
 
     def join(self) -> object:
         absent = [name for name in "abc" if name not in self.machines]
@@ -126,6 +153,7 @@ class History:
         limit = self.rng.choice((None, None, None, 2))
         record = NodeRecord(id=name, name=name, devices=(device,), max_layers=limit)
         self.members[name], self.joined_at = Member(record, "alive", self.now, 0), self.now
+        self.dismissed -= {name}
         return name, gib, limit, speed
 
     def die(self) -> object:
@@ -153,7 +181,7 @@ class History:
         return name, gib
 
     def sleep_under_load(self) -> object:
-        """Rule 10: a model waits for its fastest machine, and returns to it though it is busy."""
+        """Rule 9: a model waits for its fastest machine, and returns to it though it is busy."""
         if not (model := self.serve_alone()):
             return None
         name = self.fastest_machine(model)
@@ -163,19 +191,19 @@ class History:
         loading = {key: began for key, began in self.loading.items() if name in key}
         self.members[name] = replace(asleep, state="dead")
         self.work(model.name, REPAIR_WAIT_S - 1)
-        assert self.step_seconds(model.name) < slow_s, "rule 10: a slow repair does not wait"
+        assert self.step_seconds(model.name) < slow_s, "rule 9: a slow repair does not wait"
         self.work(model.name, self.rng.choice((0.5, 2.0, 30.0)))
         if self.step_seconds(model.name) >= slow_s:
-            assert self.plan.baselines[model.name].is_degraded, "rule 10: status says nothing"
+            assert self.plan.unmet_service(model.name), "rule 9: status says nothing"
         self.members[name] = asleep
         self.loading |= loading
         self.decide((old_plan,))
         self.work(model.name, 3 * LOAD_S)
-        assert 0 < self.step_seconds(model.name) < slow_s, "rule 10: a slow repair stays"
+        assert 0 < self.step_seconds(model.name) < slow_s, "rule 9: a slow repair stays"
         return model.name, name
 
     def take_and_free_memory(self) -> object:
-        """Rule 11: a model that loaded without a device's memory returns between two requests."""
+        """Rule 10: a model that loaded without a device's memory returns between two requests."""
         if not (model := self.serve_alone()):
             return None
         name = self.fastest_machine(model)
@@ -191,12 +219,176 @@ class History:
         self.disturbed_at = self.now
         self.pass_time(3 * LOAD_S)
         is_fast = 0 < self.step_seconds(model.name) < slow_s
-        assert is_fast or has_more_context, "rule 11: freed memory stays unused"
+        assert is_fast or has_more_context, "rule 10: freed memory stays unused"
         return model.name, name
+
+    def lose_visitor(self) -> object:
+        """A large machine joins for a while. Whatever it has added goes with it."""
+        if not self.serve_alone() or not (joined := self.join()):
+            return None
+        self.offer(joined[0], 16 * GIB)
+        self.pass_time(BACK_S)
+        return joined, self.lose(self.plan.model(self.choice.names[0]), joined[0])
+
+    def lose_machine(self) -> object:
+        model = self.serve_alone()
+        return model and self.lose(model, self.rng.choice(sorted(model.pipelines[0].nodes)))
+
+    def lose(self, model: ModelPlan, machine: str) -> object:
+        """Rule 9: serve what fits, hold only what does not, and return."""
+        name = model.name
+        if self.plan.unmet_service(name) or machine not in model.critical_nodes:
+            return None
+        how = self.rng.choice(("silent", "killed", "stopped"))
+        end = self.rng.choice(("returns", "is needed", "stays away", "is forgotten"))
+        self.held_tokens = self.rng.choice((0, CONVERSATION_TOKENS))
+        self.log.append(f"{self.now:.1f} {machine} is {how}, then {end}; {self.held_tokens=}")
+        self.pass_time(1.0)
+        present = self.members[machine]
+        state = "left" if how == "stopped" else "dead"
+        self.members[machine] = replace(present, state=state, vanished=how == "killed")
+        self.disturbed_at = self.now
+        self.wait_for_machine(model, is_held=how == "silent" and self.held_tokens > 0)
+        self.held_tokens = 0
+
+        if end in ("stays away", "is forgotten"):
+            if end == "is forgotten":
+                self.dismissed |= {machine}
+                self.served = {}
+            self.pass_time(LISTED_S if end == "stays away" else 2 * LOAD_S)
+            now = self.plan.model(name)
+            assert bool(now.pipelines) == bool(self.plan_afresh(name).pipelines), "rule 9"
+            listed = listed_context(now, self.plan, self.members)
+            assert listed == self.context(name), "rule 9: the list shows more than fits"
+            if end == "is forgotten":
+                return name, machine
+            if self.is_degraded(model) and now.pipelines:
+                assert machine in self.plan.unmet_service(name).machines, "rule 9: it is not named"
+        self.members[machine] = present
+        self.check_return(model, is_needed=end == "is needed")
+        return name, machine
+
+    def wait_for_machine(self, model: ModelPlan, *, is_held: bool) -> None:
+        """Send requests to a model that has just lost a machine, and check what they get."""
+        name = model.name
+        lost_at = self.now
+        fits = self.plan_afresh(name)
+
+        def serves_degraded() -> bool:
+            return bool(self.plan.model(name).pipelines) and self.is_degraded(model)
+
+        self.work(name, 0.01)
+        now = self.plan.model(name)
+        if is_held:
+            assert not now.pipelines, "a repair does not wait for a silent machine"
+        else:
+            assert not now.cause or now.cause.lack != "conversation", "a dead machine is awaited"
+        self.work(name, REPAIR_WAIT_S - 1)
+        assert not serves_degraded(), "rule 9: a degraded repair does not wait"
+        self.pass_time(0.5)
+        if self.rng.random() < 0.5:
+            self.pass_time(30.0)
+            assert not serves_degraded(), "rule 9: a degraded plan is taken unasked"
+        has_images = model.why_no_images is None
+        tokens = model.basis.inputs.settings.min_kv_tokens
+        self.work(name, 10.0, tokens=tokens, has_images=has_images)
+        assert not serves_degraded(), "rule 9: a plan is taken for a request that does not fit it"
+        if is_held:
+            self.work(name, 10.0, tokens=CHAT_TOKENS)
+            assert not serves_degraded(), "rule 9: a short chat displaces a conversation"
+            self.pass_time(lost_at + NAP_S - self.now)
+        self.work(name, 2 * LOAD_S, tokens=CHAT_TOKENS)
+        is_serving = self.status(name).state == "serving"
+        assert is_serving == bool(fits.pipelines), "rule 9: a chat that fits is not served"
+
+    def boot_tightly(self) -> object:
+        """Rule 9: all machines restart, one with less memory. What fits loads at once."""
+        model = self.serve_alone()
+        if not model or self.plan.unmet_service(model.name):
+            return None
+        machine = self.rng.choice(sorted(model.pipelines[0].nodes))
+        memory = self.members[machine].record.memory
+        gib = self.rng.choice((0.1, 0.5, 1.0, 2.0))
+        self.offer(machine, max(0, memory - int(gib * GIB)))
+        saved = msgspec.json.encode(self.plan.baselines)
+        self.restart(msgspec.json.decode(saved, type=dict[str, Baseline]))
+        self.pass_time(2 * LOAD_S)
+        is_serving = self.status(model.name).state == "serving"
+        fits = self.plan_afresh(model.name)
+        assert is_serving == bool(fits.pipelines), "rule 9: what fits is not loaded at once"
+        self.offer(machine, memory)
+        self.check_return(model, is_needed=self.rng.random() < 0.5)
+        return model.name, machine, gib
+
+    def check_return(self, model: ModelPlan, *, is_needed: bool) -> None:
+        """All is back. So is the model, although it is busy."""
+        if is_needed:
+            tokens = model.basis.inputs.settings.min_kv_tokens
+            self.work(model.name, 3 * LOAD_S, tokens=tokens, has_images=not model.why_no_images)
+        else:
+            self.work(model.name, BACK_S + 3 * LOAD_S)
+        assert not self.is_degraded(model), "rule 9: it does not return"
+        assert is_needed or not self.plan.unmet_service(model.name), "rule 9: it stays degraded"
+
+    def nap(self) -> object:
+        """An idle conversation outlasts a nap on the same pipeline, whoever leads afterwards."""
+        if self.rng.random() < 0.5:
+            self.serve_alone()
+        self.held_tokens = CONVERSATION_TOKENS
+        self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S)
+        before = [model for model in self.models if len(model.pipelines) == 1]
+        if not before or len(before) < len(self.models):
+            self.held_tokens = 0
+            return None
+        name = self.disturb(sorted({node for model in before for node in model.critical_nodes}))
+        seconds = self.rng.choice((8.0, 100.0, NAP_S + 20))
+        # The sleeper may notice the gap before it freezes. Its clock then jumps.
+        awake_s = self.rng.choice((0.0, 1.0, seconds))
+        away = self.split_off(name)
+        for side, side_s in ((self, seconds), (away, awake_s)):
+            side.pass_time(min(side_s, DROP_AFTER_S))
+            if side_s > DROP_AFTER_S:
+                side.members = {node: each for node, each in side.members.items() if each.is_live}
+                side.pass_time(side_s - DROP_AFTER_S)
+            for model in before:
+                now = side.plan.model(model.name)
+                held = {*now.spares, *(stage for line in now.pipelines for stage in line.stages)}
+                stages = {each for each in model.pipelines[0].stages if each.node in side.machines}
+                assert stages <= held or now.pipelines, f"a stage of {model.name} has changed"
+        self.rejoin(name, away, leads=self.rng.random() < 0.5)
+        self.pass_time(LOAD_S / 2)
+        for model in before:
+            assert self.status(model.name).state == "serving" or model.name == "broken"
+            assert self.plan.model(model.name).pipelines == model.pipelines, "a nap moves it"
+        self.held_tokens = 0
+        return name, seconds, awake_s
+
+    def restart(self, saved_baselines: dict[str, Baseline]) -> None:
+        self.elect()
+        self.plan = None
+        self.loading = {}
+        self.saved_baselines = saved_baselines
+
+    def plan_afresh(self, name: str) -> ModelPlan:
+        """Return what a cluster without a past makes of a pinned model."""
+        fresh = self.clone()
+        fresh.served = {}
+        fresh.restart({})
+        fresh.pass_time(0.1)
+        return fresh.plan.model(name)
+
+    def context(self, name: str) -> int:
+        return context_limits(self.plan.model(name), self.members).advertised
+
+    def is_degraded(self, before: ModelPlan) -> bool:
+        """Whether a model has lost context or images since its plan `before`."""
+        lacks_images = self.plan.model(before.name).why_no_images and not before.why_no_images
+        tokens = before.basis.inputs.settings.min_kv_tokens
+        return bool(lacks_images) or self.context(before.name) < tokens
 
     def serve_alone(self) -> ModelPlan | None:
         """Pin one model and let all else end. Return its plan, if that has one pipeline."""
-        name = self.disturb(["red", "green", "blue"])
+        name = self.disturb(["red", "green", "green", "blue"])
         self.served = {}
         self.choice = ModelChoice(self.choice.stamp + 1, "leader", (name,))
         self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S)
@@ -205,9 +397,11 @@ class History:
             model if model.pipelines and not model.options.replicas and not model.spares else None
         )
 
-    def work(self, name: str, seconds: float) -> None:
+    def work(
+        self, name: str, seconds: float, *, tokens: int = 1024, has_images: bool = False
+    ) -> None:
         """Keep a model busy without a pause."""
-        request = Request(name, 1024, math.inf, self.now)
+        request = Request(name, tokens, math.inf, self.now, has_images=has_images)
         self.requests.append(request)
         self.disturbed_at = self.now + seconds
         self.pass_time(seconds)
@@ -266,15 +460,20 @@ class History:
         self.rejoin(name, away, leads=leads)
         return name, f"{sleeps=}", f"{leads=}"
 
+    def clone(self) -> "History":
+        """Return the same cluster without its requests."""
+        other = copy.copy(self)
+        other.members = dict(self.members)
+        other.demands = dict(self.demands)
+        other.tracker = copy.copy(self.tracker)
+        other.requests = []
+        other.log = []
+        other.served = dict(self.served)
+        return other
+
     def split_off(self, name: str) -> "History":
         """Cut a machine off, and return the cluster as that machine sees it."""
-        away = copy.copy(self)
-        away.members = dict(self.members)
-        away.demands = dict(self.demands)
-        away.tracker = copy.copy(self.tracker)
-        away.requests = []
-        away.log = []
-        away.served = dict(self.served)
+        away = self.clone()
         for machine in self.machines:
             side = self if machine == name else away
             side.members[machine] = replace(side.members[machine], state="dead")
@@ -287,7 +486,8 @@ class History:
         self.loading |= {key: began for key, began in away.loading.items() if name in key}
         self.requests += away.requests
         self.served = {
-            model: min(tokens, away.served.get(model, 0)) for model, tokens in self.served.items()
+            model: min(served, away.served.get(model, (0, 0.0)))
+            for model, served in self.served.items()
         }
         self.term = max(self.term, away.term) + 1
         self.disturbed_at = self.now
@@ -372,7 +572,12 @@ class History:
                 raise AssertionError("plans flap")
             loaded = (began + LOAD_S for began in self.loading.values())
             done = (each.since + each.seconds for each in self.requests if each.pipeline)
-            self.now = min(time for time in (end, self.wake_at, *loaded, *done) if time > self.now)
+            given_up = (each.since + OUTAGE_S for each in self.requests if not each.pipeline)
+            held = [each for each in self.requests if self.needs_what_is_missing(each)]
+            times = (end, self.wake_at, *loaded, *done, *given_up)
+            self.now = min(time for time in times if time > self.now)
+            for request in held:
+                request.held_at = self.now
 
     def step(self) -> bool:
         """Whether the leader has decided something new."""
@@ -387,7 +592,9 @@ class History:
             term=self.term,
             members=dict(self.members),
             plan=self.plan,
+            saved_baselines=self.saved_baselines,
             diverged_plans=diverged_plans,
+            dismissed=self.dismissed,
             choice=self.choice,
             settings=self.settings,
             uses=self.tracker.observe([self.members["leader"].record], self.now),
@@ -419,6 +626,7 @@ class History:
                         end=stage.end,
                         state=end if self.now >= self.loading[key] + LOAD_S else "loading",
                         requests=sum(each.pipeline == line.id for each in self.requests),
+                        held_tokens=self.held_tokens if stage.start == 0 else 0,
                     )
                     reports[stage.node].append(report)
         for name in ("leader", *reports):
@@ -429,7 +637,7 @@ class History:
     def run_requests(self) -> None:
         for request in list(self.requests):
             status, model = self.status(request.model), self.plan and self.plan.model(request.model)
-            able = [line.id for line in self.able(model, status, request.tokens)] if model else []
+            able = [line.id for line in self.able(model, status, request)] if model else []
             if request.pipeline and request.pipeline not in able:
                 is_calm = self.now > self.disturbed_at + MAX_WAIT_S
                 is_guest = request.model not in self.choice.names and self.choice.names
@@ -445,16 +653,34 @@ class History:
             else:
                 self.check_wait(request)
 
-    def able(self, model: ModelPlan, status: ModelStatus, tokens: int) -> Iterator[PipelinePlan]:
+    def able(
+        self, model: ModelPlan, status: ModelStatus, request: Request
+    ) -> Iterator[PipelinePlan]:
+        if request.has_images and model.why_no_images:
+            return
         for line in model.all_pipelines:
             holds = min(model.max_context, *(size for _, size in iter_kv_capacities(model, line)))
-            if line.id in status.ready_pipeline_ids and tokens <= holds:
+            if line.id in status.ready_pipeline_ids and request.tokens <= holds:
                 yield line
+
+    def needs_what_is_missing(self, request: Request) -> bool:
+        """Whether a request waits for a machine or for memory, as `Obstacles` has it."""
+        status = self.status(request.model)
+        if status.state != "serving":
+            return status.cause is not None and status.cause.code == "awaits-machine"
+        if request.has_images and self.plan.model(request.model).why_no_images:
+            return True
+        return request.tokens > self.context(request.model)
 
     def is_refused(self, request: Request, model: ModelPlan | None, status: ModelStatus) -> bool:
         if model and status.state == "serving":
-            longest = min(max(model.full_context, planned_context(model)), model.max_context)
-            return request.tokens > longest
+            if request.tokens > listed_context(model, self.plan, self.members):
+                return True
+            lacks_images = request.has_images and model.why_no_images
+            if lacks_images and not self.plan.has_served_images(model.name):
+                return True
+        if self.needs_what_is_missing(request):
+            return self.now >= request.since + OUTAGE_S
         is_refused = status.state == "no_memory" and self.now > max(
             self.disturbed_at, self.joined_at
         )
@@ -467,6 +693,11 @@ class History:
         for name in {*self.demands, *(each.model for each in self.requests)}:
             requests = [each for each in self.requests if each.model == name]
             old = self.demands.get(name, ModelDemand(name, 0))
+            prompts = {
+                WaitingPrompt(each.tokens, each.has_images)
+                for each in requests
+                if not each.pipeline
+            }
             self.demands[name] = ModelDemand(
                 name,
                 0,
@@ -474,6 +705,7 @@ class History:
                 running=any(each.pipeline for each in requests),
                 tokens=max((each.tokens for each in requests), default=old.tokens),
                 keep_alive=KEEP_ALIVE_S,
+                prompts=tuple(sorted(prompts)),
             )
         self.update("leader", demands=tuple(self.demands[name] for name in sorted(self.demands)))
 
@@ -486,38 +718,33 @@ class History:
         for name in {*names}:
             asked = (each.tokens for each in self.requests if requests and each.model == name)
             tokens = max([1024, self.settings.for_model(name).context or 0, *asked])
-            tokens = max(tokens, self.plan.served_context(name))
-            total += SIZES[name] + KV_GIB * tokens / CONTEXT + SPARE_GIB
+            total += SIZES[name] + VISION_GIB.get(name, 0) + KV_GIB * tokens / CONTEXT + SPARE_GIB
         records = (self.members[name].record for name in self.machines)
         return any(not r.drained and not r.max_layers and total * GIB <= r.memory for r in records)
 
     def check_wait(self, request: Request) -> None:
-        cause = self.status(request.model).cause
-        if cause and cause.code == "slow-repair":
-            assert self.now <= max(self.disturbed_at + REPAIR_WAIT_S, request.since), "rule 10"
-            request.since = self.disturbed_at + REPAIR_WAIT_S
-        waited = self.now - max(request.since, self.disturbed_at)
+        waited = self.now - max(request.since, request.held_at, self.disturbed_at)
         assert waited <= MAX_WAIT_S, f"rule 4: a request to {request.model} gets no turn"
         if self.choice.names == (request.model,):
             assert waited <= MAX_OWNER_WAIT_S, f"rule 3: {request.model} waits for a guest"
 
     def check_contexts(self, before: Snapshot) -> None:
-        """Rule 9: a model that stays in use never gets less context than it has served with."""
-        for name in list(self.served):
-            if not self.plan.model(name) and not before.usage_of(name).is_busy:
+        """Rule 9: a model that stays in use lists the context that it had within the last hour."""
+        for name, (_, had_at) in list(self.served.items()):
+            is_unused = not self.plan.model(name) and not before.usage_of(name).is_busy
+            if is_unused or self.now >= had_at + LISTED_S:
                 del self.served[name]
         is_settled = self.now > self.disturbed_at + MAX_RUN_S
         for model in self.models:
-            if not model.pipelines:
-                continue
-            served = self.served.get(model.name, 0)
-            context = max(model.full_context, planned_context(model))
-            assert context >= served, f"rule 9: {model.name} had {served} tokens"
-            baseline = self.plan.baselines.get(model.name)
-            is_degraded = baseline and baseline.is_degraded
+            served, _ = self.served.get(model.name, (0, 0.0))
+            listed = listed_context(model, self.plan, self.members)
+            assert listed >= served, f"rule 9: {model.name} had {served} tokens"
             is_ready = len(self.status(model.name).ready_pipeline_ids) == len(model.all_pipelines)
-            if is_settled and is_ready and model == before.model(model.name) and not is_degraded:
-                self.served[model.name] = max(served, model.basis.inputs.settings.min_kv_tokens)
+            is_steady = is_settled and is_ready and model == before.model(model.name)
+            if model.pipelines and is_steady and not self.plan.unmet_service(model.name):
+                tokens = model.basis.inputs.settings.min_kv_tokens
+                if tokens >= served:
+                    self.served[model.name] = tokens, self.now
 
     def check(self, before: Snapshot, plan: Plan) -> None:
         assert find_plan_error(plan) == "", "rule 1"
@@ -555,8 +782,8 @@ class History:
                 if other.pipelines or other.name in self.choice.names
             )
             is_asked = old.options != new.options or (old.on_demand and is_context_reclaimed)
-            # Rules 10 and 11.
-            is_degraded = name in before.baselines and before.baselines[name].is_degraded
+            # Rules 9 and 10.
+            is_degraded = before.plan.unmet_service(name)
             assert stays or is_asked or is_degraded, f"rule 6: {name} moves while it works"
 
 
@@ -564,10 +791,14 @@ def _summary(plan: Plan) -> str:
     models = (
         f"{model.name} {model.state} {model.cause.code if model.cause else ''} "
         f"{[line.placement for line in model.pipelines]} retiring {len(model.retiring)} "
-        f"context {planned_context(model)}/{model.full_context}"
+        f"context {planned_context(model)}/{model.full_context} images {not model.why_no_images}"
         for model in plan.models
     )
-    return "; ".join((*models, *(f"{n} pending {c.code}" for n, c in plan.pending.items())))
+    pending = (f"{name} pending {cause.code}" for name, cause in plan.pending.items())
+    lacks = (
+        f"{name} lacks {old.lacks}" for name in plan.baselines if (old := plan.unmet_service(name))
+    )
+    return "; ".join((*models, *pending, *lacks))
 
 
 def run(seed: int) -> None:

@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.plan_memory import bytes_reserved_by_models, planned_context, usable_bytes
 from pxd.cluster.plans import Plan, spares_as_pipelines
 from pxd.cluster.records import ModelOnDisk, StageReport
 from pxd.models.errors import ModelError
-from pxd.serving.context import context_limits
 from pxd.serving.leader import Leader as LeaderLoop
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.notice import WaitNotice

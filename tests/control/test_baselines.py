@@ -1,4 +1,4 @@
-"""Rules 9 and 10, with a real model's cost on a PC and Macs."""
+"""Rule 9, with a real model's cost on a PC and Macs."""
 
 import pytest
 from msgspec.structs import replace
@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.records import ModelDemand, PeerLink
-from pxd.control.baselines import REPAIR_WAIT_S
+from pxd.control.floors import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning.context import MAX_RAM_CONTEXT
@@ -50,14 +50,14 @@ async def restart(leader: Leader) -> Leader:
 async def test_layers_wait_for_a_slow_laptop_rather_than_go_to_a_cpu(clock: MockClock) -> None:
     leader = Leader(Qwen(description), a=1)
     await join(leader, ram_gib=32, a="rtx-5070-ti", b="m4-16")
-    leader.keep_busy("sums")
+    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True),))
     leader.cluster.members["b"].state = "dead"
     await leader.run_for(REPAIR_WAIT_S - 10)
-    assert leader.model().cause.code == "slow-repair"
+    assert leader.model().cause.lack == "speed"
     await leader.run_for(20)
     leader.obey()
     await leader.run_for(5)
-    assert leader.plan.baselines["sums"].is_degraded
+    assert leader.plan.baselines["sums"].lacks == ("speed",)
 
 
 @pytest.mark.parametrize("head", ["a", "b"])
@@ -72,7 +72,7 @@ async def test_context_and_split_outlast_a_restart_of_all(head: str, clock: Mock
     await join(restarted, a="rtx-3090")
     assert not restarted.model().pipelines
     assert "b is offline" in restarted.reason()
-    assert "would fit" in restarted.reason()
+    assert "would have only" in restarted.reason()
     await join(restarted, b="rtx-3090")
     assert restarted.model().pipelines[0].placement == placement
 
@@ -88,7 +88,7 @@ async def test_a_lone_pc_that_restarts_into_a_game_is_degraded_for_as_long(
     restarted = await restart(before)
     restarted.record("a", devices=(replace(gpu, offer=1 << 30), cpu), reserved=record.reserved)
     await join(restarted)
-    assert restarted.plan.baselines["sums"].is_degraded
+    assert restarted.plan.baselines["sums"].lacks == ("speed",)
 
     restarted.record("a", devices=(gpu, cpu))
     contexts = set()
@@ -104,13 +104,14 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
     delay_s: int, clock: MockClock
 ) -> None:
     before = Leader(Qwen(description), a=1)
+    before.choose("sums", "encoder")
     await join(before, a="m4-max-128", b="rtx-5070-ti")
     [pipeline] = before.model().pipelines
     assert pipeline.nodes == {"a", "b"}
     records = {name: member.record for name, member in before.cluster.members.items()}
 
     restarted = await restart(before)
-    restarted.choose("sums", "encoder")  # Having no baseline must not make it a new pin.
+    restarted.choose("sums", "encoder")
     await restarted.run_for(delay_s)
     restarted.add("b", 1)
     for name, record in records.items():
@@ -121,6 +122,24 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
 
     await join(restarted)
     assert restarted.model().pipelines[0].nodes == {"a"}, "the link is still slow after the load"
+
+
+async def test_a_baseline_saved_before_it_had_images_and_pins_is_read(clock: MockClock) -> None:
+    saved = {
+        "revision": "m",
+        "options": {},
+        "context": 65_536,
+        "pipeline": "0123456789abcdef",
+        "placement": [["a", 0, 32], ["b", 32, 64]],
+        "host_layers": 0,
+        "machines": {"a": "a", "b": "b"},
+        "session_s": 300.0,
+        "is_degraded": False,
+    }
+    leader = Leader(Qwen(description), a=1)
+    await leader.view.save(baselines={"sums": saved})
+    await join(leader, a="rtx-3090")
+    assert leader.model().cause.machines == ("b",)
 
 
 async def test_a_repair_takes_a_second_pcs_card_rather_than_a_cpu(clock: MockClock) -> None:

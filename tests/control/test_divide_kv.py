@@ -83,6 +83,7 @@ async def test_the_context_follows_the_machines(clock: MockClock) -> None:
     assert sorted(*nodes(leader.model().pipelines)) == ["a", "b"]
     assert alone < 65_536 <= tokens(leader)[0]
     leader.cluster.members["b"].state = "dead"
+    leader.view.banned = frozenset("b")
     await settle(leader)
     assert tokens(leader) == [alone]
 

@@ -73,6 +73,15 @@ async def test_a_model_that_fits_only_as_text_sees_once_a_machine_joins(clock: M
     assert ("vision" in view.capabilities, view.vision_memory) == (True, 2 * GIB)
 
 
+async def test_an_encoder_that_never_fitted_is_loaded_once_memory_is_free(clock: MockClock) -> None:
+    leader = Leader(seeing(), a=9)
+    await settle(leader)
+    [device] = leader.cluster.members["a"].record.devices
+    leader.record("a", devices=(replace(device, offer=12 * GIB),))
+    await settle(leader)
+    assert leader.model().why_no_images is None
+
+
 async def test_vision_that_is_asked_for_waits_for_memory(clock: MockClock) -> None:
     leader = Leader(seeing(), a=9)
     await settle(leader)

@@ -112,6 +112,7 @@ class AccessControl:
         self._files = files
         self.ring = ring
         self.bans = bans
+        cluster.banned = bans.banned
         self.api_keys = api_keys
         self._enforce = enforce
         self._state_lock = trio.Lock()
@@ -468,6 +469,7 @@ class AccessControl:
                     log.info("%s changed the API keys", source)
                 banned_before = self.bans.banned
                 self.bans = merged_bans
+                self._cluster.banned = merged_bans.banned
                 self.api_keys = merged_keys
                 await self._store()
                 self._log_change(banned_before, source)

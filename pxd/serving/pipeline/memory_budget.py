@@ -42,12 +42,10 @@ def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) 
         model = plan.model(model.name) or model
     # The stages share the spare RAM equally. The record may not list this one yet.
     num_stages = max(1, len(host.cluster.record.stages))
-    # An allocation must fail rather than settle for less than was asked for, or has been served.
-    min_context = model.options.context or (plan.served_context(model.name) if plan else 0)
     return CacheTarget(
         kv_bytes=stage.kv_bytes,
         context=stage.context,
-        min_context=min(stage.context, min_context),
+        min_context=min(stage.context, model.options.context),
         host_bytes=_get_unreserved_ram_bytes(host) // num_stages,
         layout=stage.layout,
     )

@@ -43,7 +43,6 @@ from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
     LoadSpec,
-    NoMemory,
     StageInfo,
     ValidationResults,
 )
@@ -383,7 +382,6 @@ class Supervisor:
             self.reload("because its files were changed", corrupt=True)
             return None
         self._check_fault_is_gone(selection, info)
-        self._check_context_is_kept(info)
         if not matches_baseline(info.findings.baseline, stored_results.baseline):
             # Something has changed that the key does not cover: a driver, or data on a bad disk.
             log.warning("stage %s computes different values than at its last load", self.assignment)
@@ -451,14 +449,6 @@ class Supervisor:
             left_out=selection.left_out,
             is_memory_promised=sys.platform == "darwin" and settings.memory is not None,
         )
-
-    def _check_context_is_kept(self, info: StageInfo) -> None:
-        """Raise `NoMemory` if a lack of free memory would shorten the model's context."""
-        plan = self._host.cluster.plan
-        served = plan.served_context(self.assignment.model.name) if plan else 0
-        # A cache that is allocated all at once has been held to `LoadSpec.min_context`.
-        if info.clipped and info.allocated_bytes is None and info.capabilities.kv_tokens < served:
-            raise NoMemory(f"too little memory is free for its context of {served:,} tokens")
 
     def _check_fault_is_gone(self, selection: Selection, info: StageInfo) -> None:
         """After a failed health check, raise `ExecutorDied` if the new process is wrong too."""

@@ -30,11 +30,12 @@ from pxd.chat.tokenization.tokenizer_process import (
     TokenizerProcess,
 )
 from pxd.cluster.causes import Cause
+from pxd.cluster.context_limits import listed_context
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
 from pxd.serving.cluster import Cluster
-from pxd.serving.context import context_limits, explain_context
+from pxd.serving.context import explain_too_long
 from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.requests.deadline import RequestContext
@@ -161,6 +162,7 @@ class ChatIngress:
         )
         name = await self.loader.find(model, deadline=request.client_deadline)
         hold = self.loader.create_hold(name)
+        hold.has_images = bool(list_images(as_chat(prompt)))
         try:
             with trio.move_on_at(request.deadline):
                 planned = await self._wait_for_model(hold, request.notice, request.client_deadline)
@@ -181,7 +183,7 @@ class ChatIngress:
         # The prompt is not tokenized yet, so it asks for a context of 0 tokens.
         await self.loader.wait_until_ready(hold, 0, notice.set, deadline)
         model = self.cluster.get_model_plan(hold.model)
-        assert model is not None, "a model that serves is in the plan"
+        assert model is not None, "only a model in the plan can tokenize"
         return model
 
     async def count_tokens(
@@ -216,6 +218,9 @@ class ChatIngress:
         except NotReady:
             return ""
         planned = self.cluster.get_model_plan(name)
+        plan = self.cluster.plan
+        if planned and planned.why_no_images and plan and plan.has_served_images(name):
+            return ""  # The request waits for them to come back.
         if planned and planned.spec.is_known:
             return self._explain_no_image_support(planned)
         if self.cluster.model_settings.for_model(name).options.vision == "off":
@@ -298,9 +303,10 @@ class ChatIngress:
         tenant: str,
     ) -> tuple[EncodedPrompt, Task]:
         """Tokenize a prompt within the context that the cluster has. Raises `RequestError`."""
-        # Nothing is advertised while the model has no pipeline.
-        context = context_limits(model, self.cluster.members).advertised or model.max_context
-        explain_limit = partial(explain_context, model, self.cluster.plan, self.cluster.members)
+        plan = self.cluster.plan
+        # Nothing may be listed while the model has no pipeline.
+        context = listed_context(model, plan, self.cluster.members) or model.max_context
+        explain_limit = partial(explain_too_long, model, plan, self.cluster.members)
         limit_in_errors = context
         if generation.embeds:
             limit_in_errors = min(tokenizer.vocabulary.embedding.max_tokens or context, context)

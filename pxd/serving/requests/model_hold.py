@@ -39,15 +39,20 @@ class ModelHold:
     state: Literal["waiting", "running", "released"] = "released"
     num_tokens: int = 0
     """The context that the prompt needs; 0 until it is tokenized."""
+    has_images: bool = False
+    waiting_tokens: int = 0
+    """While it waits, `num_tokens` without the rounding. A small context may just fit that."""
 
     def set(self, state: Literal["waiting", "running"], tokens: int) -> None:
         """Set the state, and the context that the prompt needs now."""
+        waiting_tokens = tokens if state == "waiting" else 0
         if tokens and state == "running":
             tokens += TOKEN_GRANULARITY // 2  # For the output.
         tokens = min(math.ceil(tokens / TOKEN_GRANULARITY) * TOKEN_GRANULARITY, MAX_CONTEXT)
-        if (state, tokens) != (self.state, self.num_tokens):
+        if (state, tokens, waiting_tokens) != (self.state, self.num_tokens, self.waiting_tokens):
             self.state = state
             self.num_tokens = tokens
+            self.waiting_tokens = waiting_tokens
             self.on_change(self)
 
     def release(self) -> None:

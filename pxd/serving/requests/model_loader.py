@@ -15,7 +15,7 @@ trio's clock.
 """
 
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -23,7 +23,7 @@ import msgspec
 import trio
 
 from pxd.cluster.demand import ModelUse
-from pxd.cluster.records import MAX_DEMANDS, ModelDemand
+from pxd.cluster.records import MAX_DEMANDS, ModelDemand, WaitingPrompt
 from pxd.serving.cluster import ChangeSignal, Cluster
 from pxd.serving.model_progress import ModelProgress
 from pxd.serving.requests.find_model import find_model
@@ -152,10 +152,12 @@ class ModelLoader:
         hold = self.create_hold(name)
         requests = self._mark_used(name, None if is_pinned else keep_alive)
         requests.leases.add(lease)
+        # A request that only loads the model has no prompt to come, so it counts as the shortest.
+        tokens = 0 if capability or cluster.status(name).ready_pipeline_ids else 1
         try:
             with lease.scope:
                 try:
-                    await self.wait_until_ready(hold, 0, notice.set, deadline)
+                    await self.wait_until_ready(hold, tokens, notice.set, deadline)
                 finally:
                     hold.release()
                     notice.set("")
@@ -235,7 +237,7 @@ class ModelLoader:
         This also returns if the prompt is too long for any pipeline. The caller checks for that.
 
         Args:
-            tokens: The context that the prompt needs; 0 waits only for the model.
+            tokens: The context that the prompt needs; 0 waits only until it can be tokenized.
             report_wait: Is called with the reason for the wait, and the progress of a load.
             deadline: The client's deadline, or infinity. It replaces the usual limit on how long
                 a request waits for an outage to end.
@@ -247,12 +249,13 @@ class ModelLoader:
         name = hold.model
         has_deadline = deadline < math.inf
         deadline = min(deadline, trio.current_time() + MAX_TIMEOUT_S)
+        began = trio.current_time()
         last_reason = ""
         stalled_at = math.inf
         while True:
             changed = self._cluster.changed.event
             now = trio.current_time()
-            obstacle = self._obstacles.find(name, tokens, is_running=hold.state == "running")
+            obstacle = self._obstacles.find(hold, tokens, waiting_since=began)
             if obstacle is None:
                 hold.set("running", tokens)
                 return
@@ -437,6 +440,7 @@ class ModelLoader:
             old,
             serial=requests.serial,
             waiting=waiting,
+            prompts=_summarize_waiting_prompts(requests.holds),
             running=self._is_running(name, requests),
             tokens=tokens,
             stop=requests.stop_serial if trio.current_time() < requests.stop_until else 0,
@@ -460,3 +464,17 @@ class ModelLoader:
             and self._is_planned(name)
             and bool(self._get_cluster_usage(name).keep_alive)
         )
+
+
+def _summarize_waiting_prompts(holds: Iterable[ModelHold]) -> tuple[WaitingPrompt, ...]:
+    """Return `ModelDemand.prompts`."""
+    prompts = {
+        WaitingPrompt(hold.waiting_tokens, hold.has_images)
+        for hold in holds
+        if hold.state == "waiting" and (hold.waiting_tokens or hold.has_images)
+    }
+    extremes = set()
+    for has_images in (False, True):
+        if alike := [prompt for prompt in prompts if prompt.has_images == has_images]:
+            extremes |= {min(alike), max(alike)}
+    return tuple(sorted(extremes))

@@ -4,7 +4,8 @@ The same rules apply to a new request and to one that is resubmitted after a fai
 
 A request waits as long as its model is on its way, such as while it loads. If a model has served
 and then stopped (an *outage*), requests wait up to `OUTAGE_S` for it to return. If it cannot be
-loaded and never served, they fail at once. `ModelLoader.wait_until_ready` does the waiting.
+loaded and never served, they fail at once. A request that needs what a degraded model lacks waits
+for `OUTAGE_S` too. `ModelLoader.wait_until_ready` does the waiting.
 """
 
 import math
@@ -13,18 +14,19 @@ from typing import NamedTuple
 
 import trio
 
+from pxd.cluster.context_limits import context_limits, listed_context
 from pxd.cluster.drained_nodes import is_stopped_by_drain
 from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.plans import ModelPlan
 from pxd.serving.cluster import Cluster
-from pxd.serving.context import context_limits
 from pxd.serving.model_manager.offline import (
     MissingMachines,
     find_missing_machines,
     list_alternative_models,
 )
 from pxd.serving.requests.generation import CannotLoad, NotReady, RequestError
-from pxd.views.causes import explain_cause
+from pxd.serving.requests.model_hold import ModelHold
+from pxd.views.causes import explain_cause, explain_degraded
 from pxd.views.formats import format_list
 
 OUTAGE_S = 120.0
@@ -101,31 +103,56 @@ class Obstacles:
         self._outages = outages
         self._describing = {name for name, code in codes.items() if code == "describing"}
 
-    def find(self, name: str, tokens: int, *, is_running: bool) -> Obstacle | None:
+    def find(self, hold: ModelHold, tokens: int, *, waiting_since: float) -> Obstacle | None:
         """Return what a prompt that needs a context of `tokens` has to wait for.
 
-        None means that a pipeline can take the prompt, or that it is too long anyway. A prompt
-        that `is_running` may still use a model that is stopping or being updated.
+        None means that a pipeline can take the prompt, or that it is too long anyway. With 0
+        `tokens`, it means that the prompt can be tokenized. A prompt that is running may still use
+        a model that is stopping or being updated.
         """
         cluster = self._cluster
+        name = hold.model
+        is_running = hold.state == "running"
         model = cluster.get_model_plan(name)
         status = cluster.status(name)
         if model and status.ready_pipeline_ids:
             if not is_running and not cluster.model_settings.is_current(name, model.spec.revision):
                 return _make_wait_obstacle(f"{name} is being updated", awaits_turn=False)
             if status.state == "serving" or is_running:
-                return self._check_kv_capacity(model, tokens)
+                return self._check_capacity(model, hold, tokens, waiting_since)
+        awaits_machine = status.cause is not None and status.cause.code == "awaits-machine"
+        if awaits_machine and not find_missing_machines(cluster, name):
+            # Whether the leader loads what fits depends on the prompt's length.
+            if model and not tokens and not self._lacks_images(model, hold):
+                return None
+            why = explain_cause(status.cause, name, cluster.members)
+            return _make_degraded_obstacle(why, waiting_since)
         return self._diagnose_unavailable_model(name, model, status)
 
-    def _check_kv_capacity(self, model: ModelPlan, tokens: int) -> Obstacle | None:
-        """Return an obstacle if the prompt will fit only once a KV cache has grown."""
-        if not tokens:
+    def _check_capacity(
+        self, model: ModelPlan, hold: ModelHold, tokens: int, waiting_since: float
+    ) -> Obstacle | None:
+        """Return an obstacle if the prompt needs context or images that have yet to come back."""
+        cluster = self._cluster
+        lacks_images = self._lacks_images(model, hold)
+        if not tokens and not lacks_images:
             return None
-        limits = context_limits(model, self._cluster.members)
+        limits = context_limits(model, cluster.members)
+        listed = listed_context(model, cluster.plan, cluster.members)
+        if lacks_images or max(limits.advertised, limits.available) < tokens <= listed:
+            why = explain_degraded(model.name, cluster.plan, cluster.members)
+            return _make_degraded_obstacle(why or f"{model.name} is being replanned", waiting_since)
         if limits.available < tokens <= limits.advertised:
             message = f"{model.name} is waiting for memory for {tokens:,} tokens"
             return _make_wait_obstacle(message, awaits_turn=True)
         return None
+
+    def _lacks_images(self, model: ModelPlan, hold: ModelHold) -> bool:
+        """Whether a prompt has images, and the model has lately lost its vision encoder."""
+        plan = self._cluster.plan
+        if not (hold.has_images and model.why_no_images and plan):
+            return False
+        return plan.has_served_images(model.name)
 
     def _diagnose_unavailable_model(
         self, name: str, model: ModelPlan | None, status: ModelStatus
@@ -183,3 +210,7 @@ class Obstacles:
 
 def _make_wait_obstacle(text: str, *, awaits_turn: bool) -> Obstacle:
     return Obstacle(NotReady(text), awaits_turn=awaits_turn)
+
+
+def _make_degraded_obstacle(text: str, waiting_since: float) -> Obstacle:
+    return Obstacle(NotReady(text, retry_after=10), waiting_since + OUTAGE_S, is_temporary=True)

@@ -42,9 +42,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import trio
 
+from pxd.cluster.context_limits import context_limits
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.serving.context import context_limits, explain_context
+from pxd.serving.context import explain_too_long
 from pxd.serving.metrics import RequestTimer
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.requests.attempt import RequestAttempt, estimate_output_bytes
@@ -316,7 +317,7 @@ class RequestStream:
         limits = context_limits(model, cluster.members)
         context = max(limits.advertised, limits.available)
         if self._context_needed > context:
-            why = explain_context(model, cluster.plan, cluster.members)
+            why = explain_too_long(model, cluster.plan, cluster.members)
             raise ContextExceeded(num_tokens, context, why, None)
         # A user may have set a shorter context since the request began.
         context_left = (

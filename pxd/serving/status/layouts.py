@@ -1,9 +1,9 @@
 """Reports the layouts that stages have allocated, which may be less than the plan gave them."""
 
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.planning.model import Layout
-from pxd.serving.context import context_limits
 from pxd.views.layout import LayoutView, make_layout_view
 
 

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from pxd.cluster.context_limits import context_limits, listed_context
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.cluster.membership.member_list import Member
@@ -40,7 +41,7 @@ from pxd.planning.model import (
 )
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.cluster import Cluster
-from pxd.serving.context import context_limits, explain_context, is_too_short_for_agents
+from pxd.serving.context import explain_context, is_too_short_for_agents
 from pxd.serving.context_price import estimate_context_price
 from pxd.serving.model_manager.offline import find_missing_machines, offline_models
 from pxd.serving.status.limitations import list_limitations
@@ -273,7 +274,7 @@ def model_views(
                 cause=status.cause.code if status.cause else None,
                 shortage=explain_missing_memory(status.cause, model.name, members),
                 layers=model.layers,
-                context=limits.advertised,
+                context=listed_context(model, plan, members),
                 max_context=model.max_context,
                 context_note=explain_context(model, plan, members, earlier_context),
                 context_warning=is_too_short_for_agents(model, limits.advertised),

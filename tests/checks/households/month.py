@@ -253,7 +253,8 @@ class Month:
         try:
             self._check_answer(answer)
         except Refusal as error:
-            if self._laptop.name not in str(error) or not home.model().is_blocked:
+            model = home.model()
+            if self._laptop.name not in str(error) or not (model.is_blocked or model.is_degraded):
                 raise
         self._check_without(self._laptop)
 
@@ -287,7 +288,8 @@ class Month:
             time.sleep(POLL_S)
 
     def _check_context(self, model: ModelView) -> None:
-        """No status excuses a shorter context: it makes an agent cut its history short."""
+        """Within an hour, no status excuses listing a shorter context: it makes an agent cut its
+        history short."""
         is_shorter = model.state == "serving" and model.context < self._context
         self._home.expect(not is_shorter, Promise.KEEPS, f"its context is {model.context:,}")
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.conversation import MessageImage
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import PipelinePlan, RankPlan, StagePlan, pipeline_id
 from pxd.cluster.records import StageReport, StageState
@@ -23,7 +24,6 @@ from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
 from pxd.models import DEMO_DIRECTORY
 from pxd.process.child_process import worker_environment
-from pxd.serving.context import context_limits
 from pxd.serving.pipeline import group_ranks
 from pxd.serving.requests import recovery
 from pxd.serving.requests.generation import Generation, GenerationFailed, Message, Sampling

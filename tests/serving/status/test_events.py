@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import LostAnswers
+from pxd.control.rollout import SPARE_TTL_S
 from pxd.serving.status import events
 from pxd.serving.status.event_log import EventLog, read_history
 from pxd.serving.status.events import EventHistory
@@ -257,7 +258,7 @@ def test_a_model_that_stays_down_after_a_silence_is_reported(ben: NodeView) -> N
     anna.sees(SILENT_BEN, CARL, ON_ALL)
     down = model(state="loading", reason="why")
     anna.sees(ben, CARL, down)
-    assert anna.sees(ben, CARL, down, after=600) == ["m stopped responding: why"]
+    assert anna.sees(ben, CARL, down, after=SPARE_TTL_S) == ["m stopped responding: why"]
 
 
 def test_neither_loads_nor_a_flapping_machine_displace_a_death() -> None:

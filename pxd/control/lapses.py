@@ -1,0 +1,117 @@
+"""Suspends a pipeline while one of its machines is absent, and resumes it afterwards.
+
+A machine is *absent* if it is offline or stopped. It is *silent* if it has not said goodbye and its
+port does not refuse connections, as when it sleeps. Its executors may then still have their KV.
+"""
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from pxd.cluster.causes import MAX_CAUSE_ITEMS
+from pxd.cluster.pipeline_status import Members, head_report
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, SuspendedPipeline
+from pxd.control.inputs import inputs_from_records, schedulable_nodes
+from pxd.control.snapshot import Snapshot
+from pxd.planning.replan import prefill_seconds
+from pxd.planning.tensor_parallel.groups import devices_of
+
+
+def update_suspended(snapshot: Snapshot) -> Plan | None:
+    """Return the plan that `reconcile` starts from.
+
+    A pipeline whose machines are back is among `pipelines` again, as if it had never left. One that
+    has just lost a machine is listed as `suspended` too.
+    """
+    if snapshot.plan is None:
+        return None
+    models = (_suspend(_resume(model, snapshot.members), snapshot) for model in snapshot.models)
+    return replace(snapshot.plan, models=tuple(models))
+
+
+def find_absent_machines(machines: Mapping[str, str], members: Members) -> tuple[str, ...]:
+    """Name those of `machines` (names by peer id) that are offline, or about to stop."""
+    names = [
+        name
+        for node, name in machines.items()
+        if node not in members or not members[node].is_live or members[node].record.leaving
+    ]
+    return tuple(sorted(names)[:MAX_CAUSE_ITEMS])
+
+
+def name_machines(pipeline: PipelinePlan, members: Members) -> dict[str, str]:
+    return {node: members[node].record.name for node in sorted(pipeline.nodes)}
+
+
+def _resume(model: ModelPlan, members: Members) -> ModelPlan:
+    present = {record.id for record in schedulable_nodes(members)}
+    pipelines = list(model.pipelines)
+    suspended = []
+    for entry in model.suspended:
+        pipeline = entry.pipeline
+        if not pipeline.nodes <= present:
+            suspended.append(entry)
+            continue
+        # The other side of a partition may have repaired it.
+        devices = devices_of(pipeline.placement)
+        is_in_use = any(devices & devices_of(other.placement) for other in pipelines)
+        is_loaded = all(_is_loaded(model, stage, members) for stage in pipeline.stages)
+        if not pipelines or (is_loaded and not is_in_use):
+            pipelines.append(pipeline)
+    if len(pipelines) == len(model.pipelines):
+        return replace(model, suspended=tuple(suspended))
+    in_use = {stage for pipeline in pipelines for stage in pipeline.placement}
+    return replace(
+        model,
+        pipelines=tuple(pipelines),
+        retiring=tuple(old for old in model.retiring if old not in pipelines),
+        spares=tuple(spare for spare in model.spares if spare.device_and_layers not in in_use),
+        suspended=tuple(suspended),
+        state="planned",
+        cause=None,
+    )
+
+
+def _is_loaded(model: ModelPlan, stage: StagePlan, members: Members) -> bool:
+    return any(
+        (report.model, report.device, report.start, report.end)
+        == (model.name, stage.device, stage.start, stage.end)
+        for report in members[stage.node].record.stages
+    )
+
+
+def _suspend(model: ModelPlan, snapshot: Snapshot) -> ModelPlan:
+    members = snapshot.members
+    suspended = {entry.pipeline.id: entry for entry in model.suspended}
+    for pipeline in model.pipelines or model.retiring:
+        # A shard is no spare, so a tensor-parallel group begins anew.
+        has_group = any(stage.other_ranks for stage in pipeline.stages)
+        if has_group or not pipeline.nodes <= members.keys():
+            continue
+        if not all(members[node].is_live for node in pipeline.nodes):
+            suspended.setdefault(pipeline.id, _make_entry(model, pipeline, members))
+    entries = (
+        replace(entry, held_tokens=0, prefill_s=0.0) if _has_lost_kv(entry, snapshot) else entry
+        for entry in suspended.values()
+    )
+    return replace(model, suspended=tuple(entries))
+
+
+def _make_entry(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> SuspendedPipeline:
+    head = head_report(pipeline, members)
+    held_tokens = head.held_tokens if head else 0
+    prefill_s = 0.0
+    if held_tokens and model.cost:
+        records = [members[node].record for node in sorted(pipeline.nodes)]
+        inputs = inputs_from_records(model.name, model.cost, records)
+        prefill_s = prefill_seconds(inputs, pipeline.placement, held_tokens)
+    machines = tuple(name_machines(pipeline, members).items())
+    return SuspendedPipeline(pipeline, machines, held_tokens, prefill_s)
+
+
+def _has_lost_kv(entry: SuspendedPipeline, snapshot: Snapshot) -> bool:
+    """Whether one of its machines is known to be more than silent."""
+    nodes = entry.pipeline.nodes
+    known = (snapshot.members[node] for node in nodes if node in snapshot.members)
+    has_ended = any(member.state == "left" or member.vanished for member in known)
+    return has_ended or not snapshot.dismissed.isdisjoint(nodes)

@@ -1,0 +1,116 @@
+"""Rule 9 as requests meet it: through `ModelLoader`, with the real leader."""
+
+import math
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.context_limits import listed_context
+from pxd.cluster.records import FormerMember
+from pxd.control.baselines import LISTED_S
+from pxd.control.floors import REPAIR_WAIT_S
+from pxd.planning.model import VisionCost
+from pxd.serving.context import explain_too_long
+from pxd.serving.requests.generation import NotReady
+from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.obstacles import OUTAGE_S
+from tests.control.household import LOAD_S, Household
+from tests.control.leader import GIB
+
+LONG_PROMPT = 50_000
+
+
+def split_for_context() -> Household:
+    """The model fits on a, but needs b for an agent's context."""
+    return Household("agent", a=10, b=6)
+
+
+def set_state(house: Household, state: str) -> None:
+    house.cluster.members["b"].state = state
+    house.told()
+
+
+def listed(house: Household, name: str = "agent") -> int:
+    return listed_context(house.model(name), house.plan, house.cluster.members)
+
+
+async def test_a_chat_is_served_while_a_long_prompt_waits_for_the_machine(clock: MockClock) -> None:
+    async with split_for_context().running() as house:
+        before = listed(house)
+        set_state(house, "left")
+        with pytest.raises(NotReady, match=r"^b is offline.* only [\d,]+ tokens.*`pxd forget b`"):
+            await house.request("agent", at="a", tokens=LONG_PROMPT)
+        assert not house.model("agent").pipelines
+        assert await house.request("agent", at="a") < LOAD_S + 1
+        began = trio.current_time()
+        with pytest.raises(NotReady, match=r"^b is offline.* of its 65,536 tokens"):
+            await house.request("agent", at="a", tokens=LONG_PROMPT)
+        assert trio.current_time() - began == pytest.approx(OUTAGE_S)
+        assert listed(house) == before
+        set_state(house, "alive")
+        assert await house.request("agent", at="a", tokens=LONG_PROMPT) < LOAD_S + 2
+
+
+async def test_a_request_without_a_prompt_loads_what_fits(clock: MockClock) -> None:
+    async with split_for_context().running() as house:
+        set_state(house, "left")
+        await trio.sleep(1)
+        async with house.loaders["a"].use("agent", WaitNotice(), capability="") as lease:
+            assert REPAIR_WAIT_S < lease.waited_s < OUTAGE_S
+
+
+async def test_after_an_hour_the_list_shows_what_fits_and_errors_name_the_machine(
+    clock: MockClock,
+) -> None:
+    async with split_for_context().running() as house:
+        before = listed(house)
+        set_state(house, "left")
+        await trio.sleep(LISTED_S - 10)
+        assert listed(house) == before
+        await trio.sleep(LOAD_S + 20)
+        assert 0 < listed(house) < LONG_PROMPT
+        why = explain_too_long(house.model("agent"), house.plan, house.cluster.members)
+        assert why.startswith("b is offline")
+
+
+@pytest.mark.parametrize("command", ["forget", "kick"])
+async def test_dismissing_the_machine_ends_the_hour(clock: MockClock, command: str) -> None:
+    async with split_for_context().running() as house:
+        set_state(house, "dead")
+        await trio.sleep(5)
+        if command == "forget":
+            house.record("a", former_members=(FormerMember("b", 0, "forgotten", 0.0),))
+        else:
+            house.view.banned = frozenset("b")
+        house.told()
+        await trio.sleep(LOAD_S + 5)
+        assert house.view.status("agent").state == "serving"
+        assert listed(house) < LONG_PROMPT
+
+
+async def test_a_prompt_with_images_waits_for_the_machine_that_made_room_for_them(
+    clock: MockClock,
+) -> None:
+    house = Household("red", a=9, b=6)
+    house.models.encoders["red"] = VisionCost(GIB, GIB)
+    loader = house.loaders["a"]
+
+    async def send_image() -> None:
+        hold = loader.create_hold("red")
+        hold.has_images = True
+        try:
+            await loader.wait_until_ready(hold, 100, WaitNotice().set, math.inf)
+        finally:
+            hold.release()
+
+    async with house.running():
+        set_state(house, "left")
+        with pytest.raises(NotReady, match=r"^b is offline.* would take no images"):
+            await send_image()
+        await house.request("red", at="a")
+        with pytest.raises(NotReady, match=r"^b is offline, so red takes no images"):
+            await send_image()
+        set_state(house, "alive")
+        with trio.fail_after(LOAD_S + 5):
+            await send_image()
