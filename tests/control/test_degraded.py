@@ -4,12 +4,14 @@ import math
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.context_limits import listed_context
 from pxd.cluster.records import FormerMember
 from pxd.control.baselines import LISTED_S
 from pxd.control.floors import REPAIR_WAIT_S
+from pxd.control.rollout import SPARE_TTL_S
 from pxd.planning.model import VisionCost
 from pxd.serving.context import explain_too_long
 from pxd.serving.requests.generation import NotReady
@@ -87,6 +89,26 @@ async def test_dismissing_the_machine_ends_the_hour(clock: MockClock, command: s
         await trio.sleep(LOAD_S + 5)
         assert house.view.status("agent").state == "serving"
         assert listed(house) < LONG_PROMPT
+
+
+@pytest.mark.parametrize(
+    ("state", "wait_s"), [("dead", SPARE_TTL_S), ("left", OUTAGE_S)], ids=["asleep", "stopped"]
+)
+async def test_an_interrupted_answer_waits_as_long_as_its_kv_is_kept(
+    state: str, wait_s: float, clock: MockClock
+) -> None:
+    async with split_for_context().running() as house:
+        for member in house.cluster.members.values():
+            stages = (replace(stage, held_tokens=LONG_PROMPT) for stage in member.record.stages)
+            member.record = replace(member.record, stages=tuple(stages))
+        set_state(house, state)
+        began = trio.current_time()
+        loader = house.loaders["a"]
+        hold = loader.create_hold("agent")
+        hold.is_interrupted = True
+        with pytest.raises(NotReady, match=r"\bb\b"):
+            await loader.wait_until_ready(hold, LONG_PROMPT, WaitNotice().set, math.inf)
+        assert trio.current_time() - began == pytest.approx(wait_s, abs=5)
 
 
 async def test_a_prompt_with_images_waits_for_the_machine_that_made_room_for_them(

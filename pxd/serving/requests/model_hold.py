@@ -40,6 +40,8 @@ class ModelHold:
     num_tokens: int = 0
     """The context that the prompt needs; 0 until it is tokenized."""
     has_images: bool = False
+    is_interrupted: bool = False
+    """Whether a head has worked on the prompt, and has given it back."""
     waiting_tokens: int = 0
     """While it waits, `num_tokens` without the rounding. A small context may just fit that."""
 

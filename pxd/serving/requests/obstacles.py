@@ -1,11 +1,10 @@
 """Says what keeps a request from running, and for how long it is worth waiting.
 
-The same rules apply to a new request and to one that is resubmitted after a failure.
-
 A request waits as long as its model is on its way, such as while it loads. If a model has served
 and then stopped (an *outage*), requests wait up to `OUTAGE_S` for it to return. If it cannot be
 loaded and never served, they fail at once. A request that needs what a degraded model lacks waits
-for `OUTAGE_S` too. `ModelLoader.wait_until_ready` does the waiting.
+for `OUTAGE_S` too. One that a nap has interrupted waits for as long as its KV is kept.
+`ModelLoader.wait_until_ready` does the waiting.
 """
 
 import math
@@ -110,6 +109,15 @@ class Obstacles:
         `tokens`, it means that the prompt can be tokenized. A prompt that is running may still use
         a model that is stopping or being updated.
         """
+        obstacle = self._find(hold, tokens, waiting_since)
+        model = self._cluster.get_model_plan(hold.model)
+        is_napping = model is not None and any(entry.held_tokens for entry in model.suspended)
+        if obstacle and obstacle.is_temporary and hold.is_interrupted and is_napping:
+            # The leader ends this wait, when it gives up the suspended pipeline.
+            return obstacle._replace(give_up_at=_KEEP_WAITING, awaits_turn=True)
+        return obstacle
+
+    def _find(self, hold: ModelHold, tokens: int, waiting_since: float) -> Obstacle | None:
         cluster = self._cluster
         name = hold.model
         is_running = hold.state == "running"

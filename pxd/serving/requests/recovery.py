@@ -413,6 +413,7 @@ class RequestStream:
         self._raise_if_fatal(failure)
         reason = failure.message
         self._is_recovering = True
+        self._model_hold.is_interrupted = True
         if failure.code == "silence" and self._retry_budget.can_fail_over:
             self._retry_budget.record_failover()
             pause = 0.0

@@ -39,6 +39,8 @@ INTERRUPTED_ANSWER_TOKENS = 200
 OUTPUT_TOKENS_PER_QUESTION = 100
 NAP_S = 60.0
 GAP_S = 8.0
+LOST_ANSWER_TIMEOUT_S = 180.0
+"""Without it, an answer that no other machine can finish would wait for over ten minutes."""
 GAME_SHARE = 0.9
 """What a game takes of a card's offer."""
 
@@ -246,6 +248,7 @@ class Month:
         """The others finish the answer, or its error names the laptop."""
         home = self._home
         self._agent = home.open_chat("agent", home.owner, 2 * CHUNK_TOKENS)
+        self._agent.options["timeout"] = LOST_ANSWER_TIMEOUT_S
         answer = self._agent.send_in_background(GUEST_TOKENS, INTERRUPTED_ANSWER_TOKENS)
         self._agent.wait_for_first_token()
         self._laptop.sleep()

@@ -55,6 +55,8 @@ class Chat:
         self._answer = ""
         self._is_answering = Event()
         self._is_cancelled = False
+        self.options: dict[str, Any] = {}
+        """Further fields of its requests."""
         self.num_tokens = 0
         """The length of the last prompt."""
 
@@ -85,7 +87,7 @@ class Chat:
         turn = Turn(time.monotonic())
         body = {"model": self._model, "messages": self._messages, "max_tokens": num_output}
         num_answered = 0
-        for chunk in self._computer.stream_chat(body | SAMPLING, self._key):
+        for chunk in self._computer.stream_chat(body | SAMPLING | self.options, self._key):
             for choice in chunk.get("choices", ()):
                 delta = choice["delta"]
                 if piece := delta.get("content") or delta.get("reasoning_content"):
