@@ -181,9 +181,9 @@ def pipeline_status(
 
 
 def may_keep_kv(pipeline: PipelinePlan, status: PipelineStatus, members: Members) -> bool:
-    """Whether the stages that are not ready may still have their KV: they are silent, or spares."""
+    """Whether all stages may still have their KV: each is ready, out of reach, or a spare."""
     has_vanished = any(members[node].vanished for node in pipeline.nodes if node in members)
-    return not has_vanished and set(status.states) <= {"ready", "dead", "planned"}
+    return not has_vanished and set(status.states) <= {"ready", "dead", "unlinked", "planned"}
 
 
 def _combine_capabilities(

@@ -195,6 +195,7 @@ class ShardEngine(Engine):
 
 def _keep_only_applied_fields(step: Step) -> Step:
     """Return the part of a rejected step that `Engine.admit` has applied."""
+    # Without `follows`: if rank 0 has refused the session, the others must not fail over it.
     return Step(
         pipeline=step.pipeline,
         session=step.session,

@@ -285,7 +285,7 @@ class Engine:
         return self._build_stage_info(runner, target.kv_bytes)
 
     def skip_to(self, layer: int) -> None:
-        """Run only layers [layer, end) in later steps, and forget all requests.
+        """Run only layers [layer, end) in later steps, and refuse the current session.
 
         The skipped layers stay loaded; `layer` = start runs them again. Offloaded blocks are valid
         only for the `layer` that stored them; their hashes depend on the pipeline. Raises

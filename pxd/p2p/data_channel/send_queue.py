@@ -3,8 +3,8 @@
 A channel can move to a better path between two frames: from a relay as soon as there is a direct
 connection, from any other path once it has been quiet for a while.
 
-Frames keep their order, and are never sent again. A stream that breaks is reported once, through
-`on_frames_lost`; one that is replaced on purpose is not
+Frames keep their order, and are never sent again. A stream that breaks, or is replaced without
+being drained, is reported once through `on_frames_lost`
 (`tests/p2p/data_channel/test_send_queue.py`).
 """
 
@@ -105,6 +105,8 @@ class FrameOutbox:
                 return stream  # Frames may still be in flight, and newer ones must not overtake.
             elif session.connection.host == channel.host:
                 return stream  # The path has not changed.
+            else:
+                self._on_frames_lost(session.peer)  # The old path may have died with frames in it.
             stream.close()
         return await self._open_new_stream(session, channel)
 

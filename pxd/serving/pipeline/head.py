@@ -285,6 +285,8 @@ class Head:
             self._handle_failed_step(scheduler, outcome)
             return []
         now = trio.current_time()
+        if self._is_paused:
+            self._timings.on_interrupted(now)
         seconds = self._timings.get_step_seconds(outcome.step, now)
         results = scheduler.step_done(outcome.step, outcome.tokens, seconds)
         self._timings.on_step_returned(outcome.step, results, now, running=scheduler.num_running)
@@ -594,7 +596,8 @@ class Head:
 
     def close_session(self, failure: Failure) -> None:
         """Discard the scheduler, and with it all that the stages have cached."""
-        if failure.code == "executor-died" and self._timings.num_in_flight:
+        has_running = self._scheduler is not None and self._scheduler.num_running > 0
+        if failure.code == "executor-died" and has_running and self._timings.num_in_flight:
             self._death_times.append(trio.current_time())
         self._return_requests(failure)
         self._scheduler = None

@@ -81,8 +81,8 @@ class Stage:
         self.supervisor = Supervisor(host, assignment, self.reporter)
         self.cancel_scope = trio.CancelScope()
         self.finished = trio.Event()
-        self.served_pipeline_id = ""
-        """The id of its pipeline or, for a spare, of the last one."""
+        self.served_pipeline = assignment.pipeline
+        """Its pipeline or, for a spare, the last one."""
         self._window = StageWindow()
         self._window_changed = ChangeSignal()
         self._running: deque[tuple[Step, float]] = deque()
@@ -110,7 +110,7 @@ class Stage:
         assignment = self.assignment
         self._neighbors = _find_neighbors(assignment)
         if assignment.is_rank_zero and not pipeline.is_spare:
-            self.served_pipeline_id = pipeline.id
+            self.served_pipeline = pipeline
             # The head may not have noticed that it was a spare, or that its daemon has restarted.
             self._on_loss("it has just joined the pipeline")
         # A model that resumes after an outage takes requests at once, and is tested meanwhile.
@@ -217,10 +217,10 @@ class Stage:
     async def _send_to_head(self, frame: ToHead) -> None:
         if isinstance(frame, Nack):
             frame = replace(frame, reason=self._prefix_name(frame.reason))
-        await self._send(self.assignment.pipeline.head, frame, b"")
+        await self._send(self.served_pipeline.head, frame, b"")
 
     async def _send(self, peer: str, frame: Step | Resend | ToHead, body: Buffer) -> None:
-        if frame.pipeline != self.assignment.pipeline.id:
+        if frame.pipeline != self.served_pipeline.id:
             return  # If that pipeline returns, `bind` reports the loss.
         try:
             await self._host.network.send(peer, frame, body)

@@ -113,7 +113,7 @@ class StageHost(StageContext):
         retiring = {pipeline.id for model in models for pipeline in model.retiring}
         for (pipeline_id, _), stage in self._stages.items():
             is_first = stage.assignment.is_first_stage
-            head = heads.get(stage.served_pipeline_id) if is_first else None
+            head = heads.get(stage.served_pipeline.id) if is_first else None
             stage.reporter.publish_metrics(
                 head or HeadReport(), is_retiring=is_first and pipeline_id in retiring
             )

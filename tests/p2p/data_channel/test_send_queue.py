@@ -92,7 +92,7 @@ async def test_a_channel_at_rest_takes_the_better_way(
     await trio.sleep(2 * IDLE_AFTER_S)
     await outbox.send(b"last")
     assert len(outbox.streams) == 2
-    assert not outbox.lost
+    assert outbox.lost == ["peer"]
 
 
 async def test_a_broken_channel_is_reported_once(outbox: Outbox, autojump_clock: MockClock) -> None:

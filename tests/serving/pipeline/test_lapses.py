@@ -166,6 +166,17 @@ async def test_a_killed_machine_leaves_no_conversation_to_wait_for(clock: MockCl
             assert home.cluster.members["a"].record.stages[0].held_tokens == 0
 
 
+async def test_a_spare_tells_the_head_that_its_kv_is_gone(clock: MockClock) -> None:
+    async with open_home() as home:
+        await home.ask()
+        async with home.away("c"):
+            await trio.sleep(1)
+            home.cluster.nodes["b"].executors[0].die("killed by signal 9")
+            await trio.sleep(2 * METRICS_INTERVAL_S)
+            assert home.cluster.members["a"].record.stages[0].held_tokens == 0
+            assert not home.cluster.nodes["a"].heads._heads[home.pipeline.id]._death_times
+
+
 @pytest.mark.parametrize("loss", ["executor restarts", "other pipeline"])
 async def test_all_begins_anew_if_a_stage_lost_its_kv_unseen(loss: str, clock: MockClock) -> None:
     async with open_home() as home:
@@ -223,6 +234,9 @@ async def test_a_link_that_stays_cut_is_named_and_keeps_the_session(clock: MockC
         home.cluster.hub.cut("b", "c")
         with pytest.raises(RequestError, match="b: it cannot reach c"):
             await home.ask()
+        for is_cut in (True, False):
+            home.cluster.update("b", unreachable=("c",) if is_cut else ())
+            home.cluster.update("c", unreachable=("b",) if is_cut else ())
         home.cluster.hub.heal("b", "c")
         await home.ask()
         assert home.session == session
