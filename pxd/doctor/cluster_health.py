@@ -60,7 +60,13 @@ def _check_nodes(facts: Facts) -> list[Finding]:
         text = formats.format_list(
             f"{node.name} has been {format_node_state(node)}" for node in dead
         )
-        results.append(findings.warning("nodes", text, "check that machine, or `pxd forget NAME`"))
+        results.append(
+            findings.warning(
+                "nodes",
+                text,
+                "wake it, or run `pxd start` there; `pxd forget NAME` if it will not return",
+            )
+        )
     num_alive = len(alive) + 1  # Including this node.
     return results or [
         findings.ok("nodes", f"{formats.pluralize(num_alive, 'node')} in the cluster")
@@ -77,7 +83,7 @@ def check_models(facts: Facts) -> list[Finding]:
     """Check the served models and this node's own stages."""
     if not facts.status.models:
         return [findings.note("model", "no model is loaded")]
-    results = [_check_model(view) for view in facts.status.models]
+    results = [_check_model(view, StatusText(facts.status)) for view in facts.status.models]
     for stage in facts.own_record.stages:
         if stage.state in ("failed", "relinking", "restarting"):
             layers = format_layer_range(stage.start, stage.end)
@@ -90,9 +96,19 @@ def check_models(facts: Facts) -> list[Finding]:
     return results
 
 
-def _check_model(view: ModelView) -> Finding:
+def _check_model(view: ModelView, words: StatusText) -> Finding:
+    name = formats.sanitize(view.name)
+    if awaited := words.list_awaited(view):
+        machines, remedy = words.describe_wait(awaited)
+        if view.waits_for_machine:
+            return findings.problem(
+                "model", f"waiting for {machines}; {name} cannot answer", remedy
+            )
+        return findings.warning("model", f"waiting for {machines}; {name} is degraded", remedy)
     text = explain_model_state(view)
     more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
+    if view.absent or words.describe_missing_links():
+        more_memory = "mend the connection between the machines first"
     match view.state:
         case "serving" if view.warning:
             remedy = "compare its files with those of the original model"

@@ -3,17 +3,19 @@
 from collections.abc import Iterable, Sequence
 from typing import assert_never
 
-from pxd.cluster.causes import Cause, Lack, StageStatus, Support
+from msgspec.structs import replace
+
+from pxd.cluster.causes import NO_MEMORY_CODES, Cause, Lack, StageStatus, Support
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import Plan
-from pxd.cluster.records import FormerMember
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.control.lapses import find_absent_machines
 from pxd.units import format_layer_range
-from pxd.views.formats import format_list
+from pxd.views.formats import format_list, make_clause
 from pxd.views.shortage import explain_shortage
+from pxd.views.status_text import advise_on_absent
 
 NO_ENCODER = "it has no vision encoder"
 NO_EXECUTOR = (
@@ -26,6 +28,9 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
     """Explain the state of `model`, as in "it is queued behind demo"; empty without a cause."""
     if cause is None:
         return ""
+    if cause.machines and cause.code in NO_MEMORY_CODES:
+        why = explain_cause(replace(cause, machines=()), model, members)
+        return f"{explain_absent(cause.machines, members)}. Until then, {model} does not fit: {why}"
     others = ", ".join(cause.models)
     match cause.code:
         case "planning":
@@ -89,12 +94,13 @@ def explain_degraded(name: str, plan: Plan | None, members: Members) -> str:
         losses.append("is much slower by estimate")
     if not losses:
         return f"{name} is about to get its full context back"
-    absent = find_absent_machines(service.machines, members)
-    why = _explain_lost_machines(absent, name, members)
+    loss = f"{name} {format_list(losses)}"
+    if absent := find_absent_machines(service.machines, members):
+        return f"{explain_absent(absent, members)}. Until then, {loss}. {_suggest_forget(absent)}"
+    why = "; ".join(_explain_excluded_nodes(name, members))
     if not why:
         why = f"memory is short on {format_list(service.machines.values())}"
-    advice = _advise_on_absent(absent) if absent else "That ends by itself once the memory is back"
-    return f"{why}, so {name} {format_list(losses)}. {advice}"
+    return f"{why}, so {loss}. That ends by itself once the memory is back"
 
 
 def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str:
@@ -105,23 +111,20 @@ def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str
         "conversation": "would have to read its conversation again",
         "files": "would have to download layers",
     }
-    why = _explain_lost_machines(cause.machines, model, members) or "a machine is missing"
-    text = f"{why}, and otherwise {model} {losses.get(cause.lack, 'would be degraded')}"
+    loss = losses.get(cause.lack, "would be degraded")
     if cause.machines:
-        return f"{text}, so it waits. {_advise_on_absent(cause.machines)}"
+        absent = explain_absent(cause.machines, members)
+        return f"{absent}. {model} waits, as it {loss}. {_suggest_forget(cause.machines)}"
+    why = "; ".join(_explain_excluded_nodes(model, members)) or "a machine is missing"
+    text = f"{why}, and otherwise {model} {loss}"
     if cause.context:
         return f"{text}; `pxd set {model} --context {cause.context}` accepts that"
     return text
 
 
-def _explain_lost_machines(absent: Sequence[str], model: str, members: Members) -> str:
-    offline = [f"{name} is offline" for name in absent]
-    return "; ".join(offline or _explain_excluded_nodes(model, members))
-
-
-def _advise_on_absent(absent: Sequence[str]) -> str:
+def _suggest_forget(absent: Sequence[str]) -> str:
     which = absent[0] if len(absent) == 1 else "NAME"
-    return f"Bring {format_list(absent)} back, or do without: `pxd forget {which}`"
+    return f"To do without, run `pxd forget {which}`"
 
 
 def suggest_shorter_context(cause: Cause | None, model: str) -> str:
@@ -136,12 +139,25 @@ def explain_stages(stages: Iterable[StageStatus]) -> str:
     return "; ".join(map(_explain_stage, stages))
 
 
-def explain_offline(machines: Sequence[FormerMember]) -> str:
-    """Name former members with their state, such as "desk, which is offline"."""
-    names = format_list(sorted(machine.name for machine in machines))
-    verb = "is" if len(machines) == 1 else "are"
-    state = "stopped" if all(machine.state == "left" for machine in machines) else "offline"
-    return f"{names}, which {verb} {state}"
+def explain_absent(names: Sequence[str], members: Members) -> str:
+    """Say that machines are away and what to do, as in "desk is stopped: run `pxd start` there".
+
+    Messages begin with this, since a narrow screen shows only their beginning.
+    """
+    said_goodbye = set()
+    for member in members.values():
+        if member.state == "left" or member.record.leaving:
+            said_goodbye.add(member.record.name)
+        elif member.is_live:
+            formers = member.record.former_members
+            said_goodbye.update(former.name for former in formers if former.state == "left")
+    stopped = [name for name in names if name in said_goodbye]
+    offline = [name for name in names if name not in said_goodbye]
+    clauses = [
+        *make_clause(stopped, "is stopped", "are stopped"),
+        *make_clause(offline, "is offline", "are offline"),
+    ]
+    return f"{' and '.join(clauses)}: {advise_on_absent(len(offline))}"
 
 
 def explain_unsupported_nodes(support: Iterable[Support], members: Members) -> list[str]:
@@ -224,7 +240,6 @@ def explain_missing_memory(cause: Cause | None, model: str, members: Members) ->
 
 def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
     shortage = explain_missing_memory(cause, model, members)
-    absent = [f"{name} is offline" for name in cause.machines]
     unlinked = [
         f"{member.record.name} and {members[peer].record.name} cannot connect to each other"
         for node, member in sorted(members.items())
@@ -232,7 +247,7 @@ def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
         if peer > node
     ]
     excluded = _explain_excluded_nodes(model, members)
-    return "; ".join(filter(None, (*absent, *unlinked, cause.detail, shortage, *excluded)))
+    return "; ".join(filter(None, (*unlinked, cause.detail, shortage, *excluded)))
 
 
 def _explain_excluded_nodes(model: str, members: Members) -> list[str]:

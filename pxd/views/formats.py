@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 GIB = 1 << 30
@@ -130,3 +130,11 @@ def format_latency(seconds: float) -> str:
 def format_invite_code(code: str) -> str:
     """Split an invitation code into groups, which are easier to read and to type."""
     return "-".join(code[at : at + 3] for at in range(0, len(code), 3))
+
+
+def make_clause(subjects: Sequence[str], singular_form: str, plural_form: str) -> list[str]:
+    """Return one clause such as "a and b are offline", or none if there are no subjects."""
+    if not subjects:
+        return []
+    predicate = singular_form if len(subjects) == 1 else plural_form
+    return [f"{format_list(subjects)} {predicate}"]

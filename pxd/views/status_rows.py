@@ -91,12 +91,12 @@ class StatusRows(StatusText):
     def list_notes(self, model: ModelView, reason: str) -> list[Note]:
         """Return the lines to show below a model, including the `reason` for its state."""
         notes = [
+            Note(sanitize(reason), "reason"),
+            Note(sanitize(model.degraded), "warning"),
             *map(Note, describe_groups(model, self.device_name)),
             Note(self.describe_spares(model)),
             *map(Note, self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
-            Note(sanitize(reason), "reason"),
-            Note(sanitize(model.degraded), "warning"),
             Note(sanitize(model.context_note), "warning" if model.context_warning else "info"),
             *(Note(sanitize(lack)) for lack in model.lacks),
             Note(sanitize(model.warning), "warning"),

@@ -22,6 +22,7 @@ from pxd.views.formats import (
     format_list,
     format_size,
     format_size_fraction,
+    make_clause,
     pluralize,
     sanitize,
 )
@@ -88,25 +89,30 @@ class StatusText:
 
         The headline says "Healthy" only if there is nothing else to report.
         """
-        errors = [*self._model_clauses("failed", "no_memory", "interrupted")]
         models = (*self._status.models, *self._status.pending)
+        down = [short_model_name(model.name) for model in models if model.waits_for_machine]
+        errors = [
+            *make_clause(down, "cannot answer", "cannot answer"),
+            *self._model_clauses("failed", "no_memory", "interrupted"),
+        ]
         degraded = [short_model_name(model.name) for model in models if model.is_degraded]
         notices = [
-            *_make_clause(degraded, "is degraded", "are degraded"),
+            *make_clause(degraded, "is degraded", "are degraded"),
             *self._machine_clauses(),
             *self._model_clauses("loading", "waiting", "stopping"),
         ]
         if self._status.epoch is None:
             notices.append("the cluster is forming")
-        if not errors and not notices:
+        causes = [*self._needed_machine_clauses()]
+        if not (causes or errors or notices):
             num_warnings = self._count_warnings()
             if num_warnings:
                 verb = "is" if num_warnings == 1 else "are"
                 notices.append(f"there {verb} {pluralize(num_warnings, 'warning')}")
         loaded = [*self._model_clauses("serving")]
-        if not errors and not notices:
+        if not (causes or errors or notices):
             return Headline("ok", f"Healthy: {loaded[0] if loaded else 'no model is loaded'}")
-        clauses = [*errors, *notices, *loaded][:MAX_CLAUSES]
+        clauses = [*causes, *errors, *notices, *loaded][:MAX_CLAUSES]
         return Headline("error" if errors else "busy", "; ".join(clauses))
 
     def _model_clauses(self, *states: ModelState) -> Iterator[str]:
@@ -115,36 +121,59 @@ class StatusText:
             names = [
                 short_model_name(model.name)
                 for model in models
-                if model.state == state and not model.is_degraded
+                if model.state == state and not (model.is_degraded or model.waits_for_machine)
             ]
-            yield from _make_clause(names, *_STATE_PHRASES[state])
+            yield from make_clause(names, *_STATE_PHRASES[state])
+
+    def list_awaited(self, *models: ModelView) -> list[NodeView]:
+        """Return the stopped and offline machines without which one of `models` suffers."""
+        names = {name for model in models for name in model.absent}
+        gone = (node for node in self._status.nodes if not node.live and not node.protocol)
+        return [node for node in gone if node.name in names]
+
+    def describe_wait(self, nodes: Sequence[NodeView]) -> tuple[str, str]:
+        """Return a text such as "laptop (stopped 12 s ago)", and what to do about it."""
+        states = (f"{self.node_name(node.id)} ({format_node_state(node)})" for node in nodes)
+        return format_list(states), advise_on_absent(sum(node.is_offline for node in nodes))
+
+    def _needed_machine_clauses(self) -> Iterator[str]:
+        """Name what may be the cause of all other trouble."""
+        status = self._status
+        if awaited := self.list_awaited(*status.models, *status.pending):
+            machines, advice = self.describe_wait(awaited)
+            yield f"Waiting for {machines}: {advice}"
+        behind = sorted({sanitize(machine.name) for machine in status.outdated})
+        yield from make_clause(behind, "needs `pxd update`", "need `pxd update`")
+        yield from self.describe_missing_links()
 
     def _machine_clauses(self) -> Iterator[str]:
         status = self._status
         live = [node for node in status.nodes if node.live]
-        behind = sorted({sanitize(machine.name) for machine in status.outdated})
-        yield from _make_clause(behind, "needs `pxd update`", "need `pxd update`")
-        yield from self.describe_missing_links()
-        dead = [self.node_name(node.id) for node in status.nodes if node.is_offline]
-        yield from _make_clause(dead, "is offline", "are offline")
+        awaited = self.list_awaited(*status.models, *status.pending)
+        dead = [
+            self.node_name(node.id)
+            for node in status.nodes
+            if node.is_offline and node not in awaited
+        ]
+        yield from make_clause(dead, "is offline", "are offline")
         silent = [self.node_name(node.id) for node in live if node.state == "suspect"]
-        yield from _make_clause(silent, "is not responding", "are not responding")
+        yield from make_clause(silent, "is not responding", "are not responding")
         if lost := sum(node.lost_answers.count for node in live if node.lost_answers):
             yield f"{_requests_were(lost)} lost recently"
         draining = [node for node in live if node.drained and node.stages]
         blocked = [self.node_name(node.id) for node in draining if node.drain_blocked_by]
-        yield from _make_clause(blocked, "cannot finish draining", "cannot finish draining")
+        yield from make_clause(blocked, "cannot finish draining", "cannot finish draining")
         progressing = [self.node_name(node.id) for node in draining if not node.drain_blocked_by]
-        yield from _make_clause(progressing, "is being drained", "are being drained")
+        yield from make_clause(progressing, "is being drained", "are being drained")
         leaving = [self.node_name(node.id) for node in live if node.leaving]
-        yield from _make_clause(leaving, "is stopping", "are stopping")
+        yield from make_clause(leaving, "is stopping", "are stopping")
         local_version = {node.id: node.version for node in live}.get(status.self_id)
         mismatched = [
             self.node_name(node.id)
             for node in live
             if node.version and node.version != local_version
         ]
-        yield from _make_clause(
+        yield from make_clause(
             mismatched, "runs a different pxd version", "run a different pxd version"
         )
 
@@ -282,16 +311,23 @@ class StatusText:
 
 def format_model_state(model: ModelView) -> str:
     """Return the short label of a model's state."""
+    if model.waits_for_machine:
+        return "waiting"
     return "degraded" if model.is_degraded else MODEL_STATES[model.state]
 
 
 def describe_model_state(model: ModelView) -> str:
     """Describe a model's state, such as "demo is loaded"."""
+    if model.waits_for_machine:
+        machines = sanitize(format_list(model.absent))
+        return f"{short_model_name(model.name)} is waiting for {machines}"
     singular, _ = _STATE_PHRASES[model.state]
     return f"{short_model_name(model.name)} {singular}"
 
 
 def explain_model_state(model: ModelView) -> str:
+    if model.waits_for_machine:
+        return sanitize(model.reason)
     return describe_model_state(model) + (f": {sanitize(model.reason)}" if model.reason else "")
 
 
@@ -306,6 +342,13 @@ def format_node_state(node: NodeView) -> str:
     if node.state == "left":
         return f"{word} {span} ago"
     return f"{word} for {span}{' or more' if node.unseen else ''}"
+
+
+def advise_on_absent(num_offline: int) -> str:
+    """Say how to bring machines back, of which `num_offline` were not stopped."""
+    if not num_offline:
+        return "run `pxd start` there"
+    return f"wake {'it' if num_offline == 1 else 'them'}, or run `pxd start` there"
 
 
 def format_stage_state(state: str, report: StageReport | None, *, brief: bool = True) -> str:
@@ -337,14 +380,6 @@ def format_context(model: ModelView) -> str:
 def short_model_name(model: str) -> str:
     """Return a model's name without its publisher or parent directory."""
     return sanitize(model.rpartition("/")[2])
-
-
-def _make_clause(subjects: Sequence[str], singular_form: str, plural_form: str) -> list[str]:
-    """Return one clause such as "a and b are offline", or none if there are no subjects."""
-    if not subjects:
-        return []
-    predicate = singular_form if len(subjects) == 1 else plural_form
-    return [f"{format_list(subjects)} {predicate}"]
 
 
 def _requests_were(count: int) -> str:

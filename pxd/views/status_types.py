@@ -254,6 +254,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     pipelines: list[list[PipelineStageView]]
     cause: CauseCode | None = None
     """The code of `reason`. The model may still be serving on retiring pipelines."""
+    absent: tuple[str, ...] = ()
+    """The names of the stopped and offline machines without which it is down or degraded."""
     shortage: str = ""
     """The part of `reason` that says which memory is missing."""
     metrics: list[PipelineMetrics] = []
@@ -315,8 +317,15 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
         return any(stage.ranks for placement in self.pipelines for stage in placement)
 
     @property
+    def waits_for_machine(self) -> bool:
+        """Whether it does not answer because machines are `absent`. `reason` then begins so."""
+        return bool(self.absent) and self.state != "serving"
+
+    @property
     def is_degraded(self) -> bool:
-        """Whether it serves with less than it did, or waits so that it need not."""
+        """Whether it serves with less than it did, or waits for memory so that it need not."""
+        if self.waits_for_machine:
+            return False
         return self.cause == "awaits-machine" or (self.state == "serving" and bool(self.degraded))
 
     @property

@@ -54,6 +54,8 @@ class ListedModel(msgspec.Struct, frozen=True):
     def label(self) -> str:
         """The state as it is shown to users."""
         state = self.state
+        if self.planned and state == self.planned.state and self.planned.waits_for_machine:
+            return "waiting"
         if state in MODEL_STATES:
             return MODEL_STATES[state]
         return "on disk" if state == "on_disk" else state

@@ -17,7 +17,7 @@ import pxd as package
 from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app
 from pxd.serving.status.recommendations import recommend
-from pxd.views.status_types import LocalModelView, Recommendation
+from pxd.views.status_types import EssentialNode, LocalModelView, Recommendation
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
 from tests.serving.status.machines import machine
 
@@ -197,6 +197,10 @@ def test_stop_waits_for_the_process(
 ) -> None:
     daemon = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     write_daemon_file(default_instance, server.url, daemon.pid)
+    status = serving_status()
+    essential = [EssentialNode(status.self_id, "memory")]
+    models = [msgspec.structs.replace(status.models[0], cannot_lose=essential)]
+    server.daemon.cluster = msgspec.structs.replace(status, models=models)
 
     def end_when_stopped() -> None:
         assert server.daemon.stopped.wait(DEADLINE_S)
@@ -209,6 +213,7 @@ def test_stop_waits_for_the_process(
     # Not reaped yet: a process that has ended counts as gone whoever its parent is.
     assert result.exit_code == 0, result.output
     assert "is stopped" in result.stdout
+    assert "demo needs this machine" in result.stdout
     daemon.communicate()
     assert daemon.returncode == -signal.SIGKILL
 

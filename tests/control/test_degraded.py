@@ -41,12 +41,12 @@ async def test_a_chat_is_served_while_a_long_prompt_waits_for_the_machine(clock:
     async with split_for_context().running() as house:
         before = listed(house)
         set_state(house, "left")
-        with pytest.raises(NotReady, match=r"^b is offline.* only [\d,]+ tokens.*`pxd forget b`"):
+        with pytest.raises(NotReady, match=r"^b is stopped.* only [\d,]+ tokens.*`pxd forget b`"):
             await house.request("agent", at="a", tokens=LONG_PROMPT)
         assert not house.model("agent").pipelines
         assert await house.request("agent", at="a") < LOAD_S + 1
         began = trio.current_time()
-        with pytest.raises(NotReady, match=r"^b is offline.* of its 65,536 tokens"):
+        with pytest.raises(NotReady, match=r"^b is stopped.* of its 65,536 tokens"):
             await house.request("agent", at="a", tokens=LONG_PROMPT)
         assert trio.current_time() - began == pytest.approx(OUTAGE_S)
         assert listed(house) == before
@@ -73,7 +73,7 @@ async def test_after_an_hour_the_list_shows_what_fits_and_errors_name_the_machin
         await trio.sleep(LOAD_S + 20)
         assert 0 < listed(house) < LONG_PROMPT
         why = explain_too_long(house.model("agent"), house.plan, house.cluster.members)
-        assert why.startswith("b is offline")
+        assert why.startswith("b is stopped")
 
 
 @pytest.mark.parametrize("command", ["forget", "kick"])
@@ -128,10 +128,10 @@ async def test_a_prompt_with_images_waits_for_the_machine_that_made_room_for_the
 
     async with house.running():
         set_state(house, "left")
-        with pytest.raises(NotReady, match=r"^b is offline.* would take no images"):
+        with pytest.raises(NotReady, match=r"^b is stopped.* would take no images"):
             await send_image()
         await house.request("red", at="a")
-        with pytest.raises(NotReady, match=r"^b is offline, so red takes no images"):
+        with pytest.raises(NotReady, match=r"^b is stopped.* red takes no images"):
             await send_image()
         set_state(house, "alive")
         with trio.fail_after(LOAD_S + 5):

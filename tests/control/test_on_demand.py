@@ -356,9 +356,9 @@ async def test_requests_wait_for_the_only_node_that_could_describe_their_model(
 @pytest.mark.parametrize(
     ("name", "lost_s_ago", "reason"),
     [
-        pytest.param("half", 3600, "is on desk", id="files-long-gone"),
-        pytest.param("half", 20, "is on desk", id="files-just-lost"),
-        pytest.param("huge", 3600, "does not fit without desk", id="memory-long-gone"),
+        pytest.param("half", 3600, "has the files of half", id="files-long-gone"),
+        pytest.param("half", 20, "has the files of half", id="files-just-lost"),
+        pytest.param("huge", 3600, "huge does not fit", id="memory-long-gone"),
     ],
 )
 async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just_lost(
@@ -377,7 +377,7 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
         small = (ModelOnDisk(each, layers=6, layer_ranges=((0, 6),)) for each in ("tiny", "demo"))
         house.record("c", models=tuple(small))
         add_name(cluster, "half")
-        with pytest.raises(CannotLoad, match=f"^{name} {reason}, which is offline.* here: tiny$"):
+        with pytest.raises(CannotLoad, match=f"^desk is offline: wake it.* {reason}.* here: tiny$"):
             await house.request(name)
         waited = trio.current_time() - began
         assert waited == pytest.approx(max(0, OUTAGE_S - lost_s_ago), abs=2)

@@ -225,7 +225,7 @@ async def test_a_dead_node_costs_a_pause(victim: str, clock: MockClock) -> None:
                     break
         assert tokens == 30
         assert answer.recoveries >= 1
-        assert said[0].startswith("the response was interrupted: ")
+        assert said[0].endswith("(the response was interrupted)")
         assert said[-2:] == [REPLAYING, ""]
 
 

@@ -9,11 +9,14 @@ from hypothesis import event, example, given
 from hypothesis import strategies as st
 from rich.console import Console
 
+from pxd.cluster.membership.member_list import DROP_AFTER_S
+from pxd.doctor import cluster_health
 from pxd.page.dashboard import build_dashboard
 from pxd.serving.operations import former_members
 from pxd.views.status import Overview
 from pxd.views.status_text import MAX_CLAUSES, StatusText
 from pxd.views.status_types import ClusterStatus
+from tests.doctor import fakes
 from tests.serving.conftest import inline_clock
 from tests.views.histories import LAYERS, MACHINES, History
 
@@ -22,6 +25,8 @@ PLANNED_S = 6.0
 RECENT_S = 600.0
 
 _CLAUSES = {
+    "awaited": r"Waiting for (.*): (?:wake \w+, or )?run `pxd start` there",
+    "down": r"(.*) cannot answer",
     "loaded": r"(.*) (?:is|are) loaded",
     "loading": r"(.*) (?:is|are) loading",
     "waits": r"(.*) (?:is|are) waiting to load",
@@ -75,7 +80,8 @@ def claims_of(headline: str) -> dict[str, set[str]]:
     claims = {}
     for clause in headline.removeprefix("Healthy: ").split("; "):
         [(kind, found)] = [(k, m) for k, p in _CLAUSES.items() if (m := re.fullmatch(p, clause))]
-        claims[kind] = set(re.split(", | and ", found[1])) - {"no model"}
+        subjects = re.sub(r" \(.*?\)", "", found[1])
+        claims[kind] = set(re.split(", | and ", subjects)) - {"no model"}
     return claims
 
 
@@ -112,6 +118,7 @@ def check_models(history: History, claims: dict[str, set[str]], *, is_planned: b
             and (max(size, 1) > free_layers(history, model) or not is_planned),
             "failed": not answers and (not size or any(history.stages(model, "failed"))),
             "interrupted": not answers and not is_planned,
+            "down": not answers and ("awaited" in claims or not is_planned),
             "waits": not answers and (is_wanted or not is_planned),
             "unloading": model not in history.pinned or not is_planned,
         }
@@ -128,8 +135,11 @@ def check(history: History) -> dict[str, set[str]]:
 
     machines, lost = history.machines, recent_losses(history)
     draining = {name for name in history.running if name in history.drained and history.held[name]}
+    awaited = claims.get("awaited", set())
+    assert all(machines[name] in ("dead", "stopped") for name in awaited)
+    assert not awaited or headline.text.startswith("Waiting for")
     facts = {
-        "offline": {name for name in machines if machines[name] == "dead"},
+        "offline": {name for name in machines if machines[name] == "dead"} - awaited,
         "silent": {name for name in machines if machines[name] == "silent"},
         "lost": {"a" if lost == 1 else str(lost)} if lost else set(),
     }
@@ -214,3 +224,37 @@ def test_the_headline_is_true(capacity: list[int], schedule: list[Step]) -> None
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(former_members, "write_private", lambda *_: None)
         trio.run(play, capacity, schedule, clock=inline_clock(patch))
+
+
+async def check_wait(what: str, state: str, advice: str) -> None:
+    history = History({"a": 1, "b": 1, "c": 0, "d": 0})
+    async with trio.open_nursery() as nursery:
+        history.start(nursery)
+        await history.wait(PLANNED_S)
+        await history.happen("finish", "")
+        await history.wait(PLANNED_S)
+        await history.happen(what, "b")
+        remedy = f"{advice} `pxd start` there"
+        for pause in (12, DROP_AFTER_S, 600):
+            await history.wait(pause)
+            status = history.status()
+            headline = StatusText(status).headline().text
+            assert re.fullmatch(
+                rf"Waiting for b \({state} .*\): {remedy}; small cannot answer", headline
+            )
+            assert status.models[0].reason.startswith(f"b is {state}: {remedy}. ")
+            [finding] = cluster_health.check_models(fakes.facts(status=status))
+            assert finding.text.startswith(f"waiting for b ({state} ")
+            assert finding.remedy == remedy
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("what", "state", "advice"),
+    [("stop", "stopped", "run"), ("die", "offline", "wake it, or run")],
+)
+def test_the_words_lead_with_a_needed_machine(
+    monkeypatch: pytest.MonkeyPatch, what: str, state: str, advice: str
+) -> None:
+    monkeypatch.setattr(former_members, "write_private", lambda *_: None)
+    trio.run(check_wait, what, state, advice, clock=inline_clock(monkeypatch))

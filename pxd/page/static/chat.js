@@ -238,13 +238,16 @@ const progressBar = ({ label, percent, note }) => make('span', { className: 'wai
   make('span', { role: 'status' }, label), make('span', {}, note),
   make('progress', { max: 100, ariaLabel: label, ...(percent === null ? {} : { value: percent }) }))
 
+// The node's messages put commands between backticks.
+const withCode = text => text.split('`').map((part, number) => number % 2 ? make('code', {}, part) : part)
+
 function remarks(turn) {
   const found = []
   const wait = waits.get(turn)
   if (wait?.label) return [progressBar(wait)]
-  if (wait && typeof wait === 'string') found.push(make('span', { role: 'status' }, `Waiting: ${wait}`))
+  if (wait && typeof wait === 'string') found.push(make('span', { role: 'status' }, ...withCode(`Waiting: ${wait}`)))
   if (turn.remark) found.push(turn.remark)
-  if (turn.error) found.push(make('strong', {}, turn.error))
+  if (turn.error) found.push(make('strong', {}, ...withCode(turn.error)))
   if (turn.end === 'stopped') found.push('stopped')
   if (turn.end === 'length') found.push('cut off at the length limit')
   if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this response. Generation resumed where it had stopped.' }, '↷ interrupted and resumed'))

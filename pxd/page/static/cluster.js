@@ -25,7 +25,7 @@ export async function watchCluster() {
       settle()
     } catch (error) {
       document.body.classList.add('lost')
-      for (const headline of document.querySelectorAll('#badge strong, #cluster h1')) headline.lastChild.data = LOST
+      for (const headline of document.querySelectorAll('#badge strong, #cluster h1')) headline.lastChild.textContent = LOST
     }
   }
 }

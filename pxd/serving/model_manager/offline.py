@@ -10,12 +10,13 @@ from pxd.cluster.records import FormerMember
 from pxd.serving.cluster import Cluster
 from pxd.settings import DEMO_MODEL
 from pxd.store.stored import stored_models
-from pxd.views.causes import explain_offline, suggest_shorter_context
+from pxd.views.causes import explain_absent, suggest_shorter_context
 
 
 class MissingMachines(NamedTuple):
+    names: tuple[str, ...]
     reason: str
-    """What to say after the model's name, such as "is on desk, which is offline"."""
+    """Sentences that begin with the machines, and name the model."""
     lost_at: float
     """When the last of them was lost, in seconds since the epoch; 0 if nobody saw it."""
 
@@ -50,18 +51,20 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
         return None
     # Missing files are reported before missing memory.
     if name in offline_models(cluster):
-        if whole := [member for member in holders if copies[member].is_whole]:
-            reason = f"is on {explain_offline(whole)}"
-        else:
-            reason = f"has layers on {explain_offline(holders)}"
+        whole = [member for member in holders if copies[member].is_whole]
+        names = tuple(sorted(member.name for member in whole or holders))
+        problem = f"No online machine has {'the files' if whole else 'all layers'} of {name}"
     elif _lacks_memory_of(holders, cluster, name):
-        reason = f"does not fit without {explain_offline(holders)}"
+        # Not every machine that has the files has served it.
+        served_by = status.cause.machines if status.cause else ()
+        names = served_by or tuple(sorted(member.name for member in holders))
+        problem = f"Until then, {name} does not fit"
         if advice := suggest_shorter_context(status.cause, name):
-            reason += f"; {advice}"
+            problem += f"; {advice}"
     else:
         return None
     lost_at = max((member.at for member in holders if member.state != "unseen"), default=0.0)
-    return MissingMachines(reason, lost_at)
+    return MissingMachines(names, f"{explain_absent(names, cluster.members)}. {problem}", lost_at)
 
 
 def list_alternative_models(cluster: Cluster, name: str) -> list[str]:

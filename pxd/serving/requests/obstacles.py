@@ -177,10 +177,12 @@ class Obstacles:
             awaits_turn = status.cause is not None and status.cause.code in ("turn", "unload")
             return _make_wait_obstacle(f"{name} is being loaded: {why}", awaits_turn=awaits_turn)
         # The model is not on its way either, so the request waits at most for an outage to end.
+        begins_with_machine = bool(status.cause and status.cause.machines)
         if model is None:
-            refusal = CannotLoad(f"{name} cannot be loaded: {why}")
+            refusal = CannotLoad(why if begins_with_machine else f"{name} cannot be loaded: {why}")
             return Obstacle(refusal, self._get_give_up_time(name, status))
-        error = NotReady(f"model {name} is not ready: {why}", retry_after=10)
+        text = why if begins_with_machine else f"model {name} is not ready: {why}"
+        error = NotReady(text, retry_after=10)
         if is_stopped_by_drain(model, cluster.members):
             return Obstacle(error, _FAIL_AT_ONCE)
         give_up_at = self._get_give_up_time(name, status)
@@ -202,7 +204,7 @@ class Obstacles:
             advice = f"Use one of the models here: {format_list(others)}"
         else:
             advice = "`pxd search` lists the models that fit here"
-        error = CannotLoad(f"{name} {missing.reason}. {advice}")
+        error = CannotLoad(f"{missing.reason}. {advice}")
         # A load without the files would fail, after evicting other models.
         return Obstacle(error, lost_at + OUTAGE_S, is_temporary=True, starts_load=False)
 

@@ -287,7 +287,7 @@ class RequestStream:
                 await changed.wait()
 
     def _report_wait(self, reason: str, progress: Progress | None = None) -> None:
-        text = f"{INTERRUPTED}: {reason}" if self._is_recovering else reason
+        text = f"{reason} ({INTERRUPTED})" if self._is_recovering else reason
         self._request.notice.set(text, progress)
 
     @property
@@ -424,7 +424,7 @@ class RequestStream:
         self.recoveries += 1
         self._dispatch.metrics.recoveries.labels(self.model).inc()
         log.warning("request %s resumed after a failure (%s)", self.id, reason)
-        self._request.notice.set(f"{INTERRUPTED}: {reason}")
+        self._request.notice.set(f"{reason} ({INTERRUPTED})")
         await trio.sleep(pause)
         await self._resume(reason)
 

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from pxd.cluster.records import Timestamp
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.views.events import select_recent_events
+from pxd.views.formats import format_list
 from pxd.views.status_types import (
     ClusterStatus,
     Event,
@@ -444,7 +445,7 @@ def _observe_models(
                 model=model.name,
                 nodes={peer: names.get(peer, "") for peer in new.nodes},
                 since=old.down_at if old and watched and kind == "recovered" else None,
-                reason="" if new.state == "loaded" else model.reason[:MAX_REASON],
+                reason="" if new.state == "loaded" else _explain_outage(model),
             )
             events.append(event)
         if watched and new.group != bool(old and old.group):
@@ -457,6 +458,12 @@ def _observe_models(
         if name not in seen and old.state != "failed"
     ]
     return seen, unload_events + events
+
+
+def _explain_outage(model: ModelView) -> str:
+    # Advice would be outdated when somebody reads the event.
+    reason = f"it needs {format_list(model.absent)}" if model.absent else model.reason
+    return reason[:MAX_REASON]
 
 
 def _is_planned_move(old: SeenModel, model: ModelView, status: ClusterStatus) -> bool:
@@ -482,14 +489,15 @@ def _next_model_state(old: SeenModel | None, model: ModelView, now: float) -> Se
         return old
     if old is None or old.state != "loaded":
         # It did not serve before either.
-        if model.is_blocked:
+        if model.is_blocked and not (old and model.absent):
             return SeenModel("failed", down_at=old.down_at if old else None)
         return old
     # It has stopped serving, but stays "loaded" for `MIN_INTERRUPTION_S`.
     down_at = now if old.down_at is None else old.down_at
     if now - down_at < MIN_INTERRUPTION_S:
         return replace(old, down_at=down_at)
-    return SeenModel("failed" if model.is_blocked else "interrupted", down_at=down_at)
+    has_failed = model.is_blocked and not model.absent
+    return SeenModel("failed" if has_failed else "interrupted", down_at=down_at)
 
 
 def _is_tensor_parallel(old: SeenModel | None, model: ModelView) -> bool:

@@ -15,7 +15,8 @@ from pxd.p2p.address.local_network_privacy import (
 )
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
-from pxd.views.status_types import ClusterStatus, OutdatedMachine
+from pxd.views.formats import format_list
+from pxd.views.status_types import ClusterStatus, ModelView, OutdatedMachine
 
 REJECTION_SHOWN_S = 180.0
 """How long a refusal stays in the status. Peers that refused are tried again within half of it."""
@@ -52,9 +53,30 @@ def with_other_protocols(
         replace(node, protocol=mismatches[node.id].reason) if node.id in mismatches else node
         for node in status.nodes
     ]
+    mismatched_names = {node.name for node in nodes if node.protocol}
+
+    def with_reason(model: ModelView) -> ModelView:
+        """Do not call such a machine offline."""
+        needed = format_list(name for name in model.absent if name in mismatched_names)
+        if not needed:
+            return model
+        text = f"{needed} cannot connect until `pxd update` has run, and {model.name} needs it"
+        return (
+            replace(model, reason=text)
+            if model.waits_for_machine
+            else replace(model, degraded=text)
+        )
+
     # They explain why this node is alone, which the hints only guess.
     hints = [] if outdated else status.hints
-    return replace(status, nodes=nodes, outdated=outdated, hints=hints)
+    return replace(
+        status,
+        nodes=nodes,
+        models=list(map(with_reason, status.models)),
+        pending=list(map(with_reason, status.pending)),
+        outdated=outdated,
+        hints=hints,
+    )
 
 
 def explain_rejection(refusals: Iterable[Refusal], now: float) -> str:

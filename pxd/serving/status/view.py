@@ -18,7 +18,7 @@ from pxd.cluster.demand import ModelUse
 from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.missing_links import find_unreachable
-from pxd.cluster.model_status import model_status
+from pxd.cluster.model_status import ModelStatus, model_status
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
 from pxd.cluster.plans import (
     GroupingPlan,
@@ -31,6 +31,7 @@ from pxd.cluster.records import KvUsage, NodeRecord, device_labels
 from pxd.control.inputs import (
     timed_all_reduce_s,
 )
+from pxd.control.lapses import find_absent_machines
 from pxd.models.families.table import family_of
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed_layers
@@ -216,6 +217,7 @@ def unplanned_views(cluster: Cluster) -> list[ModelView]:
             state=status.state,
             cause=status.cause.code if status.cause else None,
             reason=explain_cause(status.cause, name, cluster.members),
+            absent=status.cause.machines if status.cause else (),
             layers=0,
             pipelines=[],
             on_demand=name not in cluster.choice.names,
@@ -226,15 +228,18 @@ def unplanned_views(cluster: Cluster) -> list[ModelView]:
 
 
 def with_offline_reasons(views: list[ModelView], cluster: Cluster) -> list[ModelView]:
-    """Where a model's files are on an offline machine, say so instead of what has failed since."""
+    """Where a model needs an offline machine, say so instead of what has failed since."""
     offline = offline_models(cluster)
 
     def with_reason(view: ModelView) -> ModelView:
-        if view.name in offline and (missing := find_missing_machines(cluster, view.name)):
-            # More memory would not help.
-            state = "failed" if view.state == "no_memory" else view.state
-            return msgspec.structs.replace(view, state=state, reason=f"it {missing.reason}")
-        return view
+        missing = find_missing_machines(cluster, view.name)
+        if missing is None:
+            return view
+        # Without its files, more memory would not help.
+        state = "failed" if view.state == "no_memory" and view.name in offline else view.state
+        return msgspec.structs.replace(
+            view, state=state, reason=missing.reason, absent=missing.names
+        )
 
     return [with_reason(view) for view in views]
 
@@ -272,6 +277,7 @@ def model_views(
                 state=state,
                 reason=explain_cause(status.cause, model.name, members),
                 cause=status.cause.code if status.cause else None,
+                absent=_list_absent(model.name, status, plan, members),
                 shortage=explain_missing_memory(status.cause, model.name, members),
                 layers=model.layers,
                 context=listed_context(model, plan, members),
@@ -302,6 +308,15 @@ def model_views(
             )
         )
     return views
+
+
+def _list_absent(
+    name: str, status: ModelStatus, plan: Plan | None, members: Members
+) -> tuple[str, ...]:
+    if status.state != "serving":
+        return status.cause.machines if status.cause else ()
+    service = plan.unmet_service(name) if plan else None
+    return find_absent_machines(service.machines, members) if service else ()
 
 
 def _spare_views(model: ModelPlan, members: Members) -> list[SpareView]:

@@ -238,7 +238,7 @@ class Month:
         pc.take_from_card(int(GAME_SHARE * pc.gpu.offer))
         pc.start()
         self._home.wait_for_everybody()
-        eventually(lambda: "offline" not in _explanation(self._home.model()))
+        eventually(lambda: "`pxd start` there" not in _explanation(self._home.model()))
         self._check_without(pc, "other programs")
         self._stages = self._home.stages() or self._stages
         pc.take_from_card(0)
@@ -283,7 +283,8 @@ class Month:
         deadline = time.monotonic() + SETTLE_S
         while True:
             model = find_model(computer.status())
-            is_decided = model.state == "serving" or model.is_blocked or model.is_degraded
+            is_waiting = model.is_blocked or model.is_degraded or model.waits_for_machine
+            is_decided = model.state == "serving" or is_waiting
             if is_decided and not model.retiring:
                 return model
             if time.monotonic() > deadline:

@@ -214,6 +214,8 @@ def _load_progress(
         is_starting = any(stage.state != "ready" for stage in model.pipelines[0])
         # During a reload, the old pipeline serves until the new one is ready.
         return status.progress.get(name) if is_starting and model.retiring else None
+    if model.is_blocked and model.waits_for_machine:
+        raise progress.CannotProceed(sanitize(model.reason))
     if model.is_blocked:
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
         fallback_note = [f"it stays loaded with {format_context(model)}"] if model.context else []

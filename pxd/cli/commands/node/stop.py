@@ -43,6 +43,9 @@ def stop(
         return
     daemon = find_daemon_with_token(node, data_dir)
     client = Client(node, data_dir)
+    losses = []
+    with suppress(CommandError):  # A node whose status fails must still stop.
+        losses = describe_models_going_down(client.status())
     timeout_s = client.control("stop", StopResult, {"now": now}).within + EXIT_GRACE_S
     deadline = time.monotonic() + timeout_s
     with progress.open_spinner() as show_progress:
@@ -54,7 +57,23 @@ def stop(
                     show_progress(text)
             time.sleep(POLL_S)
     text = f"The node at {daemon.url} is stopped. `pxd start` starts it again."
-    print_result({"stopped": daemon.url}, text, as_json=as_json)
+    print_result({"stopped": daemon.url}, "\n".join([text, *losses]), as_json=as_json)
+
+
+def describe_models_going_down(status: ClusterStatus) -> list[str]:
+    """Name the models that the other machines cannot take over from this one."""
+    if not progress.list_peer_names(status):
+        return []
+    consequences = {
+        "memory": "the others cannot hold it. It is down, or degraded, until this one is back",
+        "files": "the others lack some of its files. It is down until they can get them",
+    }
+    return [
+        f"{sanitize(model.name)} needs this machine: {consequences[essential.lacking]}."
+        for model in status.models
+        for essential in model.cannot_lose
+        if essential.node == status.self_id
+    ]
 
 
 def describe_shutdown_wait(status: ClusterStatus) -> str | None:
