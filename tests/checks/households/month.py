@@ -257,7 +257,7 @@ class Month:
             self._check_answer(answer)
         except Refusal as error:
             model = home.model()
-            if self._laptop.name not in str(error) or not (model.is_blocked or model.is_degraded):
+            if self._laptop.name not in str(error) or not _is_held_up(model):
                 raise
         self._check_without(self._laptop)
 
@@ -283,8 +283,7 @@ class Month:
         deadline = time.monotonic() + SETTLE_S
         while True:
             model = find_model(computer.status())
-            is_waiting = model.is_blocked or model.is_degraded or model.waits_for_machine
-            is_decided = model.state == "serving" or is_waiting
+            is_decided = model.state == "serving" or _is_held_up(model)
             if is_decided and not model.retiring:
                 return model
             if time.monotonic() > deadline:
@@ -350,6 +349,10 @@ class Month:
             prompt_s = home.charged_seconds(turn.start, turn.first_token_at)
             tries.append(prompt_s + OUTPUT_TOKENS_PER_QUESTION * token_s)
         return min(tries)
+
+
+def _is_held_up(model: ModelView) -> bool:
+    return model.is_blocked or model.is_degraded or model.waits_for_machine
 
 
 def _explanation(model: ModelView) -> str:
