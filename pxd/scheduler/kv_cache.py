@@ -139,6 +139,14 @@ class KVCacheManager:
         """The cached blocks that match the beginning of a sequence."""
         return self.pool.find(self._prefix_hashes(sequence))
 
+    def count_cached_tokens(self, sequence: Sequence) -> int:
+        """Return after how many tokens a waiting sequence would resume if it were admitted now."""
+        num_blocks = len(self.longest_prefix(sequence))
+        if self._capabilities.has_state:
+            hashes = self._prefix_hashes(sequence)
+            num_blocks = self.checkpoints.find_latest(sequence, hashes, num_blocks).position
+        return num_blocks * BLOCK_TOKENS
+
     def watermark(self, sequence: Sequence, num_running: int) -> int:
         """Return how many blocks must stay free when a sequence is admitted beside others.
 

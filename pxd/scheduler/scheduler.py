@@ -130,7 +130,9 @@ class Scheduler:
         """
         sequences = list(self._running.values())
         if not sequences and (next_waiting := self._waiting.peek()):
-            sequences = [next_waiting]
+            cached = self.kv_cache.count_cached_tokens(next_waiting)
+            tokens = next_waiting.num_prefill_left - cached
+            return (tokens, cached) if tokens > 0 else (0, 0)
         if not sequences or any(seq.num_prefill_left <= 0 for seq in sequences):
             return 0, 0
         tokens = sum(seq.num_sent + seq.num_prefill_left - seq.num_cached for seq in sequences)

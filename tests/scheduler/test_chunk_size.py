@@ -1,6 +1,7 @@
 """A prompt that runs alone, in virtual time, on stages whose steps take a + b * tokens."""
 
 from collections import deque
+from typing import Any
 
 import pytest
 
@@ -28,19 +29,22 @@ MACHINES = {
 class Simulation:
     """A head's scheduler, timings and limits, in a session that has just begun."""
 
-    def __init__(self, machine: str, stages: int, slow_step: int | None = None) -> None:
+    def __init__(
+        self, machine: str, stages: int, slow_step: int | None = None, **cache: Any
+    ) -> None:
         self.a, self.b = MACHINES[machine]
         self.slow_step = slow_step
         config = scheduler_config(
             kv_tokens=1 << 16,
-            prefix_cache=False,
             stages=stages,
             max_in_flight=stages,
             pass_cost=PassCost(self.a / self.b, doubling_context=1e9),
+            **{"prefix_cache": False} | cache,
         )
         self.scheduler, self.timings = Scheduler(config), PipelineTimings(config.pass_cost)
         self.free_at, self.in_flight = [0.0] * stages, deque()
         self.now = self.longest = 0.0
+        self.chunks: list[int] = []
 
     def until_token_of(self, number: int) -> list[int]:
         """Returns the requests that got tokens meanwhile, once for each."""
@@ -54,6 +58,7 @@ class Simulation:
                     stores="all",
                 )
             ):
+                self.chunks += (row.count for row in step.rows)
                 self.timings.on_step_sent(step.number, step.rows, self.now)
                 seconds, done = bool(step.rows) * self.a + self.b * len(step.tokens), self.now
                 seconds *= 3 if step.number == self.slow_step else 1
@@ -132,6 +137,26 @@ def test_a_slow_machine_reads_little_more_than_a_block_in_one_step() -> None:
 
 def test_a_short_prompt_keeps_both_stages_busy() -> None:
     assert Simulation("cpu", 2).prompt_s(2000) < 0.6 * Simulation("cpu", 1).prompt_s(2000)
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        pytest.param({}, id="attention"),
+        pytest.param({"state_blocks": 2, "host_checkpoints": 8}, id="hybrid"),
+        pytest.param(
+            {"state_blocks": 2, "host_checkpoints": 8, "whole_checkpoints": True}, id="unpaged"
+        ),
+    ],
+)
+def test_the_first_chunk_of_a_turn_is_sized_by_its_uncached_tokens(state: dict[str, Any]) -> None:
+    run = Simulation("mac", 3, prefix_cache=True, **state)
+    run.prompt_s(30_000)
+    run.chunks.clear()
+    run.scheduler.add(request(1, range(31_000), 1))
+    run.until_token_of(1)
+    assert sum(run.chunks) < 1100
+    assert run.chunks[0] == run.chunks[1] < 256
 
 
 @pytest.mark.parametrize("prompt", range(1000, 1512, 73))
