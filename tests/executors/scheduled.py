@@ -114,23 +114,28 @@ class ScheduledPipeline:
         after_step: Callable[[], object] = lambda: None,
         images: Sequence[Sequence[tuple[ImageSpan, ImageInputs]]] = (),
         sources: Sequence[str] = ("",),
+        arrivals: Sequence[int] = (),
         **request: Any,
     ) -> list[Output]:
         """Generate for all prompts at once, until the scheduler has nothing to do.
-        `images` has those of the first prompts. The prompts take turns among the `sources`."""
+        `images` has those of the first prompts. The prompts take turns among the `sources`.
+        The first prompts wait for as many steps as `arrivals` says, or until all else is done."""
         outputs = {next(self._numbers): Output() for _ in prompts}
         own_images = dict(zip(outputs, images, strict=False))
-        for number, tokens in zip(outputs, prompts, strict=True):
+        due: list[tuple[int, EngineRequest]] = []
+        for number, tokens, delay in itertools.zip_longest(outputs, prompts, arrivals, fillvalue=0):
             request["images"] = tuple(span for span, _ in own_images.get(number, ()))
             request["source"] = sources[number % len(sources)]
-            self.scheduler.add(
-                EngineRequest(
-                    number=number, tokens=tokens, max_new=count, sampling=sampling, **request
-                )
+            added = EngineRequest(
+                number=number, tokens=tokens, max_new=count, sampling=sampling, **request
             )
+            due.append((len(self.steps) + delay, added))
+        due.sort(key=lambda arrival: arrival[0])
         in_flight: deque[PlannedStep] = deque()
         limits = StepLimits(max_draft_tokens=drafts, stores=stores)
         while True:
+            while due and (due[0][0] <= len(self.steps) or not self.scheduler.requests):
+                self.scheduler.add(due.pop(0)[1])
             if (step := self.scheduler.schedule(limits)) is not None:
                 in_flight.append(step)
             elif not in_flight and (job := self.scheduler.next_image()):
@@ -165,6 +170,7 @@ class ScheduledPipeline:
             step, body = replace(step, tensor=tensor), bytes(hidden)
         sampled, _ = run_step(self.engines[-1], step, body)
         assert isinstance(sampled, Sampled), sampled
+        self.engines[-1].run_ahead()
         return list(sampled.tokens)
 
     def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:

@@ -158,7 +158,7 @@ class SharedPrefixCache(LlamaKVCache):
         if full_blocks:
             self._cells.add(sequence.id, full_blocks, first_block)
 
-    def keep_draft_states(self, count: int, *, is_one_call: bool) -> bool:
+    def keep_draft_states(self, count: int, *, is_one_call: bool, is_whole_row: bool) -> bool:
         """Return whether llama.cpp can roll back `count` draft tokens of the next batch.
 
         Implements `RunnerConfig.keep_draft_states`. The answer is also remembered: `commit` notes
@@ -167,7 +167,9 @@ class SharedPrefixCache(LlamaKVCache):
         model = self.context.model
         # KV that has left a sliding window survives only until the next `llama_decode` call.
         keeps_windows = is_one_call or not model.window
-        keeps_recurrent = count <= self.context.size.snapshots or not model.is_recurrent
+        # Snapshots are of the states after a call's tokens, and not of the one before them.
+        has_snapshots = count <= self.context.size.snapshots and not is_whole_row
+        keeps_recurrent = has_snapshots or not model.is_recurrent
         self._keeps_draft_states = keeps_windows and keeps_recurrent
         return self._keeps_draft_states
 
