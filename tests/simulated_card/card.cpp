@@ -18,6 +18,8 @@
 // CARD_SPEEDUP A pass takes only its price divided by this.
 // CARD_MS      Further milliseconds for a pass and for each of its tokens, as in "6,0.2". They let
 //              a small model stand in for a large one.
+// CARD_PART    If set, the card has only a part of the model, as with llama.cpp's RPC. It then charges
+//              each graph, and computes while the host goes on, so that devices can overlap.
 //
 // A line of CARD_DIR/passes has a pass's start on the monotonic clock, seconds, tokens and card.
 // A line of CARD_DIR/trace has a process id, its CPU time, an event, four numbers and the card:
@@ -70,6 +72,8 @@ struct Card {
     size_t used_bytes = 0;     // by these buffers
     bool is_integrated = false;
     bool computes = true;
+    bool is_part = false;
+    int64_t idle_at_us = 0;  // if `is_part`
     float ms_per_graph = 0;
     float ms_per_token = 0;
     Prices prices;
@@ -264,18 +268,35 @@ const ggml_tensor *find_node(const ggml_cgraph *graph, std::string_view name_pre
     return nullptr;
 }
 
+// Ends the current pass, and returns how many seconds it takes.
+double end_pass() {
+    double seconds = std::exchange(card.pass_seconds, 0);
+    std::ofstream(card.directory / "passes", std::ios::app)
+        << std::fixed << ggml_time_us() / 1e6 << ' ' << seconds << ' '
+        << std::exchange(card.pass_tokens, 0) << ' ' << card.index << '\n';
+    return fs::exists(card.directory / "hurry") ? 0 : seconds;
+}
+
+void sleep_until(int64_t end_us) {
+    int64_t remaining_us = end_us - ggml_time_us();
+    if (remaining_us > 0) usleep(remaining_us);
+}
+
 // With experts on the host, a pass consists of many graphs. The wait comes with the last one.
 void charge(const ggml_cgraph *graph, bool on_host) {
     for (int i = 0; i < graph->n_nodes; i++) {
         card.pass_seconds += card.prices.of(graph->nodes[i], on_host);
     }
+    if (card.is_part) {
+        if (on_host) return;
+        int64_t start_us = std::max(card.idle_at_us, ggml_time_us());
+        card.idle_at_us = start_us + 1e6 * end_pass() / card.speedup;
+        return;
+    }
     bool is_speed_test = !on_host && graph->n_nodes == 1 && find_node(graph, GGML_OP_MUL_MAT);
     if (!is_speed_test && !find_node(graph, "result_output")) return;
-    double seconds = std::exchange(card.pass_seconds, 0);
-    std::ofstream(card.directory / "passes", std::ios::app)
-        << std::fixed << ggml_time_us() / 1e6 << ' ' << seconds << ' '
-        << std::exchange(card.pass_tokens, 0) << ' ' << card.index << '\n';
-    if (!fs::exists(card.directory / "hurry")) usleep(1e6 * seconds / card.speedup);
+    double seconds = end_pass();
+    if (seconds > 0) usleep(1e6 * seconds / card.speedup);
 }
 
 // Counts down the file `fail`. Returns whether this is the pass that fails.
@@ -288,6 +309,7 @@ bool is_failure_due() {
 // Metal learns of a failure only while it waits, and merely logs it.
 void synchronize(ggml_backend_t backend) {
     if (engine.synchronize) engine.synchronize(backend);
+    sleep_until(card.idle_at_us);
     if (card.failing.erase(backend) == 0) return;
     GGML_LOG_ERROR("synchronize: error: command buffer 0 failed with status 5\n");
     GGML_LOG_ERROR("error: Insufficient Memory\n");
@@ -312,6 +334,7 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     size_t num_tokens = rope ? rope->ne[2] : 0;
     trace("graph", num_tokens, graph->n_nodes, graph->uid, mask ? mask->ne[0] : 0);
     const ggml_tensor *first_norm = find_node(graph, "attn_norm-0");
+    if (card.is_part) first_norm = find_node(graph, "attn_norm-");
     if (first_norm) trace("pass", ggml_nrows(first_norm));
     if (first_norm && is_failure_due()) card.failing.insert(backend);
     if (card.failing.contains(backend)) return GGML_STATUS_SUCCESS;
@@ -354,6 +377,9 @@ ggml_backend_t init_cpu_backend(Device device, const char *) {
     ggml_backend_cpu_set_n_threads(backend, 1);
     backend->guid = &not_the_cpu;
     backend->device = device;
+    // An event is the time at which the graphs before it end.
+    backend->iface.event_record = [](auto, auto event) { event->context = (void *)card.idle_at_us; };
+    backend->iface.event_wait = [](auto...) {};
     return backend;
 }
 
@@ -388,7 +414,13 @@ ggml_backend_reg_t cpu_engine() {
     device.iface.init_backend = init_cpu_backend;
     device.iface.get_props = [](Device, ggml_backend_dev_props *props) {
         props->caps = {.host_buffer = true, .mmap_support = true};
+        props->caps.async = props->caps.events = card.is_part;
     };
+    if (card.is_part) {
+        device.iface.event_new = [](Device self) { return new ggml_backend_event{self, nullptr}; };
+        device.iface.event_free = [](auto, auto event) { delete event; };
+        device.iface.event_synchronize = [](auto, auto event) { sleep_until((int64_t)event->context); };
+    }
     return &registry;
 }
 
@@ -498,13 +530,14 @@ bool configure() {
     card.name = getenv_or("CARD_NAME", "Vulkan0");
     card.pci_id = "0000:0" + std::to_string(index + 1) + ":00.0";
     card.computes = getenv_or("CARD_ENGINE", "cpu") != "none";
+    card.is_part = getenv("CARD_PART") != nullptr;
     sscanf(getenv_or("CARD_MS", "0,0").c_str(), "%f,%f", &card.ms_per_graph, &card.ms_per_token);
     double tflops, bandwidth, host_bandwidth;
     std::string speed = own_word(std::istringstream(getenv_or("CARD_SPEED", "88,896,55")));
     if (index == CPU) speed = getenv("CARD_CPU");
     card.speedup = std::stod(getenv_or("CARD_SPEEDUP", "1"));
     GGML_ASSERT(sscanf(speed.c_str(), "%lf,%lf,%lf", &tflops, &bandwidth, &host_bandwidth) == 3);
-    card.prices = {tflops * 1e12, bandwidth * 1e9, host_bandwidth * 1e9};
+    card.prices = {tflops * 1e12, bandwidth * 1e9, host_bandwidth * 1e9, !card.is_part};
 
     // What an earlier test has left on its card does not count against this one.
     card.buffers.clear();

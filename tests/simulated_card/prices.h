@@ -11,6 +11,7 @@ struct Prices {
     double flops = 0;
     double bandwidth = 0;       // bytes per second
     double host_bandwidth = 0;  // of the RAM
+    bool uploads_experts = true;  // An RPC server does not mark its buffers as weights.
 
     // Returns the seconds of a node that the card computes or, with `on_host`, the CPU.
     double of(const ggml_tensor *node, bool on_host) const {
@@ -45,7 +46,7 @@ struct Prices {
         double operations = 2.5 * 2 * weights->ne[0] * weights->ne[1] * picks;
         double seconds = 3 * bytes / bandwidth + operations / flops;
         bool was_uploaded = weights->buffer->usage != GGML_BACKEND_BUFFER_USAGE_WEIGHTS;
-        return was_uploaded ? seconds + bytes / PCIE_BYTES_PER_S : seconds;
+        return uploads_experts && was_uploaded ? seconds + bytes / PCIE_BYTES_PER_S : seconds;
     }
 
     double of_attention(const ggml_tensor *node) const {

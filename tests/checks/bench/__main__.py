@@ -62,6 +62,8 @@ Examples
 
   scripts/bench card               agents and a guest on a priced card, beside llama-server
 
+  scripts/bench card --machines m4-16,m4-16,m4-16   a split on priced cards, beside RPC
+
   scripts/bench load FILE          how long a request waits for its model, beside llama.cpp
 """
 

@@ -1,5 +1,6 @@
 """Compares pxd with llama-server on simulated cards that charge each operation its price."""
 
+import os
 import shlex
 import sys
 from collections.abc import Callable
@@ -17,8 +18,9 @@ from rich.table import Table
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks import netns
 from tests.checks.bench.bench import say
-from tests.checks.bench.card_scenarios import Rows, agents, guest, prompt
+from tests.checks.bench.card_scenarios import Rows, agents, decode, guest, prompt, session
 from tests.checks.bench.card_servers import (
+    LINKS,
     MODEL,
     Home,
     Server,
@@ -26,12 +28,14 @@ from tests.checks.bench.card_servers import (
     serve_with_pxd,
 )
 from tests.checks.bench.errors import BenchError
-from tests.checks.bench.llama import find_program
+from tests.checks.bench.llama import RPC_SERVERS, find_program
 from tests.checks.households.computer import Failure, parse_household
 from tests.checks.households.stand_in import write_stand_in
 
 SCENARIOS: dict[str, Callable[..., Rows]] = {
     "prompt": prompt,
+    "session": session,
+    "decode": decode,
     "guest": guest,
     "agents": agents,
     "none": lambda _: iter(()),
@@ -39,59 +43,97 @@ SCENARIOS: dict[str, Callable[..., Rows]] = {
 LLAMA_OPTIONS = {"untuned": "-c 75840", "tuned": "-c 147456 -ub 2048 -np 4 -kvu"}
 HOST_LAYERS_AT_16_GIB = {"untuned": 24, "tuned": 30}
 """How many layers of Qwen3.6-35B keep their experts in RAM with those options."""
+RPC_OPTIONS = "-c 65536 -np 4 -kvu"
+
+Column = dict[tuple[str, str], str | float]
+"""A server's values, by scenario and title."""
 
 
 def card(
     scenarios: Annotated[
         list[str] | None,
         typer.Argument(
-            help="prompt[:TOKENS], guest[:TOKENS], agents[:COUNT[:TOKENS[:KEYS]]], or none."
+            help="In the cards' seconds: prompt[:TOKENS], guest[:TOKENS], "
+            "agents[:COUNT[:TOKENS[:KEYS]]]. On the clock: session[:TOKENS[:OUTPUT]], "
+            "decode[:TOKENS[:OUTPUT]]. Or none. Default: the first three, or session for a split."
         ),
     ] = None,
     machines: Annotated[str, typer.Option(help="As for scripts/households.")] = "rtx-5070-ti:64",
     model: Annotated[str, typer.Option(help="A model of the catalog.")] = "qwen3.6:35b",
     kv_bits: Annotated[int, typer.Option(help="16 or 8.")] = 16,
-    servers: Annotated[str, typer.Option(help="The columns.")] = "pxd,untuned,tuned",
+    drafts: Annotated[bool, typer.Option(help="Whether pxd may speculate.")] = True,
+    servers: Annotated[
+        str, typer.Option(help="The columns. Default: pxd,untuned,tuned, or pxd,rpc for a split.")
+    ] = "",
+    links: Annotated[
+        str, typer.Option(help="Between machines. Only session tries more than the first.")
+    ] = "gigabit,wifi",
+    layers: Annotated[
+        str, typer.Option(metavar="N,N...", help="For rpc, of each machine. Default: as for pxd.")
+    ] = "",
     llama: Annotated[str, typer.Option(help="Further options of llama-server.")] = "",
     programs: Annotated[
         Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
     ] = None,
 ) -> None:
-    """Agents and a guest on a priced card, beside llama-server, untuned and tuned. Needs root.
+    """Agents and a guest on priced cards, beside llama-server or its RPC. Needs root.
 
-    llama-server must be linked dynamically, and be built from the source of pxd's llama.cpp.
+    llama-server must be linked dynamically, and be built from the source of pxd's llama.cpp, with
+    -DGGML_RPC=ON for a split.
     """
-    scenarios = scenarios or ["prompt", "guest", "agents"]
-    names = servers.split(",")
+    is_split = "," in machines
+    scenarios = scenarios or (["session"] if is_split else ["prompt", "guest", "agents"])
+    known_servers = ["pxd", "rpc"] if is_split else ["pxd", *LLAMA_OPTIONS]
+    names = servers.split(",") if servers else known_servers
     unknown = {text.partition(":")[0] for text in scenarios} - SCENARIOS.keys()
-    unknown |= set(names) - {"pxd", *LLAMA_OPTIONS}
+    unknown |= set(names).difference(known_servers) | set(links.split(",")).difference(LINKS)
     if unknown:
-        raise typer.BadParameter(f"unknown scenario or server: {', '.join(sorted(unknown))}")
-    if "," in machines and names != ["pxd"]:
-        raise typer.BadParameter("several machines need --servers pxd")
+        listed = ", ".join(sorted(unknown))
+        raise typer.BadParameter(f"no such scenario, server or link for these machines: {listed}")
+    if names[0] == "rpc" and not layers:
+        raise typer.BadParameter("rpc needs --layers, unless pxd runs before it")
+    if layers and layers.count(",") != machines.count(","):
+        raise typer.BadParameter("--layers needs a number for each machine")
     program = "" if names == ["pxd"] else find_program(programs, ["llama-server"])
+    rpc_server = find_program(programs, RPC_SERVERS) if "rpc" in names else ""
     if reason := netns.why_not():
         sys.exit(reason)
-    columns: dict[str, dict[tuple[str, str], str]] = {name: {} for name in names}
+    columns: dict[str, Column] = {name: {} for name in names}
     # /tmp may be in RAM, and pxd offloads gigabytes of KV.
     with TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root:
         try:
             file = write_stand_in(model, Path(root, "model", f"{MODEL}.gguf"))
-            home = Home(parse_household(machines), model, file, kv_bits)
+            home = Home(parse_household(machines), model, file, kv_bits, links.split(","))
+            rpc_layers = [int(count) for count in layers.split(",") if count]
             # Each scenario gets a new server, as leftovers in its caches would change the result.
             for name, scenario in product(names, scenarios):
-                with _serve(name, home, program, llama) as server:
+                if name == "pxd":
+                    say("==> pxd")
+                    serving = serve_with_pxd(home, has_drafts=drafts)
+                elif name == "rpc":
+                    options = f"{RPC_OPTIONS} {llama}"
+                    say(f"==> rpc: llama-server {options}, with layers {rpc_layers}")
+                    command = [program, *shlex.split(options)]
+                    serving = serve_with_llama_server(home, command, rpc_server, rpc_layers)
+                else:
+                    serving = _serve_on_one_machine(name, home, program, llama)
+                with serving as server:
+                    rpc_layers = rpc_layers or (server.count_layers() if rpc_server else [])
                     columns[name] |= _run_scenario(server, scenario)
         except (Unavailable, ValueError, Failure, BenchError) as error:
             sys.exit(str(error))
-    print(f"{model} on a simulated {machines}, not a GPU; in seconds that the card has charged")
+    print(
+        f"{model} on a simulated {machines}, not a GPU; the host's load is {os.getloadavg()[1]:.1f}"
+    )
+    print(
+        "Times without a unit are seconds that the busiest card has charged, unless on the clock."
+    )
     _print_table(columns)
 
 
-def _serve(name: str, home: Home, program: str, options: str) -> AbstractContextManager[Server]:
-    if name == "pxd":
-        say("==> pxd")
-        return serve_with_pxd(home)
+def _serve_on_one_machine(
+    name: str, home: Home, program: str, options: str
+) -> AbstractContextManager[Server]:
     options = f"{LLAMA_OPTIONS[name]} {options}"
     expert_bytes = max(home.cost.expert_bytes)
     if expert_bytes and "--n-cpu-moe" not in options:
@@ -102,23 +144,32 @@ def _serve(name: str, home: Home, program: str, options: str) -> AbstractContext
     return serve_with_llama_server(home, [program, *shlex.split(options)])
 
 
-def _run_scenario(server: Server, scenario: str) -> dict[tuple[str, str], str]:
+def _run_scenario(server: Server, scenario: str) -> Column:
     """Return the values by scenario and row. Rows after a server's error are missing."""
-    values = {}
+    values: Column = {}
     name, *numbers = scenario.split(":")
     try:
         for title, value in SCENARIOS[name](server, *map(int, numbers)):
-            say(f"  {title}: {value}")
+            say(f"  {title}: {_format(value)}")
             values[scenario, title] = value
     except (Failure, httpx.HTTPError) as error:
         say(f"  {scenario} fails: {error}")
     return values
 
 
-def _print_table(columns: dict[str, dict[tuple[str, str], str]]) -> None:
-    table = Table("", *columns, box=None, pad_edge=False)
-    for scenario, title in dict.fromkeys(row for column in columns.values() for row in column):
-        table.add_row(
-            title, *(column.get((scenario, title), "fails") for column in columns.values())
-        )
-    Console(width=100).print(table)
+def _format(value: str | float) -> str:
+    return value if isinstance(value, str) else f"{value:.2f}"
+
+
+def _print_table(columns: dict[str, Column]) -> None:
+    has_one_peer = len(columns) == 2 and "pxd" in columns
+    table = Table("", *columns, "pxd's speed" if has_one_peer else "", box=None, pad_edge=False)
+    for row in dict.fromkeys(row for column in columns.values() for row in column):
+        values = {name: column.get(row, "fails") for name, column in columns.items()}
+        cells = [_format(value) for value in values.values()]
+        own = values.pop("pxd", "")
+        peer = values.popitem()[1] if has_one_peer else ""
+        if isinstance(own, float) and isinstance(peer, float):
+            cells.append(f"{peer / own:.2f}")
+        table.add_row(row[1], *cells)
+    Console(width=110).print(table)

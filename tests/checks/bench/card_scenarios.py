@@ -13,10 +13,12 @@ from tests.checks.households.computer import card_seconds
 from tests.checks.households.people import Chat, Turn, read_beside_answer
 from tests.simulated_card.card import Pass
 
-Rows = Iterator[tuple[str, str]]
+Rows = Iterator[tuple[str, str | float]]
+"""Titles with their values. A float is a time on the clock, by which servers are compared."""
 
 NUM_TURNS = 3
 NUM_TIMED_TURNS = 8
+NUM_ANSWERS = 3
 
 
 def _open_chat(server: Server, key: str = "agent", system_tokens: int = 20) -> Chat:
@@ -52,23 +54,66 @@ def prompt(server: Server, tokens: int = PROMPT_TOKENS) -> Rows:
     yield "  that turn's passes", _format_sizes(slowest)
 
 
+def session(server: Server, tokens: int = PROMPT_TOKENS, output_tokens: int = 100) -> Rows:
+    """On the clock: a cold prompt, and then turns and decoding over each link."""
+    _open_chat(server).send(300, 8)  # so that the server has timings
+    chat = _open_chat(server, system_tokens=tokens // 2)
+    cold = chat.send(tokens // 2, 1)
+    passes = _passes_until_answer(server, cold)
+    yield f"a cold prompt of {tokens:,} tokens, s", _seconds_to_first_token(cold)
+    yield "  on the busiest card", _format_seconds(passes)
+    yield "  its passes", _format_sizes(passes)
+    for link in server.links or [""]:
+        if link:
+            server.use_link(link)
+        where = f" on {link}" if link else ""
+        # A turn's price depends on where in a block it ends.
+        extras = (index * BLOCK_TOKENS // NUM_TURNS for index in range(NUM_TURNS))
+        turns = [chat.send(TURN_INPUT_TOKENS + extra, 8) for extra in extras]
+        yield f"a turn's first token{where}, s", mean(map(_seconds_to_first_token, turns))
+        yield (
+            f"  the last turn's passes{where}",
+            _format_sizes(_passes_until_answer(server, turns[-1])),
+        )
+        yield f"a decoded token{where}, ms", _time_decoding(chat, output_tokens)
+
+
+def decode(server: Server, tokens: int = 1000, output_tokens: int = 500) -> Rows:
+    """On the clock: the median of some long answers to a short prompt."""
+    chat = _open_chat(server)
+    chat.send(tokens, 100)
+    milliseconds = [_time_decoding(chat, output_tokens) for _ in range(NUM_ANSWERS)]
+    yield f"a decoded token after {tokens:,}, ms", median(milliseconds)
+    yield "  in each answer", " ".join(f"{each:.2f}" for each in milliseconds)
+
+
+def _seconds_to_first_token(turn: Turn) -> float:
+    return turn.first_token_at - turn.start
+
+
+def _time_decoding(chat: Chat, num_tokens: int) -> float:
+    """Return the mean milliseconds for each token of an answer after its first."""
+    turn = chat.send(20, num_tokens)
+    return 1000 * (turn.token_times[-1] - turn.first_token_at) / (num_tokens - 1)
+
+
 def guest(server: Server, tokens: int = 4000) -> Rows:
     """An agent reads a file: alone, beside an answer for its own key, and beside a guest's."""
     _open_chat(server).send(tokens, 40)  # so that the server has timings
     passes = _passes_until_answer(server, _open_chat(server).send(tokens, 1))
     yield f"{tokens:,} tokens alone", _format_seconds(passes)
-    passes, _ = _read_beside_answer(server, tokens, "agent")
-    yield "  beside an answer for the same key", _format_seconds(passes)
-    passes, pause_s = _read_beside_answer(server, tokens, "guest")
-    yield "  beside a guest's answer", _format_seconds(passes)
-    yield "  that guest's longest pause, on the clock", f"{pause_s:.2f}"
+    turn, _ = _read_beside_answer(server, tokens, "agent")
+    yield "  beside an answer for the same key", _format_seconds(_passes_until_answer(server, turn))
+    turn, pause_s = _read_beside_answer(server, tokens, "guest")
+    yield "  beside a guest's answer", _format_seconds(_passes_until_answer(server, turn))
+    yield "  the same on the clock", _seconds_to_first_token(turn)
+    yield "  that guest's longest pause, on the clock", pause_s
 
 
-def _read_beside_answer(server: Server, tokens: int, key: str) -> tuple[list[Pass], float]:
-    """Return the passes until a prompt is read, and the seconds of the answer's longest pause."""
+def _read_beside_answer(server: Server, tokens: int, key: str) -> tuple[Turn, float]:
+    """Return the turn that reads a prompt, and the seconds of the answer's longest pause."""
     turn, answer = read_beside_answer(_open_chat(server), tokens, _open_chat(server, key))
-    pause_s = max(end - start for start, end in itertools.pairwise(answer.token_times))
-    return _passes_until_answer(server, turn), pause_s
+    return turn, max(end - start for start, end in itertools.pairwise(answer.token_times))
 
 
 def agents(server: Server, count: int = 4, tokens: int = PROMPT_TOKENS, num_keys: int = 2) -> Rows:
@@ -95,4 +140,4 @@ def agents(server: Server, count: int = 4, tokens: int = PROMPT_TOKENS, num_keys
     passes = server.passes(start, end)
     yield title, _format_seconds(passes)
     yield "  tokens computed", f"{sum(one.tokens for one in passes):,}"
-    yield "  on the clock", f"{end - start:.0f}"
+    yield "  on the clock", end - start

@@ -1,25 +1,43 @@
-"""Starts pxd or llama-server on priced cards of real sizes, with a sparse model of real size."""
+"""Starts pxd, or llama-server and its RPC servers, on priced cards of real sizes, with a sparse
+model of real size."""
 
-from collections.abc import Iterator, Sequence
+import socket
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from pxd.cli.commands.node.config_file import save_option
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning.model import ModelCost
+from pxd.weights.gguf import read_header
 from tests.checks import netns
 from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import say
+from tests.checks.bench.delay import Switch
 from tests.checks.bench.processes import Program
 from tests.checks.fault_injection.testbed import HTTP_PORT
-from tests.checks.households.computer import NAMES, Computer, Hardware, passes_by_device
+from tests.checks.households.computer import DEADLINE_S, NAMES, Computer, Hardware, passes_by_device
 from tests.simulated_card.card import Pass
 
 MODEL = "priced"
 KEYS = ("agent", "guest")
 NO_HUB = "http://127.0.0.1:9"
+RPC_PORT = 50052
+RPC_CARD_MIB = 1 << 20
+"""llama.cpp's RPC is not held to the machines' memory."""
+
+
+class Link(NamedTuple):
+    delay_s: float  # one way
+    bits_per_s: float
+    is_shared: bool
+
+
+LINKS = {"gigabit": Link(150e-6, 940e6, False), "wifi": Link(2.5e-3, 300e6, True)}
 
 
 class Home(NamedTuple):
@@ -28,6 +46,8 @@ class Home(NamedTuple):
     """Its name in the catalog."""
     file: Path
     kv_bits: int
+    links: Sequence[str]
+    """Those of `LINKS` to measure. The machines start with the first."""
 
     @property
     def cost(self) -> ModelCost:
@@ -41,6 +61,22 @@ class Server(NamedTuple):
 
     computers: list[Computer]
     keys: dict[str, str]
+    switch: Switch | None = None
+    links: Sequence[str] = ()
+    """Empty for one machine."""
+
+    def use_link(self, name: str) -> None:
+        assert self.switch is not None
+        _set_link(self.switch, name)
+
+    def count_layers(self) -> list[int]:
+        """Return how many layers pxd has given to each computer."""
+        status = self.computers[0].status()
+        names = {node.id: node.name for node in status.nodes}
+        layers = Counter[str]()
+        for stage in status.models[0].pipelines[0]:
+            layers[names[stage.node]] += stage.end - stage.start
+        return [layers[computer.name] for computer in self.computers]
 
     def passes(self, start: float, end: float) -> list[Pass]:
         """Return the passes of the card that was busiest between two `time.monotonic()`."""
@@ -67,11 +103,30 @@ def _open_computers(home: Home) -> Iterator[list[Computer]]:
         yield computers
 
 
+def _set_link(switch: Switch, name: str) -> None:
+    switch.delay_s, switch.bits_per_s, switch.is_shared = LINKS[name]
+
+
 @contextmanager
-def serve_with_pxd(home: Home) -> Iterator[Server]:
+def _connect(home: Home, computers: list[Computer]) -> Iterator[Server]:
+    """Put the home's first link between the computers. The server has no keys yet."""
+    if len(computers) == 1:
+        yield Server(computers, {})
+        return
+    with Switch() as switch:
+        _set_link(switch, home.links[0])
+        switch.connect([computer.host for computer in computers])
+        yield Server(computers, {}, switch, home.links)
+
+
+@contextmanager
+def serve_with_pxd(home: Home, *, has_drafts: bool) -> Iterator[Server]:
     """Pin the model with default options, and print its plan."""
-    with _open_computers(home) as computers:
+    with _open_computers(home) as computers, _connect(home, computers) as server:
         owner, *others = computers
+        if not has_drafts:
+            for computer in computers:
+                save_option(computer._data_dir, "speculate", "off")
         owner.start()
         for computer in others:
             computer.start(owner.pxd_json("invite")["code"])
@@ -79,27 +134,68 @@ def serve_with_pxd(home: Home) -> Iterator[Server]:
             computer.pxd("pull", str(home.file))
         owner.pxd("set", MODEL, "--kv-bits", str(home.kv_bits))
         owner.pxd("pin", MODEL)
-        for stage in owner.status().models[0].pipelines[0]:
-            say(f"  layers {stage.start} to {stage.end}, experts of {stage.host_layers} in RAM")
+        status = owner.status()
+        gpus = {node.id: node.devices[0].name for node in status.nodes}
+        for stage in status.models[0].pipelines[0]:
+            layers = f"layers {stage.start} to {stage.end}"
+            say(f"  {gpus[stage.node]}: {layers}, experts of {stage.host_layers} in RAM")
         say(f"  allocated: {owner.pxd_json('show', MODEL)['layouts'][0]}")
-        yield Server(computers, {key: owner.pxd_json("key", "create", key)["key"] for key in KEYS})
+        keys = {key: owner.pxd_json("key", "create", key)["key"] for key in KEYS}
+        yield server._replace(keys=keys)
 
 
 @contextmanager
-def serve_with_llama_server(home: Home, command: Sequence[str]) -> Iterator[Server]:
-    """Run llama-server on the home's only machine."""
-    with _open_computers(home) as [owner]:
+def serve_with_llama_server(
+    home: Home, command: Sequence[str], rpc_server: str = "", layers: Sequence[int] = ()
+) -> Iterator[Server]:
+    """Run llama-server on the home's first machine, and `rpc_server` on the others.
+
+    `layers` has each machine's number. The first gets the last ones, so no logits cross the link.
+    """
+    with _open_computers(home) as computers, ExitStack() as stack:
+        owner, *others = computers
         # pxd reserves as much for its executor and the vision encoder.
         owner.take_from_card(owner.gpu.gguf_overhead + home.cost.vision_bytes)
-        command = [*command, "--model", str(home.file), "--port", str(HTTP_PORT), "--threads", "1"]
+        command = [*command, "--model", str(home.file), "--port", str(HTTP_PORT)]
         command += ["--gpu-layers", "99", "--fit", "off"]
         if home.kv_bits == 8:
             command += ["-ctk", "q8_0", "-ctv", "q8_0"]
-        log = owner.card.directory / "llama-server.log"
-        environment = owner.card.llama_server_environment()
-        with ExitStack() as stack:
-            with owner.host.entered():
-                program = Program("llama-server", command, log, environment=environment)
+        environment = {}
+        if others:
+            environment = {
+                "CARD_PART": "1",
+                "CARD_MIB": str(RPC_CARD_MIB),
+                "LD_LIBRARY_PATH": str(Path(rpc_server).parent),  # pxd's llama.cpp has no RPC.
+            }
+            command += ["--rpc", ",".join(f"{other.host.ip}:{RPC_PORT}" for other in others)]
+            command += ["--tensor-split", _format_tensor_split(home, layers)]
+
+        def start(computer: Computer, command: Sequence[str], is_ready: Callable[[], Any]) -> None:
+            name = Path(command[0]).name
+            log = computer.card.directory / f"{name}.log"
+            variables = computer.card.llama_server_environment() | environment
+            with computer.host.entered():
+                program = Program(name, [*command, "--threads", "1"], log, environment=variables)
                 stack.callback(program.stop)
-                program.wait_for(partial(is_healthy, f"http://127.0.0.1:{HTTP_PORT}"), "starting")
-            yield Server([owner], dict.fromkeys(KEYS, "none"))
+                program.wait_for(is_ready, "starting", DEADLINE_S)
+
+        for other in others:
+            options = ["--host", other.host.ip, "--port", str(RPC_PORT), "--device", "Vulkan0"]
+            start(other, [rpc_server, *options], partial(_is_listening, other.host.ip))
+        start(owner, command, partial(is_healthy, f"http://127.0.0.1:{HTTP_PORT}"))
+        # Only now, as llama-server has sent the weights to its RPC servers.
+        with _connect(home, computers) as server:
+            yield server._replace(keys=dict.fromkeys(KEYS, "none"))
+            stack.close()  # They cannot end in good order without their link.
+
+
+def _format_tensor_split(home: Home, layers: Sequence[int]) -> str:
+    """llama.cpp lists RPC servers first, and counts `lm_head` and an MTP head as layers."""
+    _, *remote = layers
+    num_blocks = read_header(home.file).setting("block_count")
+    return ",".join(map(str, [*remote, num_blocks + 1 - sum(remote)]))
+
+
+def _is_listening(address: str) -> bool | None:
+    with socket.socket() as probe:
+        return probe.connect_ex((address, RPC_PORT)) == 0 or None

@@ -1,4 +1,4 @@
-"""Links with a configurable delay between programs on this machine.
+"""Links with a configurable delay and rate between programs on this machine.
 
 Every program has a network namespace with a TUN interface. A thread carries the packets from one to
 the other and delays them: netem, which could do the same, is missing in many kernels.
@@ -8,6 +8,7 @@ Without a delay, a packet takes about 30 µs.
 import ctypes
 import heapq
 import itertools
+import math
 import os
 import select
 import shutil
@@ -15,7 +16,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
@@ -23,12 +25,15 @@ from typing import Self
 
 import psutil
 
+from tests.checks import netns
 from tests.checks.bench.errors import BenchError, CannotRun
-from tests.checks.bench.in_namespace import VNET_HEADER_BYTES
+from tests.checks.bench.in_namespace import VNET_HEADER_BYTES, open_tun
 from tests.checks.bench.processes import Program
 
 NETWORK = "10.213.77"
 PACKET_BYTES = VNET_HEADER_BYTES + 65536
+FRAME_BYTES = 1500
+SHARED_MEDIUM = -1
 ATTACH_TIMEOUT_S = 30.0
 MAX_LATE_S = 100e-6
 PR_SET_TIMERSLACK = 29
@@ -42,6 +47,11 @@ class Switch:
 
     def __init__(self) -> None:
         self.delay_s = 0.0
+        self.bits_per_s = math.inf
+        self.is_shared = False
+        """Whether all senders share that rate, as on Wi-Fi."""
+        self._busy_until: defaultdict[int, float] = defaultdict(float)
+        """By a sender's descriptor, and for `SHARED_MEDIUM`."""
         self._late_s = 0.0
         """How late its thread usually wakes up. It aims that much earlier."""
         self._ports: dict[bytes, int] = {}
@@ -92,7 +102,7 @@ class Switch:
             self._deliver()
 
     def _take(self, descriptor: int) -> None:
-        due = time.monotonic() + self.delay_s - self._late_s
+        now = time.monotonic()
         while True:
             try:
                 packet = os.read(descriptor, PACKET_BYTES)
@@ -106,7 +116,28 @@ class Switch:
             header = packet[VNET_HEADER_BYTES : VNET_HEADER_BYTES + 20]
             receiver = self._ports.get(header[16:]) if header[0] >> 4 == 4 else None
             if receiver is not None:
+                due = self._transmit(descriptor, len(packet), now) + self.delay_s - self._late_s
                 heapq.heappush(self._under_way, (due, next(self._numbers), receiver, packet))
+
+    def _transmit(self, sender: int, size: int, now: float) -> float:
+        """Return when a packet has left its sender. A single frame waits for no other sender."""
+        medium = SHARED_MEDIUM if self.is_shared and size > FRAME_BYTES else sender
+        start = max(now, self._busy_until[sender], self._busy_until[medium])
+        end = start + 8 * size / self.bits_per_s
+        self._busy_until[sender] = self._busy_until[medium] = end
+        return end
+
+    def connect(self, machines: Sequence[netns.Machine]) -> None:
+        """Carry all unicast packets between the machines of a `netns.lan` from now on."""
+        for machine in machines:
+            with machine.entered():
+                self.add(machine.ip, open_tun(b"tun0"))
+            machine.sh("ip", "link", "set", "tun0", "addrgenmode", "none", "txqueuelen", "10000")
+            machine.sh("ip", "link", "set", "tun0", "up")
+            for interface in ("all", "tun0"):
+                machine.sh("sysctl", "-qw", f"net.ipv4.conf.{interface}.rp_filter=0")
+        for machine, other in itertools.permutations(machines, 2):
+            machine.sh("ip", "route", "add", f"{other.ip}/32", "dev", "tun0", "src", machine.ip)
 
     def _deliver(self) -> None:
         now = time.monotonic()

@@ -52,12 +52,18 @@ def leave() -> None:
         Path("/proc/self/gid_map").write_text(f"0 {group} 1")
 
 
-def open_interface(address: str) -> int:
-    """Make the interface and bring it up, loopback, too; returns the other end."""
+def open_tun(name: bytes) -> int:
+    """Make a TUN interface in this thread's network namespace; returns the other end."""
     other_end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     mode = IFF_TUN | IFF_NO_PI | IFF_VNET_HDR
-    fcntl.ioctl(other_end, TUNSETIFF, struct.pack("16sH22x", INTERFACE, mode))
+    fcntl.ioctl(other_end, TUNSETIFF, struct.pack("16sH22x", name, mode))
     fcntl.ioctl(other_end, TUNSETOFFLOAD, TUN_F_CSUM | TUN_F_TSO4)
+    return other_end
+
+
+def open_interface(address: str) -> int:
+    """Make the interface and bring it up, loopback, too; returns the other end."""
+    other_end = open_tun(INTERFACE)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         fcntl.ioctl(control, SIOCSIFADDR, _request(INTERFACE, _internet(address)))
         fcntl.ioctl(control, SIOCSIFNETMASK, _request(INTERFACE, _internet("255.255.255.0")))

@@ -100,9 +100,11 @@ class Program:
         if sys.platform == "linux" and core is not None:
             psutil.Process(self.pid).cpu_affinity([core])
 
-    def wait_for(self, find: Callable[[], FoundT | None], what: str) -> FoundT:
+    def wait_for(
+        self, find: Callable[[], FoundT | None], what: str, timeout_s: float = START_TIMEOUT_S
+    ) -> FoundT:
         """Poll until `find` returns something. Raises `BenchError` if the program ends before."""
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = time.monotonic() + timeout_s
         while (found := find()) is None:
             if self._process.poll() is not None:
                 raise BenchError(f"{self.name} ended by itself:\n{self.tail()}")
