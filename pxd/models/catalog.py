@@ -183,13 +183,11 @@ def _estimate_gguf_cuts(cost: ModelCost, model_type: str) -> tuple[int, ...]:
         )
         return end - start >= 2 and (has_both_kinds or any(cost.windows))
 
-    start = _FIRST_GGUF_CUTS.get(model_type, 0)
-    cuts = [start] if start else []
-    for cut in range(start + 1, cost.layers):
-        if is_valid_stage(start, cut) and is_valid_stage(cut, cost.layers):
-            cuts.append(cut)
-            start = cut
-    return tuple(cuts)
+    return tuple(
+        cut
+        for cut in range(_FIRST_GGUF_CUTS.get(model_type, 1), cost.layers)
+        if is_valid_stage(0, cut) and is_valid_stage(cut, cost.layers)
+    )
 
 
 def _estimate_gguf_cost(cost: ModelCost, size: int) -> ModelCost:

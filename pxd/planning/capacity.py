@@ -20,6 +20,7 @@ from pxd.planning.cost.llama_cpp_cache import (
     CELL_PADDING,
     CPU_BATCH,
     bare_state_bytes,
+    min_middle_layers,
     window_bytes_per_token,
 )
 from pxd.planning.layout import layout_on, smallest_layout
@@ -207,6 +208,11 @@ class StageSizes:
         self._vision = model.vision_bytes
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
+        self._min_middle_layers = 1
+        if model.gguf:
+            self._min_middle_layers = min_middle_layers(
+                model.kv_bytes_per_token, model.state_bytes, model.windows
+            )
         # Prefix sums over the layers: the size of a range is the difference of two entries.
         self._weights = _prefix_sums(model.layer_bytes)
         self._kv = _prefix_sums(model.kv_bytes_per_token)
@@ -327,6 +333,12 @@ class StageSizes:
         counts = range(self.max_host_layers(budget, start, end))
         return bisect_left(counts, True, key=lambda count: self._fits(budget, start, end, count))
 
+    def is_too_short(self, start: int, end: int) -> bool:
+        """Whether layers [start, end) lie between two cuts that are too close to be used
+        together."""
+        is_middle = start > 0 and end < self.model.layers
+        return is_middle and end - start < self._min_middle_layers
+
     def fits(self, budget: Budget, start: int, end: int) -> bool:
         """Whether layers [start, end) and their KV cache fit, with all the experts in RAM that may
         be."""
@@ -358,7 +370,8 @@ class StageSizes:
         inner = self.cuts[start_cut + 1 : last]
         # Binary search for the first end that is too far.
         num_fitting = bisect_left(inner, True, key=lambda end: not self.fits(budget, start, end))
-        return start_cut + num_fitting
+        end_cut = start_cut + num_fitting
+        return start_cut if self.is_too_short(start, self.cuts[end_cut]) else end_cut
 
     def can_hold_any_stage(self, budget: Budget) -> bool:
         """Whether the node could hold at least one piece between neighboring cuts."""

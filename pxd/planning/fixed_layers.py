@@ -100,9 +100,9 @@ def _fill_devices(
     start = first_cut
     for device, budget in budgets.items():
         end = min(sizes.farthest_cut(budget, start), start + max_pieces, last_cut)
-        if end > start:
+        if end > start and not sizes.is_too_short(sizes.cuts[start], sizes.cuts[end]):
             stages.append((device, sizes.cuts[start], sizes.cuts[end]))
-        start = end
+            start = end
     return tuple(stages) if start == last_cut else ()
 
 

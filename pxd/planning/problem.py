@@ -210,6 +210,7 @@ class Problem:
             node_id in self.budgets
             and start in self.cut_index
             and end in self.cut_index
+            and not self.sizes.is_too_short(start, end)
             and self.sizes.fits(self.budgets[node_id], start, end)
         )
 
@@ -269,7 +270,10 @@ class Problem:
                     budget, self.cuts[start], self.cuts[end + 1]
                 ):
                     end += 1
-                fits[start, start + 1 : end + 1] = True
+                shortest = start + 1
+                while self.sizes.is_too_short(self.cuts[start], self.cuts[shortest]):
+                    shortest += 1
+                fits[start, shortest : end + 1] = True
             self._fit_cache[row] = fits
         return self._fit_cache[row]
 

@@ -110,7 +110,7 @@ def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     devices_by_range = devices_by_fixed_range(inputs)
     budgets = compute_budgets(inputs)
     for node, start, end in devices_by_range:
-        if start not in sizes.cuts or end not in sizes.cuts:
+        if start not in sizes.cuts or end not in sizes.cuts or sizes.is_too_short(start, end):
             wrong = Shortage(code="layers-cut", layers=layers, node=node, ranges=((start, end),))
             return replace(wrong, code="layers-beyond") if end > layers else wrong
     if gaps := _uncovered_ranges([(start, end) for _, start, end in devices_by_range], layers):

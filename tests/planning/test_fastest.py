@@ -1,7 +1,7 @@
 """The first pipeline has the shortest session, on the machines and models that people have."""
 
 import math
-from itertools import combinations, permutations
+from itertools import chain, combinations, permutations
 
 import pytest
 from hypothesis import given, settings
@@ -16,6 +16,7 @@ from pxd.planning.forecast import forecast
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
 from pxd.planning.model import ModelCost
+from pxd.planning.planner import plan_cluster
 from pxd.planning.problem import Problem
 from pxd.planning.result import PlanInputs
 from pxd.planning.session import SessionTimer
@@ -127,7 +128,7 @@ def test_a_stage_on_a_cpu_may_relieve_a_slow_gpu_elsewhere() -> None:
         ("qwen3.6:35b", ("rtx-5070-ti", "m4-16"), 0, 140),
         ("qwen3.6:35b", ("rtx-3060-12", "m4-24"), 0, 250),
         ("qwen3.6:35b", ("rtx-4090", "m4-pro-24"), 0, 80),
-        ("qwen3.8:27b", ("rtx-4090", "m4-pro-24"), 4, 290),  # A stage has four layers or more.
+        ("qwen3.8:27b", ("rtx-4090", "m4-pro-24"), 4, 290),
     ],
 )
 def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
@@ -151,3 +152,15 @@ def test_an_equal_machine_is_used_only_where_prompts_gain_enough(machine: str, s
 def test_a_large_cluster_uses_its_fast_machines() -> None:
     inputs = household("qwen3.8:27b", *["m4-max-64"] * 20, "rtx-5080", "rtx-5080")
     assert {stage.node for stage in forecast(inputs).plan.pipelines[0].stages} == {"20", "21"}
+
+
+@pytest.mark.parametrize("max_layers", [1, 4, 5])
+def test_a_hybrid_is_cut_anywhere_but_each_stage_has_both_kinds_of_layers(max_layers: int) -> None:
+    inputs = household("qwen3.8:27b", "m4-max-64", "m4-max-64", "m4-max-64")
+    limits = {"0": 30, "1": 34 - max_layers, "2": max_layers}
+    offers = tuple(replace(offer, max_layers=limits[offer.node]) for offer in inputs.offers)
+    pipelines = plan_cluster(replace(inputs, offers=offers)).pipelines
+    assert len(pipelines) == (max_layers > 1)
+    for _, start, end in chain(*(pipeline.placement for pipeline in pipelines)):
+        assert any(inputs.model.kv_bytes_per_token[start:end])
+        assert any(inputs.model.state_bytes[start:end])

@@ -89,11 +89,12 @@ class SplitProver:
             raise JobFailed(reason)
         return run_forked(partial(_trace_whole_model, self._header), _WholeModelTrace)
 
-    def find_splits(self) -> Splits:
+    def find_splits(self, min_layers: int = 1) -> Splits:
         """Return the cuts at which the model can be split.
 
-        For each, three stages pass the proof: [cut, end), [0, cut) and [previous cut, cut).
-        Other stages between these cuts are likely to pass, but need their own proof.
+        For each, three stages pass the proof: [cut, end), [0, cut), and the shortest from an
+        earlier cut that has at least `min_layers`; see `min_middle_layers`. Longer stages between
+        these cuts are likely to pass, but need their own proof.
         """
         try:
             boundaries = self._reference.boundaries
@@ -109,12 +110,11 @@ class SplitProver:
         if not first_stages:
             errors = first_errors or last_errors
             return Splits(why_whole=_summarize_failures(errors.values()))
-        first_cut, *later_cuts = sorted(layers.stop for layers in first_stages)
-        cuts = [first_cut]
-        for cut in later_cuts:
-            # A hybrid's stage, for example, needs a layer of each kind.
-            proven, _ = self._prove_all([range(cuts[-1], cut)])
-            if proven:
+        cuts: list[int] = []
+        for cut in sorted(layers.stop for layers in first_stages):
+            starts = [start for start in cuts if cut - start >= min_layers]
+            _, errors = self._prove_all([range(start, cut) for start in starts[-1:]])
+            if not errors:
                 cuts.append(cut)
         width = max(boundaries[cut].width for cut in cuts)
         return Splits(

@@ -32,6 +32,14 @@ _LAYER = re.compile(r"blk\.(\d{1,9})\.(.*)")
 _TENSOR_NAMES_KEY = "general.tensor_extra.name"  # of those with a precision of their own
 _WINDOW_PATTERN_KEY = "attention.sliding_window_pattern"
 _INDEXER_TYPES_KEY = "attention.indexer.types"
+_RECURRENT_LAYERS_KEY = "attention.recurrent_layers"
+_DEFAULT_ATTENTION_INTERVALS = {
+    "minimax-01": 8,
+    "qwen35": 4,
+    "qwen35moe": 4,
+    "qwen3next": 4,
+    "qwen4exp": 4,
+}
 _NGRAM_LAYERS_KEY = "ple.layers"
 _LEADING_LAYER_COUNT_KEYS = ("leading_dense_block_count", "hash_layer_count", "n_deepstack_layers")
 """Settings that say how many of the first layers are of some kind."""
@@ -77,6 +85,7 @@ def stage_header(
 
     settings = _slice_layer_settings(header, blocks)
     settings.update(_derive_implied_settings(header, range(start, end)))
+    settings.update(_derive_recurrent_layers(header, blocks))
     settings["block_count"] = encode_value(UINT32, len(blocks))
     settings["nextn_predict_layers"] = encode_value(UINT32, 1 if mtp else 0)
     settings["vocab_size"] = encode_value(UINT32, vocab_size)
@@ -205,6 +214,17 @@ def _derive_implied_settings(header: GgufHeader, layers: range) -> dict[str, byt
             if is_glm_flash and not _read_count(header, "expert_gating_func"):
                 settings["expert_gating_func"] = encode_value(UINT32, 2)  # sigmoid
     return settings
+
+
+def _derive_recurrent_layers(header: GgufHeader, blocks: range) -> dict[str, bytes]:
+    """Spell out which blocks are recurrent, if the file leaves that to their numbers."""
+    interval = _read_count(header, "full_attention_interval")
+    interval = interval or _DEFAULT_ATTENTION_INTERVALS.get(header.architecture, 0)
+    if not interval or header.setting(_RECURRENT_LAYERS_KEY) is not None:
+        return {}
+    num_layers = count_layers(header)  # An MTP head has attention.
+    is_recurrent = [block < num_layers and (block + 1) % interval != 0 for block in blocks]
+    return {_RECURRENT_LAYERS_KEY: encode_value(BOOL, is_recurrent)}
 
 
 def _vocab_size(header: GgufHeader) -> int:

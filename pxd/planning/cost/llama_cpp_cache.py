@@ -6,6 +6,8 @@ file; for a model of the catalog they follow from its config.
 """
 
 import operator
+from collections.abc import Sequence
+from itertools import groupby
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -50,6 +52,25 @@ class LayerSizes(NamedTuple):
             window_bytes = (CPU_BATCH + CELL_PADDING) * self.window_bytes_per_token[layer]
             overheads.append(padding_bytes + spare_sequence_bytes + window_bytes)
         return tuple(overheads)
+
+
+def min_middle_layers(kv: Sequence[int], state: Sequence[int], windows: Sequence[int]) -> int:
+    """Return how many layers a stage between two others needs, wherever it begins.
+
+    With sliding windows, llama.cpp needs two. A hybrid's stage needs a recurrent layer and one with
+    attention. The arguments say, in any unit, which layers have KV, state and a window.
+    """
+    if not any(state) or not any(kv):
+        return 1
+    if any(windows):
+        return 2
+    gaps = (
+        len(list(run))
+        for sizes in (kv, state)
+        for is_present, run in groupby(sizes, bool)
+        if not is_present
+    )
+    return max(gaps, default=0) + 1
 
 
 def bare_state_bytes(cost: ModelCost) -> tuple[int, ...]:

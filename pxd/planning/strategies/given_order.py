@@ -93,6 +93,8 @@ def split_exactly(
         best_by_end = {}
         for start, split in best_by_start.items():
             for end in range(start + 1, sizes.farthest_cut(budget, start) + 1):
+                if sizes.is_too_short(cuts[start], cuts[end]):
+                    continue
                 error = split.squared_error + (cuts[end] - cuts[start] - target) ** 2
                 if end not in best_by_end or error < best_by_end[end].squared_error:
                     best_by_end[end] = _PartialSplit(error, (*split.cut_indices, end))
@@ -148,9 +150,9 @@ def split_near_targets(
         min_end = max(start + 1, earliest_starts[stage + 1])
         # Leave one piece for each later stage.
         max_end = min(sizes.farthest_cut(budget, start), last_cut - (len(budgets) - 1 - stage))
-        if min_end > max_end:
-            return None
         end = min(max(targets[stage], min_end), max_end)
+        if min_end > max_end or sizes.is_too_short(cuts[start], cuts[end]):
+            return None
         ranges.append((cuts[start], cuts[end]))
         start = end
     return ranges

@@ -87,7 +87,7 @@ class Reference:
 
 def bounds_of(path: Path, stages: int) -> list[int]:
     splits = Backend(*KIND).describe(path).splits
-    return [0, *splits[len(splits) // 2 :][: stages - 1], LAYERS]
+    return [0, *splits[len(splits) // 4 :: max(4, len(splits) // 3)][: stages - 1], LAYERS]
 
 
 def planned_bytes(path: Path, tokens: int) -> int:

@@ -21,6 +21,9 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, stage_header
 from pxd.executors.protocol import LoadSpec, StageRejected
+from pxd.planning.cost.llama_cpp_cache import min_middle_layers
+from pxd.serving.model_manager.planned_cost import read_planned_cost
+from pxd.store.importers.preview import preview
 from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
@@ -29,12 +32,12 @@ from tests.executors.llama_cpp.tiny import FAMILIES, SHORT_WINDOW, short_window,
 from tests.models.views import make_view
 
 MIN_STAGES = {
-    "deepseek-v3": 55, "deepseek4": 20, "gemma3": 22, "gemma4": 24, "gemma4-experts": 15,
-    "glm-4.7-flash": 43, "glm-5.2": 21, "gpt-oss": 12, "kimi-linear": 6, "minicpm-v": 6,
-    "minimax-m3": 57, "mistral4": 32, "nemotron_h": 8, "nemotron_h_moe": 7, "qwen35": 8,
-    "qwen35moe": 10, "qwen3next": 12, "qwen3vl": 33, "qwen3vlmoe": 45, "smollm3": 9,
+    "deepseek-v3": 55, "deepseek4": 39, "gemma3": 22, "gemma4": 46, "gemma4-experts": 28,
+    "glm-4.7-flash": 43, "glm-5.2": 21, "gpt-oss": 22, "kimi-linear": 20, "minicpm-v": 20,
+    "minimax-m3": 57, "mistral4": 32, "nemotron_h": 8, "nemotron_h_moe": 7, "qwen35": 28,
+    "qwen35moe": 36, "qwen3next": 44, "qwen3vl": 33, "qwen3vlmoe": 45, "smollm3": 9,
 }  # fmt: skip
-"""The stages into which a family must be divisible. The others are cut before any layer."""
+"""The pieces into which a family's cuts must divide it. The others are cut before any layer."""
 CHUNKS = (0, SHORT_WINDOW + 8, 2 * SHORT_WINDOW + 9, 2 * SHORT_WINDOW + 10, 2 * SHORT_WINDOW + 11)
 TOKENS = np.random.default_rng(0).integers(0, 256, CHUNKS[-1]).tolist()
 
@@ -55,14 +58,30 @@ def check_exact(
         np.testing.assert_array_equal(logits, expected, f"cut at {cuts}")
 
 
+def find_cuts(file: Path) -> tuple[tuple[int, ...], int]:
+    """Return a file's cuts, and the fewest layers that the planner leaves between two."""
+    with preview(file) as directory:
+        cost = read_planned_cost(directory)
+    return cost.splits, min_middle_layers(cost.kv_bytes_per_token, cost.state_bytes, cost.windows)
+
+
+def shortest_stages(cuts: Sequence[int], min_layers: int) -> list[int]:
+    chosen = list(cuts[:1])
+    for cut in cuts:
+        if cut - chosen[-1] >= min_layers:
+            chosen.append(cut)
+    return chosen
+
+
 @pytest.mark.parametrize("kv_bits", [16, 8])
-@pytest.mark.parametrize("family", extended_except(FAMILIES, "deepseek4", "glm4moe", "kimi-linear"))
+@pytest.mark.parametrize("family", extended_except(FAMILIES, "deepseek4", "glm4moe", "qwen35"))
 def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
     layers = 27 if family == "deepseek-lite" else 14  # llama.cpp knows it by its depth
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
-    cuts = SplitProver(read_header(file)).find_splits().cuts
+    cuts, min_layers = find_cuts(file)
     assert cuts
-    check_exact(file, layers, [cuts], kv_bits)
+    splits = [shortest_stages(cuts[first:], min_layers) for first in range(min(min_layers, 2))]
+    check_exact(file, layers, splits, kv_bits)
 
 
 @pytest.mark.slow
@@ -76,7 +95,7 @@ def test_up_to_three_stages_are_exact_at_real_depths(
     tmp_path: Path, family: str, layers: int
 ) -> None:
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
-    cuts = SplitProver(read_header(file)).find_splits().cuts
+    cuts, _ = find_cuts(file)
     assert len(cuts) + 1 >= MIN_STAGES.get(family, layers)
     check_exact(file, layers, [(), cuts[:1], (cuts[len(cuts) // 3], cuts[-1])])
 
