@@ -83,6 +83,11 @@ class SessionSearch:
         best = self._graph.search_fixed_order(order, limit_s)
         return self.timer.time_pipeline(best.order, best.ends) if best.is_found else None
 
+    def find_in_any_order(self, nodes: Sequence[int], limit_s: float) -> TimedPipeline | None:
+        """Return the best pipeline on some of `nodes`, if it takes less than `limit_s`."""
+        best = self._search_devices(group_by_machine(self._problem, nodes), limit_s)
+        return self.timer.time_pipeline(best.order, best.ends) if best.is_found else None
+
     def _search_subsets(self, machines: tuple[Machine, ...], machine_gain: float) -> TimedPipeline:
         """Return the best pipeline on these machines or on a subset of them."""
         if (machines, machine_gain) in self._cache:

@@ -1,9 +1,11 @@
 """Chooses the `Layout` of a pipeline, once its context and its devices are known.
 
 Memory goes to the context up to 64k, then to the layout, and then to more context. A layout may
-move experts to RAM and layers to other stages, but it never takes another device.
+move experts to RAM and layers to other stages, and change their order, but it never takes another
+device.
 """
 
+from collections.abc import Sequence
 from functools import cache
 
 from msgspec.structs import replace
@@ -12,8 +14,11 @@ from pxd.planning.context import max_context_within
 from pxd.planning.fastest import SessionSearch
 from pxd.planning.layout import fit_layout, full_layout
 from pxd.planning.model import NO_LAYOUT, Layout, Placement
+from pxd.planning.pass_cost import estimate_batch
 from pxd.planning.problem import Problem
+from pxd.planning.result import PlanInputs
 from pxd.planning.session import SessionTimer, TimedPipeline, as_placement
+from pxd.planning.stage_graph import ALMOST_ONE
 
 MAX_SHIFT_COST = 1.15
 """How many times longer a session may get because layers move to make room for a layout."""
@@ -22,26 +27,45 @@ MAX_SHIFT_COST = 1.15
 def choose_layout(problem: Problem, placement: Placement) -> Layout:
     """Return the layout of a pipeline, or of a single spare stage."""
     return fit_layout(
-        _wanted_layout(problem),
+        _wanted_layout(problem, placement),
         lambda tried: _holds(problem, placement, tried),
         uploads_experts=any(_host_layers(problem, placement, NO_LAYOUT)),
     )
 
 
-def make_room_for_layout(problem: Problem, pipeline: TimedPipeline) -> TimedPipeline:
-    """Move the boundaries of a new pipeline's stages, so that its fastest device is not too full
-    for the layout."""
+def wanted_layout(
+    inputs: PlanInputs, placement: Placement, host_layers: Sequence[int], context: int
+) -> Layout:
+    """Return the `full_layout`, with no larger batch than this pipeline's scheduler will send."""
+    layout = full_layout(inputs.model, context)
+    if not layout.batch:
+        return layout
+    return replace(layout, batch=min(layout.batch, estimate_batch(inputs, placement, host_layers)))
+
+
+def make_room_for_layout(
+    problem: Problem, pipeline: TimedPipeline, *, keeps_order: bool
+) -> TimedPipeline:
+    """Choose the boundaries and the order of a new pipeline's stages again, so that its fastest
+    device is not too full for the layout."""
     if len(pipeline.order) == 1:
         return pipeline
+    placement = as_placement(problem, pipeline)
 
     @cache
     def cut_for(layout: Layout) -> TimedPipeline | None:
-        if _holds(problem, as_placement(problem, pipeline), layout):
+        if _holds(problem, placement, layout):
             return pipeline
         search = SessionSearch(problem.with_layout(layout))
-        return search.find_in_order(pipeline.order, pipeline.seconds * MAX_SHIFT_COST)
+        limit_s = pipeline.seconds * MAX_SHIFT_COST
+        in_order = search.find_in_order(pipeline.order, limit_s)
+        if keeps_order:
+            return in_order
+        limit_s = in_order.seconds * ALMOST_ONE if in_order else limit_s
+        return search.find_in_any_order(pipeline.order, limit_s) or in_order
 
-    layout = fit_layout(_wanted_layout(problem), lambda tried: cut_for(tried) is not None)
+    wanted = _wanted_layout(problem, placement)
+    layout = fit_layout(wanted, lambda tried: cut_for(tried) is not None)
     shifted = cut_for(layout) or pipeline
     return SessionTimer(problem).time_pipeline(shifted.order, shifted.ends)
 
@@ -58,10 +82,11 @@ def max_context_beside_layout(problem: Problem, placement: Placement, high: int)
     return max_context_within(budgets, problem.inputs, placement, high, layout)
 
 
-def _wanted_layout(problem: Problem) -> Layout:
+def _wanted_layout(problem: Problem, placement: Placement) -> Layout:
     if problem.inputs.settings.has_ratios:
         return NO_LAYOUT
-    return full_layout(problem.model, problem.sizes.min_kv_tokens)
+    host_layers = _host_layers(problem, placement, NO_LAYOUT)
+    return wanted_layout(problem.inputs, placement, host_layers, problem.sizes.min_kv_tokens)
 
 
 def _holds(problem: Problem, placement: Placement, layout: Layout) -> bool:

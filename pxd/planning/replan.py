@@ -266,7 +266,7 @@ class _Replanner:
         # `--tp` asks for groups, whether or not they pay.
         groups = [node for node in nodes if problem.node_ids[node] in problem.groups]
         if grouped := self._search.find_fastest(groups, machine_gain=min_gain):
-            return make_room_for_layout(problem, grouped)
+            return self._make_room_for_layout(grouped)
         best = self._search.find_fastest(nodes, machine_gain=min_gain)
         if best is None:
             return None
@@ -282,13 +282,20 @@ class _Replanner:
         """Put the nodes in the order of the layers that they hold, unless that slows the session
         by more than `MOVE_GAIN`. They then fetch only the layers around the new boundaries."""
         node_ids = self._problem.node_ids
-        if any(node_ids[node] not in self.loaded_ranges for node in pipeline.order):
+        if not self._has_previous_order(pipeline):
             return pipeline
         order = sorted(pipeline.order, key=lambda node: min(self.loaded_ranges[node_ids[node]]))
         if tuple(order) == pipeline.order:
             return pipeline
         limit_s = pipeline.seconds * MOVE_GAIN
         return self._search.find_in_order(order, limit_s) or pipeline
+
+    def _has_previous_order(self, pipeline: TimedPipeline) -> bool:
+        return all(self._problem.node_ids[node] in self.loaded_ranges for node in pipeline.order)
+
+    def _make_room_for_layout(self, pipeline: TimedPipeline) -> TimedPipeline:
+        keeps_order = self._has_previous_order(pipeline)
+        return make_room_for_layout(self._problem, pipeline, keeps_order=keeps_order)
 
     def _has_files(self, node: int) -> bool:
         """Whether a node has layers of the model loaded, or its machine has the model on disk."""
@@ -455,7 +462,7 @@ class _Replanner:
         First swap interchangeable nodes, which is free. Then shift the stage boundaries, unless
         that slows the session by more than `MOVE_GAIN`.
         """
-        pipelines = [make_room_for_layout(self._problem, pipeline) for pipeline in pipelines]
+        pipelines = list(map(self._make_room_for_layout, pipelines))
         if not self.loaded_ranges:
             return pipelines
         unclaimed = list(nodes)

@@ -20,6 +20,9 @@ MIN_WORK_PER_OVERHEAD = 3
 """A chunk is worthwhile if its tokens cost about this many times the overhead."""
 MAX_WORK_PER_OVERHEAD = 100
 """Beyond this, a larger chunk is not worth the longer wait of a new request."""
+MAX_STEP_S = 10.0
+"""How long a step may occupy all stages together, while no request decodes. A new request waits
+about this long."""
 ROUNDING_MARGIN = 1.2
 """Scales up the optimal chunk, because the scheduler will round it down."""
 

@@ -4,7 +4,8 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from pxd.planning.layout import HOUSEHOLD_REQUESTS, full_layout, layout_on
+from pxd.planning.layout import HOUSEHOLD_REQUESTS, layout_on
+from pxd.planning.layout_choice import wanted_layout
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import parse_group_id
@@ -24,10 +25,15 @@ class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_layout_view(
-    inputs: PlanInputs, placement: Placement, stages: Sequence[Layout], context: int, requests: int
+    inputs: PlanInputs,
+    placement: Placement,
+    host_layers: Sequence[int],
+    stages: Sequence[Layout],
+    context: int,
+    requests: int,
 ) -> LayoutView:
     """Combine the layouts of a pipeline's `stages`, of which `requests` run at once."""
-    full = full_layout(inputs.model, context)
+    full = wanted_layout(inputs, placement, host_layers, context)
     kinds = {offer.id: offer.memory_kind for offer in inputs.offers}
     gave_up: list[str] = []
     for (node_id, _, _), layout in zip(placement, stages, strict=True):

@@ -158,7 +158,8 @@ def describe_layout(report: PlanReport, pipeline: Allocation) -> LayoutView | No
     stages = pipeline.stages
     requests = lowest_limit(_count_requests(inputs.model, stage, context) for stage in stages)
     layouts = [stage.layout for stage in stages]
-    return make_layout_view(inputs, pipeline.placement, layouts, context, requests)
+    host_layers = [stage.host_layers for stage in stages]
+    return make_layout_view(inputs, pipeline.placement, host_layers, layouts, context, requests)
 
 
 def _count_requests(model: ModelCost, stage: StageAllocation, context: int) -> int:

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.scheduler.chunk_size import PassCost
+from pxd.scheduler.chunk_size import MAX_STEP_S, PassCost
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.serving.pipeline.step_limits import MAX_STEP_S, compute_step_limits
+from pxd.serving.pipeline.step_limits import compute_step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import SampledToken
 from tests.scheduler.configs import scheduler_config

@@ -9,13 +9,14 @@ from collections import Counter
 import trio
 
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plans import Plan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.p2p.network import CallFailed, Network
+from pxd.planning.pass_cost import estimate_pass_cost
+from pxd.scheduler.chunk_size import PassCost
 from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.image_runner import ImageRunner
 from pxd.serving.pipeline.outbox import Outbox
-from pxd.serving.pipeline.pass_cost import estimate_pass_cost
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.submission import SUBMIT, Submission
@@ -91,7 +92,7 @@ class HeadHost:
             self._heads[pipeline_id] = head
             self._nursery.start_soon(head.run)
         for pipeline_id, (pipeline, model) in wanted.items():
-            self._heads[pipeline_id].pass_cost = estimate_pass_cost(model, pipeline)
+            self._heads[pipeline_id].pass_cost = _price_passes(model, pipeline)
             self._heads[pipeline_id].set_stopped(is_stopped=model.state == "stopped")
 
     def on_change(self, members: Members) -> None:
@@ -125,3 +126,12 @@ class HeadHost:
             senders = senders[-1:]  # Only the last stage samples.
         if peer in senders:
             head.receive_frame(peer, frame)
+
+
+def _price_passes(model: ModelPlan, pipeline: PipelinePlan) -> PassCost:
+    if model.basis is None:
+        return PassCost()
+    # A TP group is priced as its rank 0.
+    placement = tuple((stage.device_id, stage.start, stage.end) for stage in pipeline.stages)
+    host_layers = [stage.host_layers for stage in pipeline.stages]
+    return estimate_pass_cost(model.basis.inputs, placement, host_layers)

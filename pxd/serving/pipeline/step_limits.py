@@ -5,6 +5,7 @@ Long prefill chunks are efficient, but every decoding request waits for them. So
 limited to a time, which the measured speed converts into work; see `pxd.scheduler.chunk_size`.
 """
 
+from pxd.scheduler.chunk_size import MAX_STEP_S
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import OffloadMode, SchedulerConfig, StepLimits
 from pxd.serving.pipeline.timings import PipelineTimings
@@ -12,8 +13,6 @@ from pxd.wire import MAX_DRAFT_TOKENS
 
 MAX_PREFILL_S = 0.5
 """How long the prompts in one step may occupy all stages together, while others decode."""
-MAX_STEP_S = 10.0
-"""The same, while none decodes. A new request waits about this long."""
 
 
 def compute_step_limits(

@@ -19,7 +19,10 @@ def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutVi
         if status.is_ready:
             stages = [_allocated_layout(pipeline.id, stage, members) for stage in pipeline.stages]
             requests = status.capabilities.max_requests
-            views.append(make_layout_view(inputs, pipeline.placement, stages, context, requests))
+            host_layers = [stage.host_layers for stage in pipeline.stages]
+            views.append(
+                make_layout_view(inputs, pipeline.placement, host_layers, stages, context, requests)
+            )
     return views
 
 
