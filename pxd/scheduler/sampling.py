@@ -188,7 +188,11 @@ class SamplingState:
 
     def is_argmax(self, position: int) -> bool:
         """Whether the token at `position` is simply the argmax of the raw logits."""
-        return self.is_greedy and not (
+        return self.is_greedy and self.keeps_raw_logits(position)
+
+    def keeps_raw_logits(self, position: int) -> bool:
+        """Whether no mask, penalty or bias changes the logits at `position`."""
+        return not (
             self.mask is not None
             or self.params.has_penalties
             or self.bias.size

@@ -90,7 +90,8 @@ class PendingSamples:
     requests: Sequence[int]
     max_logits: Array  # each row's largest logit, (rows, 1), to detect NaN and infinity
     precomputed: dict[int, SampleResult] = field(default_factory=dict)
-    """The results of rows that are not sampled: embeddings, scored prompt tokens and errors."""
+    """The results that need no device: embeddings, scored prompt tokens, errors, and the token of
+    `_try_lone_top_k`."""
     greedy: Array | None = None  # each row's argmax, (rows, 1), if any row needs only that
     batches: list[_SampledBatch] = field(default_factory=list)
 
@@ -193,6 +194,9 @@ class Sampler:
         A request with penalties or a grammar must be finished before it is started again.
         """
         ops = self._ops
+        if (token := _try_lone_top_k(logits, states, positions)) is not None:
+            checked = np.zeros((1, 1), np.float32)  # The largest logit is known to be finite.
+            return PendingSamples(logits, states, requests, checked, precomputed={0: token})
         pending = PendingSamples(logits, states, requests, ops.float32(ops.max(logits)))
         # Greedy rows and top-k rows get batches of their own: both are much cheaper than the rest.
         groups: dict[tuple[bool, bool], list[_Row]] = {}
@@ -492,6 +496,23 @@ class Sampler:
         """Where each row's token ids are in the flattened scores."""
         index = [ids + row * self._vocab_size for row, ids in enumerate(tokens)]
         return self._ops.asarray(np.concatenate(index).astype(np.int32))
+
+
+def _try_lone_top_k(
+    logits: Array, states: Sequence[SamplingState], positions: Sequence[int]
+) -> int | None:
+    """Sample a single row of raw logits on the host, with one pass over the vocabulary.
+
+    This is the usual decode step on llama.cpp, during which a GPU idles. Returns None for any other
+    rows, and if the logits are not finite.
+    """
+    if len(states) != 1 or not isinstance(logits, np.ndarray) or logits.dtype != np.float32:
+        return None
+    [state], [position] = states, positions
+    is_sampled = state.pooler is None and state.prompt_token(position) is None
+    if is_sampled and state.top_k and not state.is_greedy and state.keeps_raw_logits(position):
+        return try_sample_on_host(logits[0], state, position)
+    return None
 
 
 def gumbel_noise(ops: ArrayOps, tokens: Array, keys: Array) -> Array:
