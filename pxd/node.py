@@ -364,8 +364,9 @@ class Node:
             nursery.start_soon(keep_awake, lambda: self.clients.count > 0 or stages.is_busy())
 
     async def restart_when_idle(self) -> None:
-        """Restart between requests, unless the node could not start again."""
-        while self.clients.count or self.data_plane.stages.is_busy():
+        """Restart between requests and pulls, unless the node could not start again."""
+        store = self.models.store
+        while self.clients.count or self.data_plane.stages.is_busy() or store.status_text:
             with trio.move_on_after(BUSY_S):
                 await self.cluster.changed.event.wait()
         try:

@@ -104,7 +104,8 @@ def measure() -> Device:
             buffers.close()  # Free the tensors of the previous product.
             return _build_matmul(backend, buffers, rows, inputs, outputs, dtype)
 
-        tflops, bandwidth = measure_speed(make_matmul, initial.total, on_cpu=not gpus)
+        free = _read_properties(device).free if has_own_memory else None
+        tflops, bandwidth = measure_speed(make_matmul, initial.total, on_cpu=not gpus, free=free)
     return Device(
         kind=kind,
         name=(initial.description.decode() if gpus else hardware.device_name())[:128],

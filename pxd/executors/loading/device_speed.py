@@ -1,7 +1,10 @@
 """Measures how fast a device multiplies matrices and reads memory."""
 
+import math
 import time
 from collections.abc import Callable, Iterator
+
+from pxd.executors.protocol import NoMemory
 
 BUDGET_S = 0.6
 """The time for each of the two measurements. Sizes double, from first to last, until it is up."""
@@ -12,6 +15,7 @@ LAST_BYTES = 1 << 30
 # A CPU gets no faster beyond these sizes, and its node may be allowed little memory.
 LAST_CPU_SIDE = 2048
 LAST_CPU_BYTES = 64 << 20
+MIN_FREE_BYTES = 192 << 20  # with smaller weights, a GPU's cache would be measured
 COLUMNS = 4096  # the inputs of the layer that measures bandwidth
 FLOAT32_BYTES = 4
 # Bounds on the memory that a GPU's driver takes for each process.
@@ -23,15 +27,27 @@ MatmulFactory = Callable[[int, int, int, str], Callable[[], None]]
 
 
 def measure_speed(
-    make_matmul: MatmulFactory, memory: int, *, on_cpu: bool, once: bool = False
+    make_matmul: MatmulFactory,
+    memory: int,
+    *,
+    on_cpu: bool,
+    once: bool = False,
+    free: int | None = None,
 ) -> tuple[float, float]:
     """Measure a device's TFLOP/s and GB/s in one to two seconds. `memory` is its size in bytes.
 
     Memory is read as in decoding, where one position needs all weights of a layer. With `once`,
-    only the smallest sizes are tried.
+    only the smallest sizes are tried. The sizes fit into a GPU's `free` bytes; raises `NoMemory` if
+    those are too few.
     """
     last_side = LAST_CPU_SIDE if on_cpu else LAST_SIDE
     last_bytes = LAST_CPU_BYTES if on_cpu else LAST_BYTES
+    if free is not None:
+        if free < MIN_FREE_BYTES:
+            raise NoMemory("its device has no memory left")
+        usable = free * 3 // 4
+        last_side = min(last_side, math.isqrt(usable // (3 * FLOAT32_BYTES)))
+        last_bytes = min(last_bytes, usable)
     if once:
         last_side = FIRST_SIDE
         last_bytes = FIRST_BYTES

@@ -238,6 +238,16 @@ def test_compiling_kernels_does_not_lower_a_gpus_speed(monkeypatch: pytest.Monke
     assert speeds(compile_s=2) == speeds(compile_s=0)
 
 
+def test_a_gpu_is_measured_within_its_free_memory() -> None:
+    free = 500 << 20
+
+    def product(rows: int, inputs: int, outputs: int, _dtype: str) -> Callable[[], None]:
+        assert 4 * (rows * inputs + inputs * outputs + rows * outputs) <= free
+        return lambda: None
+
+    assert all(device_speed.measure_speed(product, 24 * GIB, on_cpu=False, free=free))
+
+
 @pytest.mark.parametrize(
     ("options", "words"),
     [
