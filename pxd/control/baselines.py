@@ -113,7 +113,7 @@ def _observe(model: ModelPlan, old: Baseline | None, snapshot: Snapshot) -> Base
     if old and old.former:
         old = replace(old, former=_observe_former(model, pipeline, old.former, members))
     if old and old.machines:
-        old = replace(old, lacks=find_lacks(model, pipeline, old, members))
+        old = replace(old, lacks=_find_lacks(model, pipeline, old, members))
         if old.lacks:
             return old
         if (old.pipeline, old.host_layers) == (pipeline.id, host_layers):
@@ -143,7 +143,7 @@ def _observe(model: ModelPlan, old: Baseline | None, snapshot: Snapshot) -> Base
 def _observe_former(
     model: ModelPlan, pipeline: PipelinePlan, former: Service, members: Members
 ) -> Service | None:
-    lacks = find_lacks(model, pipeline, former, members)
+    lacks = _find_lacks(model, pipeline, former, members)
     # What a machine offers varies from boot to boot. Its best day is no standard for ever.
     is_accepted = lacks == ("context",) and former.machines.keys() <= pipeline.nodes
     return replace(former, lacks=lacks) if lacks and not is_accepted else None
@@ -151,14 +151,15 @@ def _observe_former(
 
 def _list_other_pins(name: str, snapshot: Snapshot) -> tuple[Pin, ...]:
     """List the other pinned models for which the plan in force has divided the memory."""
+    others = (model for model in snapshot.models if model.name != name and model.spec.is_known)
     return tuple(
         Pin(model.name, model.spec.revision, model.options)
-        for model in snapshot.models
-        if model.name != name and model.name in snapshot.choice.names and not model.on_demand
+        for model in others
+        if model.name in snapshot.choice.names and not model.on_demand
     )
 
 
-def find_lacks(
+def _find_lacks(
     model: ModelPlan, pipeline: PipelinePlan, service: Service, members: Members
 ) -> tuple[Lack, ...]:
     """Return what a planned pipeline lacks of an earlier `service`."""

@@ -104,6 +104,8 @@ class History:
         self.served: dict[str, tuple[int, float]] = {}
         """The context with which each model has served since the owner's last command, and when it
         last had that."""
+        self.has_losses = seed % 8 != 7
+        """Whether machines or memory may go. Otherwise no model may lack context or images."""
         self.held_tokens = 0
         """The conversation that every head reports."""
         self.saved_baselines: dict[str, Baseline] = {}
@@ -113,11 +115,12 @@ class History:
             self.join()
 
     def run(self) -> None:
-        events = [self.ask] * 6 + [self.join, self.pin, self.pin, self.unpin, self.die]
-        events += [self.drain, self.speed_up, self.set_options, self.pull, self.elect]
-        events += [self.leave_and_return] * 2
-        events += [self.change_memory, self.sleep_under_load, self.take_and_free_memory]
-        events += [self.lose_machine, self.lose_visitor, self.boot_tightly, self.nap]
+        events = [self.ask] * 6 + [self.join, self.pin, self.pin, self.unpin]
+        events += [self.speed_up, self.set_options, self.pull, self.elect]
+        if self.has_losses:
+            events += [self.die, self.drain, self.leave_and_return, self.leave_and_return]
+            events += [self.change_memory, self.sleep_under_load, self.take_and_free_memory]
+            events += [self.lose_machine, self.lose_visitor, self.boot_tightly, self.nap]
         for _ in range(EVENTS):
             event = self.rng.choice(events)
             self.log.append(f"{self.now:.1f} {event.__name__} {event()}")
@@ -752,6 +755,8 @@ class History:
         assert not any(is_overcommitted(plan, self.members[name].record) for name in self.machines)
         for model in plan.models:
             assert model.state != "failed", model.cause
+            if not self.has_losses and (service := plan.unmet_service(model.name)):
+                assert service.lacks == ("speed",), f"rule 9: {model.name} has lost nothing"
             if model.pipelines:
                 assert model.spec.revision == self.settings.revision_of(model.name), "rule 2"
         for old in before.models:
