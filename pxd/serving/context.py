@@ -20,10 +20,15 @@ def is_too_short_for_agents(model: ModelPlan, context: int) -> bool:
     return 0 < context < min(AGENT_CONTEXT, model.max_context)
 
 
+def lacks_served_context(model: ModelPlan, plan: Plan | None) -> bool:
+    """Whether `explain_degraded` says why the context is short, and `explain_context` would not."""
+    service = plan.unmet_service(model.name) if plan else None
+    return service is not None and "context" in service.lacks
+
+
 def explain_too_long(model: ModelPlan, plan: Plan | None, members: Members) -> str:
     """Like `explain_context`, for a prompt that exceeds it. This names an absent machine."""
-    service = plan.unmet_service(model.name) if plan else None
-    if service and "context" in service.lacks:
+    if lacks_served_context(model, plan):
         return f"{explain_degraded(model.name, plan, members)}."
     return explain_context(model, plan, members)
 

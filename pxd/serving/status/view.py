@@ -42,7 +42,7 @@ from pxd.planning.model import (
 )
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.cluster import Cluster
-from pxd.serving.context import explain_context, is_too_short_for_agents
+from pxd.serving.context import explain_context, is_too_short_for_agents, lacks_served_context
 from pxd.serving.context_price import estimate_context_price
 from pxd.serving.model_manager.offline import find_missing_machines, offline_models
 from pxd.serving.status.limitations import list_limitations
@@ -265,6 +265,9 @@ def model_views(
         use = (uses or {}).get(model.name, ModelUse())
         limits = context_limits(model, members)
         earlier_context = (earlier or {}).get(model.name, 0)
+        context_note = ""
+        if not lacks_served_context(model, plan):
+            context_note = explain_context(model, plan, members, earlier_context)
         expires = model.on_demand and use.keep_alive < math.inf
         grouping = model.grouping or GroupingPlan()
         idle_s = 0.0 if use.is_busy or state != "serving" else now - use.used_at
@@ -282,7 +285,7 @@ def model_views(
                 layers=model.layers,
                 context=listed_context(model, plan, members),
                 max_context=model.max_context,
-                context_note=explain_context(model, plan, members, earlier_context),
+                context_note=context_note,
                 context_warning=is_too_short_for_agents(model, limits.advertised),
                 options=model.options,
                 source=model.source,
