@@ -1,13 +1,16 @@
 """Defines what a model's name points to. All members replicate one `ModelEntry` for each name."""
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from pxd.wire import Count, Identifier, Name, Reason
 
 MAX_SHARES = 256
+MAX_CLAIMS = 32
 
 Revision = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{0,64}\Z")]
 """The digest of a model's list of files; empty if it is not known."""
@@ -29,8 +32,13 @@ class Share(msgspec.Struct, frozen=True, array_like=True, order=True):
     node: Identifier
     start: Count
     end: Count
-    is_whole: bool = False
-    """Whether the node keeps all files, because the model was pulled there."""
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The last pull or pin of a name on one node."""
+
+    stamp: Count
+    node: Identifier
 
 
 class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
@@ -51,6 +59,20 @@ class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
     shares: Annotated[tuple[Share, ...], msgspec.Meta(max_length=MAX_SHARES)] = ()
     failure: Reason = ""
     """Why the update has `FAILED`."""
+    reused_at: Count = 0
+    """When the name, after a removal, last went to a model from another source."""
+    claims: Annotated[tuple[Claim, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
+    """A version vector. A removal undoes only the pulls and pins that it knew of."""
+
+    @property
+    def model_id(self) -> int:
+        """Tells apart the models that have had this name. Updates do not change it."""
+        return self.reused_at or self.lineage
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether an update is arriving for which the old files were given up."""
+        return self.phase == Phase.FETCHING and not self.next
 
     @property
     def served(self) -> str:
@@ -76,4 +98,17 @@ class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
         return bool(self.current), self.stamp
 
     def merge(self, other: "ModelEntry") -> "ModelEntry":
-        return max(self, other)
+        earlier, later = sorted((self, other))
+        claims = _latest_claims((*self.claims, *other.claims))
+        is_removal_uninformed = not later.current and claims != later.claims
+        winner = earlier if earlier.current and is_removal_uninformed else later
+        return replace(winner, claims=claims)
+
+    def with_claim(self, node: str, stamp: int) -> "ModelEntry":
+        """Return the entry after a pull or pin on `node`."""
+        return replace(self, claims=_latest_claims((*self.claims, Claim(stamp, node))))
+
+
+def _latest_claims(claims: Iterable[Claim]) -> tuple[Claim, ...]:
+    by_node = {claim.node: claim for claim in sorted(claims)}
+    return tuple(sorted(by_node.values())[-MAX_CLAIMS:])

@@ -2,6 +2,10 @@
 
 from collections.abc import Collection, Iterable, Sequence
 
+from msgspec.structs import replace
+
+from pxd.cluster.model_entry import ModelEntry, Phase
+from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import ModelOnDisk, NodeRecord
 
 
@@ -47,6 +51,28 @@ def is_complete(revision: str, records: Iterable[NodeRecord]) -> bool:
     """Whether the nodes have all layers of a revision together."""
     copies = copies_of(revision, records).values()
     return any(has_all_layers(copy, copies) for copy in copies)
+
+
+def find_fallback(entry: ModelEntry, records: Sequence[NodeRecord]) -> str:
+    """Return an earlier revision of a model that the nodes have, if they lack the one that its name
+    points to; else empty. A laptop may learn of an update, and leave before it has the files."""
+    copies = (copy for record in records for copy in record.models if copy.name == entry.name)
+    earlier = {copy.revision for copy in copies if copy.is_fallback}
+    if not earlier or not entry.current or is_complete(entry.served, records):
+        return ""
+    candidates = sorted(earlier, key=lambda revision: (revision != entry.current, revision))
+    return next((revision for revision in candidates if is_complete(revision, records)), "")
+
+
+def apply_fallbacks(table: SettingsTable, records: Sequence[NodeRecord]) -> SettingsTable:
+    """Return the table as plans and requests see it, with each name pointing to its fallback, if
+    it needs one. The result is never stored or sent."""
+    names = []
+    for entry in table.names:
+        if fallback := find_fallback(entry, records):
+            entry = replace(entry, phase=Phase.DONE, current=fallback, next="")
+        names.append(entry)
+    return replace(table, names=tuple(names))
 
 
 def disk_budget(record: NodeRecord, revision: str, replaced: Collection[str] = ()) -> int:

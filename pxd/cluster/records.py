@@ -324,8 +324,8 @@ class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     name: Name
     revision: Revision = ""
-    is_pulled: bool = False
-    """Whether it was pulled here, so that this node keeps all of it."""
+    is_fallback: bool = False
+    """Whether it is an earlier revision, which may serve while the name's own is not at hand."""
     layers: Count = 0
     layer_ranges: Annotated[
         tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_LAYER_RUNS)

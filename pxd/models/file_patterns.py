@@ -18,6 +18,37 @@ METADATA_PATTERNS = (
 )
 """Configuration and tokenizers, in all their forms, and the small modules of sentence-transformers.
 No *.py: other nodes' code never comes here."""
+NEEDED_PATTERNS = (
+    "config.json",
+    "generation_config.json",
+    "model.safetensors.index.json",
+    "hf_quant_config.json",
+    "quant_config.json",
+    "quantize_config.json",
+    "quantization_config.json",
+    "*processor_config.json",
+    "chat_template.json",
+    "chat_template.jinja",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "vocab.json",
+    "vocab.txt",
+    "merges.txt",
+    "tekken.json",
+    "tokenizer.model",
+    "spiece.model",
+    "spm.model",
+    "sentencepiece*.model",
+    "tiktoken.model",
+    "*.tiktoken",
+    "modules.json",
+    "config_sentence_transformers.json",
+    "sentence_*_config.json",
+)
+"""The small files at the top of a directory that engines and tokenizers read. Other members get no
+others from a user's folder, which may also hold notes and training data."""
 TOKENIZER_PATTERNS = ("tokenizer.*", "vocab.*", "tekken.json", "*.model", "*.tiktoken", "*.bpe")
 """Every model directory with a tokenizer has at least one of these."""
 MAX_METADATA_BYTES = 256 << 20

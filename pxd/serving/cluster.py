@@ -22,6 +22,7 @@ from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_choice import latest_choice
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
+from pxd.cluster.partial_copies import apply_fallbacks
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import LastUsed, ModelChoice, NodeRecord, RecordChanges
 from pxd.identity import NodeState, StateChanges
@@ -168,6 +169,11 @@ class Cluster:
             self._statuses = {model.name: model_status(model, members) for model in models}
             self._status_inputs = inputs
         return self._statuses
+
+    @property
+    def effective_settings(self) -> SettingsTable:
+        """`model_settings`, with the revisions that the online machines can serve."""
+        return apply_fallbacks(self.model_settings, self.live_records())
 
     def live_records(self) -> list[NodeRecord]:
         """Return the records of the members that are online, this node included."""

@@ -84,7 +84,7 @@ class Leader:
             diverged_plans=diverged_plans,
             dismissed=cluster.dismissed,
             choice=cluster.choice,
-            settings=cluster.model_settings,
+            settings=cluster.effective_settings,
             uses=cluster.model_uses(),
             specs=dict(self._describer.specs),
         )
@@ -153,7 +153,7 @@ class Leader:
         if "stopping" in states.values():
             # A stopping model is unloaded only once the nodes have the plan that stops it.
             epochs = [record.plan for record in cluster.live_records()]
-        return uses, states, epochs, cluster.model_settings, [*self._describer.specs]
+        return uses, states, epochs, cluster.effective_settings, [*self._describer.specs]
 
     def _log_plan_changes(self, before: Plan | None, plan: Plan) -> None:
         members = self._cluster.members

@@ -48,6 +48,8 @@ class _Pass:
         self.attempt = Attempt()
         self.num_mismatches = 0
         self.hash = RunningHash()
+        self.lock = trio.Lock()
+        """Revisions may share the file."""
 
     async def add(self, batch: Batch) -> None:
         await trio.to_thread.run_sync(self.hash.add, batch.data, batch.digests)
@@ -61,6 +63,7 @@ class Checker:
         self._sources = sources
         self._sync = sync
         self._passes: defaultdict[Blob, _Pass] = defaultdict(_Pass)
+        self._watched: set[str] = set()
 
     def attempts(self, revision: str) -> list[Attempt]:
         blobs = self._disk.blobs_of(revision)
@@ -73,31 +76,37 @@ class Checker:
         return min(1.0, done / max(1, sum(blob.file.num_chunks for blob in blobs)))
 
     async def run(self) -> None:
-        while True:
-            scanned = self._sync.scanned
-            if not await self.take_turn():
-                await scanned.wait()
+        """Check each revision in a task of its own, so that none waits for another."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                for blob in list(self._passes):
+                    if blob.proof == "proven" or self._disk.blobs.get(blob.file.sha256) is not blob:
+                        del self._passes[blob]
+                for revision in sorted(self._sync.decision.protected - self._watched):
+                    self._watched.add(revision)
+                    nursery.start_soon(self._watch, revision)
+                await self._sync.scanned.wait()
 
-    async def take_turn(self) -> bool:
-        """Check the files that have changed or lack a proof. Return whether anything was done."""
-        disk = self._disk
-        for blob in list(self._passes):
-            if blob.proof == "proven" or disk.blobs.get(blob.file.sha256) is not blob:
-                del self._passes[blob]
-        before = self._progress()
-        for revision in sorted(self._sync.decision.protected):
+    async def _watch(self, revision: str) -> None:
+        """Check the files of a revision that have changed or lack a proof, while it has a name."""
+        while revision in self._sync.decision.protected:
+            scanned = self._sync.scanned
+            before = self._progress(revision)
             try:
                 await self._check(revision)
             except OSError as error:
                 log.warning("cannot check revision %s: %s", revision[:12], error)
-        if self._progress() == before:
-            return False
-        self._sync.wake()
-        return True
+            if self._progress(revision) == before:
+                await scanned.wait()
+            else:
+                self._sync.wake()
+        self._watched.remove(revision)
 
-    def _progress(self) -> object:
-        states = [(blob.proof, blob.is_verified, blob.path) for blob in self._disk.blobs.values()]
-        return states, sum(work.hash.num_chunks for work in self._passes.values())
+    def _progress(self, revision: str) -> object:
+        states = [
+            (blob.proof, blob.is_verified, blob.path) for blob in self._disk.blobs_of(revision)
+        ]
+        return states, self.proven_fraction(revision)
 
     async def _check(self, revision: str) -> None:
         if (copy := self._disk.copies.get(revision)) is None:
@@ -122,8 +131,9 @@ class Checker:
         )
         for blob in unproven:
             await self._sources.learn_proof(blob, offers)
-            if proof_state([blob]) != "proven" and self._has_most(blob, offers):
-                await self._prove(blob, files[blob.file.sha256], offers, use_hub=has_arrived)
+            async with self._passes[blob].lock:
+                if proof_state([blob]) != "proven" and self._has_most(blob, offers):
+                    await self._prove(blob, files[blob.file.sha256], offers, use_hub=has_arrived)
 
     def _has_most(self, blob: Blob, offers: Offers) -> bool:
         mine = blob.present.bit_count(), self._cluster.me
@@ -174,7 +184,8 @@ class Checker:
         while True:
             await trio.sleep(SCRUB_POLL_S)
             for blob in self._disk.blobs.values():
-                if blob.present and blob.verified_at < self._cluster.now() - SCRUB_AFTER_S:
+                is_due = blob.verified_at < self._cluster.now() - SCRUB_AFTER_S
+                if blob.present and is_due and not blob.is_stalled:
                     try:
                         # Cancellation ends the thread at its next pause.
                         await trio.to_thread.run_sync(self._scrub_slowly, blob)

@@ -22,7 +22,7 @@ from pxd.models import DEMO_DIRECTORY
 from pxd.settings import DEMO_MODEL
 from pxd.store.cluster_view import ClusterView
 from pxd.store.core.chunks import Chunks, union
-from pxd.store.core.wants import Decision, Holdings, Priority, Situation, droppable
+from pxd.store.core.wants import Decision, Holdings, Priority, Situation, droppable, list_fallbacks
 from pxd.store.disk import space
 from pxd.store.disk.blob import Blob
 from pxd.store.disk.disk import Disk, summarize
@@ -65,12 +65,12 @@ class Inventory:
         self, situation: Situation, decision: Decision, problems: Mapping[str, str]
     ) -> None:
         """Put as many models into the record as fit. `problems` are by revision."""
-        models = await in_thread(self._list_models, situation, decision, problems)
         try:
             free = max(0, await in_thread(space.room, self._disk.root))
         except OSError as error:
             log.info("cannot measure the free disk: %s", error)
             free = 0
+        models = await in_thread(self._list_models, situation, decision, problems, free)
         sizes = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
         num_fitting = min(bisect_right(list(sizes), MAX_BYTES), MAX_MODELS)
         # The sort is stable, so a name's served revision stays its first.
@@ -92,7 +92,7 @@ class Inventory:
             self._cluster.report_problem("inventory", problem)
 
     def _list_models(
-        self, situation: Situation, decision: Decision, problems: Mapping[str, str]
+        self, situation: Situation, decision: Decision, problems: Mapping[str, str], free: int
     ) -> list[ModelOnDisk]:
         """Describe each revision with files here, those of planned models first. Blocks."""
         holdings = self._disk.holdings()
@@ -100,6 +100,8 @@ class Inventory:
         spare = union(droppable(decision, holdings, peers, Priority.STAGE))
         planned = {model.name for model in situation.models}
         listed = [(entry.name, key) for entry in situation.entries for key in entry.revisions]
+        fallbacks = list_fallbacks(situation, decision, holdings, free)
+        listed = list(dict.fromkeys([*listed, *fallbacks]))
         named = {revision for _, revision in listed}
         for revision, copy in holdings.copies.items():
             if copy.name and revision not in named:
@@ -120,10 +122,11 @@ class Inventory:
             model = replace(
                 self._describe(revision, holdings),
                 name=name,
+                is_fallback=(name, revision) in fallbacks,
                 proof=proof_state(blobs),
                 problem=problems.get(revision, "")[:MAX_COPY_PROBLEM],
                 managed_bytes=space.used_bytes(blob.own_path for blob in unshared),
-                external_bytes=space.used_bytes(blob.path for blob in unshared if blob.is_borrowed),
+                external_bytes=sum(blob.file.size for blob in unshared if blob.is_borrowed),
                 spare_bytes=(spare & chunks).num_bytes,
                 missing_bytes=union(map(holdings.missing, needs)).num_bytes,
             )
@@ -132,14 +135,12 @@ class Inventory:
         return [self._withdraw_tools(model) for model in (*models, describe_demo())]
 
     def _describe(self, revision: str, holdings: Holdings) -> ModelOnDisk:
-        is_pulled = revision in holdings.copies and holdings.copies[revision].is_whole
         if (view := self._disk.views.get(revision)) is None:
-            return ModelOnDisk("", revision, is_pulled=is_pulled)
+            return ModelOnDisk("", revision)
         ranges = view.layout.layer_ranges(holdings.present)
         longest = sorted(ranges, key=lambda layers: layers[0] - layers[1])[:MAX_LAYER_RUNS]
         return replace(
             view.summary,
-            is_pulled=is_pulled,
             layer_ranges=tuple(sorted(longest)),
             lacks_vision=not view.layout.vision <= holdings.present,
         )

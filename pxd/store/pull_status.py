@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from pxd.cluster.model_entry import ModelEntry, Phase
-from pxd.cluster.partial_copies import copies_of
+from pxd.cluster.partial_copies import copies_of, is_complete
 from pxd.cluster.records import NodeRecord
 from pxd.store.cluster_view import ClusterView
 from pxd.store.core.updates import fetched_fraction
@@ -40,9 +40,11 @@ def pull_view(cluster: ClusterView, store: Store, entry: ModelEntry) -> PulledMo
         return unfinished
     if entry.phase == Phase.FETCHING:
         records = cluster.live_records()
-        for node, copy in copies_of(entry.pulled, records).items():
-            if copy.problem:
-                return view(state="failed", reason=f"{cluster.name_of(node)}: {copy.problem}")
+        for record in records:
+            copy = copies_of(entry.pulled, [record]).get(record.id)
+            # The update does not wait for what a node fetches beyond its share.
+            if copy and copy.problem and fetched_fraction(entry, [record]) < 1:
+                return view(state="failed", reason=f"{cluster.name_of(record.id)}: {copy.problem}")
         done = fetched_fraction(entry, records)
         reason = "each machine fetches its layers" if done < 1 else CHECKING_WEIGHTS
         if {share.node for share in entry.shares} - {record.id for record in records}:
@@ -50,6 +52,8 @@ def pull_view(cluster: ClusterView, store: Store, entry: ModelEntry) -> PulledMo
         return view(state="fetching", progress=done, reason=reason)
     if entry.phase == Phase.DONE:
         return view(state="here", progress=1.0)
+    if not is_complete(entry.next, cluster.live_records()):
+        return view(state="fetching", reason="a machine that has a part of its update is offline")
     planned = cluster.get_model_plan(entry.name)
     if planned and not planned.on_demand:
         return view(state="fetching", progress=1.0, reason=CHECKING_WEIGHTS)

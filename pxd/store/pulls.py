@@ -5,7 +5,7 @@ import logging
 import math
 import os
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,16 +20,17 @@ from pxd.cluster.model_names import (
     is_gguf_source,
     is_same_source,
     join_adapter,
+    normalize_model_name,
     shortest_unique_name,
     split_adapter,
 )
-from pxd.cluster.partial_copies import copies_of, disk_budget, is_complete
+from pxd.cluster.partial_copies import copies_of, disk_budget, find_fallback, is_complete
 from pxd.cluster.records import MAX_MODELS
 from pxd.cluster.replicated import next_stamp
-from pxd.models.errors import HubUnavailable, ModelError
+from pxd.models.errors import ModelError
 from pxd.models.lora.adapter_files import ADAPTER_CONFIG, list_adapter_files
 from pxd.models.lora.merge_protocol import MergeJob
-from pxd.settings import DEMO_MODEL
+from pxd.settings import DEMO_MODEL, GGUF
 from pxd.store.cluster_view import ClusterView
 from pxd.store.core import updates
 from pxd.store.core.chunks import Chunks, union
@@ -38,17 +39,20 @@ from pxd.store.core.names import choose_name, find_ignoring_case, find_name
 from pxd.store.core.wants import Priority, Want
 from pxd.store.disk import space
 from pxd.store.disk.disk import Imported
+from pxd.store.importers.file_names import first_part_name
 from pxd.store.importers.hub import download_adapter
+from pxd.store.importers.hub_gguf import find_files_by_tag, gguf_path_of
 from pxd.store.importers.local import check_untrusted_directory, import_path
 from pxd.store.importers.source_resolver import SourceResolver
 from pxd.store.store import Store
 from pxd.store.threads import in_thread
 from pxd.views.stored import format_disk_size
-from pxd.wire import MAX_NAME
+from pxd.wire import MAX_COUNT, MAX_NAME
 
 log = logging.getLogger("pxd.store")
 
 MAX_NAMES = 2 * MAX_MODELS
+STAYS_SPLIT = "This machine has no room for all of {}, so it stays split."
 
 Check = Callable[[str, str], Awaitable[object]]
 """Gets a model's name and revision once its metadata is here, and raises if it cannot run."""
@@ -89,7 +93,7 @@ class Pulls:
         with self._store.show_status(shortest_unique_name(requested), "looking for it") as show:
             if any(split_adapter(requested)):
                 return await self._pull_merged(requested, request, show)
-            name = self.find(requested)
+            name = self.find(requested) or await self._find_by_file(requested)
             if name is None:
                 source, imported = await self.resolver.resolve(
                     requested,
@@ -97,20 +101,54 @@ class Pulls:
                     hub_only=request.hub_only,
                     latest=request.command == "pull",
                 )
-                table = self._cluster.model_settings
-                name = self.find(source)
-                if name and request.command != "pull":
+                source = await self._distinguish(requested, source, imported.manifest)
+                if (name := self.find(source)) is None:
+                    table = self._cluster.model_settings
+                    name = choose_name(requested, source, imported.manifest.revision, table)
+                    return await self._register(name, source, imported, request)
+                if request.command != "pull":
                     return await self._keep(name, request)
-                name = name or choose_name(requested, source, imported.manifest.revision, table)
-                return await self._register(name, source, imported, request)
-            if not (source := self._source_to_reread(name, requested, request)):
+                requested = source
+            if not (source := await self._source_to_reread(name, requested, request)):
                 return await self._keep(name, request)
             try:
-                _, imported = await self.resolver.read(source)
-            except HubUnavailable as error:
+                _, imported = await self.resolver.read(source, await self._find_manifest(name))
+            except ModelError as error:
+                if os.path.isabs(source):
+                    raise
                 request.notes.append(f"Could not look for an update: {error}.")
                 return await self._keep(name, request)
             return await self._register(name, source, imported, request)
+
+    async def _find_manifest(self, name: str) -> Manifest | None:
+        entry = self._cluster.model_settings.entry_of(name)
+        if entry is None or not entry.current:
+            return None
+        if copy := self._disk.copies.get(entry.current):
+            return copy.manifest
+        return await self._store.sources.find_manifest(entry.current)
+
+    async def _find_by_file(self, requested: str) -> str | None:
+        """Return the model that was pulled from the file that OWNER/REPO:FILE.gguf names."""
+        repository, _, tag = normalize_model_name(requested).partition(":")
+        if not tag.endswith(GGUF):
+            return None
+        for name, source in self._cluster.model_settings.sources.items():
+            if is_same_source(source.partition(":")[0], repository):
+                path = gguf_path_of(await self._find_manifest(name))
+                if path.lower() == first_part_name(tag).lower():
+                    return name
+        return None
+
+    async def _distinguish(self, requested: str, source: str, manifest: Manifest) -> str:
+        """Return a source that is no known model's, if the user has asked for another file than
+        that model has. A publisher may add a second file with the same tag."""
+        known = gguf_path_of(await self._find_manifest(self.find(source) or ""))
+        path = gguf_path_of(manifest)
+        tag = normalize_model_name(requested).partition(":")[2]
+        if not known or path in ("", known) or find_files_by_tag([known], tag):
+            return source
+        return f"{source.partition(':')[0]}:{path}"
 
     def find(self, requested: str) -> str | None:
         """Return the name of a model that the cluster has, by that name or by its source."""
@@ -123,25 +161,26 @@ class Pulls:
         entry = self._cluster.model_settings.entry_of(name)
         copies = filter(None, map(self._disk.copies.get, entry.revisions if entry else ()))
         # Two names may point to the same files, which each has from a path of its own.
-        others = {other.source for other in self._cluster.model_settings.names if other != entry}
+        sources = self._cluster.model_settings.sources
+        others = {source for other, source in sources.items() if other != name}
         for copy in copies:
             if entry and copy.local_source:
                 return entry.source if copy.local_source in others else copy.local_source
         return ""
 
-    def _source_to_reread(self, name: str, requested: str, request: Request) -> str:
+    async def _source_to_reread(self, name: str, requested: str, request: Request) -> str:
         """Return where a command looks for new files of a known model; empty if it does not."""
-        table = self._cluster.model_settings
         if os.path.isabs(requested):
             # A node may restart with an old copy, which must not replace another's original.
             is_stale = request.command == "start" and self._is_original_elsewhere(name)
-            return requested if os.path.exists(requested) and not is_stale else ""
-        source = table.sources[name]
+            return requested if not is_stale and await in_thread(os.path.exists, requested) else ""
         if request.command != "pull":
             return ""
+        source = self._cluster.model_settings.sources.get(name, "")
         if is_hub_id(source.partition(":")[0]) and not any(split_adapter(source)):
             return source
-        return self.local_source(name) if os.path.exists(self.local_source(name)) else ""
+        path = self.local_source(name)
+        return path if await in_thread(os.path.exists, path) else ""
 
     def _is_original_elsewhere(self, name: str) -> bool:
         cluster = self._cluster
@@ -151,14 +190,24 @@ class Pulls:
 
     async def _keep(self, name: str, request: Request) -> str:
         """Carry out a command that leaves the name as it is."""
-        revision = self._cluster.model_settings.revision_of(name)
+        cluster = self._cluster
+        entry = cluster.model_settings.entry_of(name)
+        table = cluster.model_settings if request.command == "pull" else cluster.effective_settings
+        revision = table.revision_of(name)
         self._store.retry_now(revision)
         await request.check(name, revision)
         if request.command == "pull" and name != DEMO_MODEL:
             await self._store.metadata(name, revision)
             await self._keep_whole(name, revision, request)
+        if entry and entry.current:
+            await self._claim(entry)
             await self._sync.scan()
         return name
+
+    async def _claim(self, entry: ModelEntry) -> None:
+        """Publish an entry as the result of a pull or pin on this node."""
+        stamp = max([self._stamp(), *(claim.stamp + 1 for claim in entry.claims)])
+        await self._store.set_entry(entry.with_claim(self._cluster.me, min(stamp, MAX_COUNT)))
 
     @asynccontextmanager
     async def _add(self, name: str, source: str, imported: Imported) -> AsyncIterator[str]:
@@ -168,6 +217,7 @@ class Pulls:
             with space.translate_disk_errors(name):
                 local_source = source if os.path.isabs(source) else ""
                 await self._sync.change_disk(self._disk.add, imported, local_source)
+                await in_thread(self._disk.fill, imported)
             await self._store.metadata(name, revision)
             yield revision
 
@@ -197,24 +247,25 @@ class Pulls:
         cluster = self._cluster
         old = cluster.model_settings.entry_of(name)
         if old and old.current:
-            is_replacing = old.phase == Phase.FETCHING and not old.next
-            if revision != old.current or is_replacing:
+            # The files that `--replace` gives up may be those of a fallback.
+            is_replacing = request.replace and find_fallback(old, cluster.live_records())
+            if revision != old.current or old.is_replacing or is_replacing:
                 await self._update(old, source, revision, request)
                 return
         if request.command == "pull":
             await self._keep_whole(name, revision, request)
-        if old and old.current and os.path.isabs(source) and not self._has_moved(old):
+        if old and old.current and os.path.isabs(source) and not await self._has_moved(old):
             source = old.source
         if old is None or (old.current, old.next, old.source) != (revision, "", source):
-            await self._store.set_entry(
-                updates.point_to(old, self._stamp(), name, source, revision)
-            )
+            await self._claim(updates.point_to(old, self._stamp(), name, source, revision))
+        else:
+            await self._claim(old)
 
-    def _has_moved(self, entry: ModelEntry) -> bool:
+    async def _has_moved(self, entry: ModelEntry) -> bool:
         """Whether a model's path is of no use any more, here or on another machine."""
         copies = copies_of(entry.current, self._cluster.live_records())
         users = {node for node, copy in copies.items() if copy.external_bytes}
-        is_gone = os.path.isabs(entry.source) and not os.path.exists(entry.source)
+        is_gone = os.path.isabs(entry.source) and not await in_thread(os.path.exists, entry.source)
         return is_gone and users <= {self._cluster.me}
 
     def _stamp(self) -> int:
@@ -226,35 +277,32 @@ class Pulls:
         needed = self._disk.holdings().missing(Want(Priority.PULL, name, revision, "all")).num_bytes
         room = disk_budget(self._cluster.record, revision)
         if needed <= room:
-            await self._sync.change_disk(self._set_whole, revision, True)
-            self._sync.interrupt()
+            await self._sync.change_disk(self._set_whole, [revision], True)
+            self._sync.wake()
         elif is_complete(revision, self._cluster.live_records()):
-            request.notes.append(f"This machine has no room for all of {name}, so it stays split.")
+            request.notes.append(STAYS_SPLIT.format(name))
         else:
             advice = "free some, or use `pxd pin`, with which each machine stores only its layers"
             raise space.no_room_error(name, needed, room, advice)
 
-    def _set_whole(self, revision: str, is_whole: bool) -> None:
-        if copy := self._disk.copies.get(revision):
-            self._disk.save(replace(copy, is_whole=is_whole))
-        for blob in self._disk.blobs_of(revision):
-            blob.forget_lost_loan()
+    def _set_whole(self, revisions: Iterable[str], is_whole: bool) -> None:
+        for revision in revisions:
+            if copy := self._disk.copies.get(revision):
+                self._disk.save(replace(copy, is_whole=is_whole))
+            for blob in self._disk.blobs_of(revision):
+                blob.forget_lost_loan()
 
     async def _update(self, old: ModelEntry, source: str, revision: str, request: Request) -> None:
         cluster = self._cluster
         name = old.name
-        if (old.phase, old.next) == (Phase.TESTING, revision) and not request.replace:
-            if request.command == "pull":
-                await self._keep_whole(name, revision, request)
-            return
+        is_pull = request.command == "pull"
         records = cluster.live_records()
-        holdings = self._disk.holdings()
-        is_here = holdings.satisfies(Want(Priority.PULL, name, revision, "all"))
-        num_layers = len(holdings.layouts[revision].layers)
-        planned = cluster.get_model_plan(name)
-        shares = updates.assign_shares(
-            old, num_layers, planned, records, cluster.me, is_here=is_here
-        )
+        awaits_test = (old.phase, old.next) == (Phase.TESTING, revision)
+        if awaits_test and is_complete(revision, records) and not request.replace:
+            if is_pull:
+                await self._keep_whole(name, revision, request)
+            await self._claim(old)
+            return
         # A machine that is away may have the rest of the old files.
         is_away = any(
             model.name == name for gone in cluster.record.former_members for model in gone.models
@@ -266,13 +314,28 @@ class Pulls:
             old = updates.end_test(old, old.served, "")
             has_old_files = True
         keep_old = has_old_files and revision != old.current and not request.replace
+
+        holdings = self._disk.holdings()
+        missing = holdings.missing(Want(Priority.PULL, name, revision, "all"))
+        replaced = {old.next} if keep_old else {old.next, *holdings.revisions_of(old)}
+        takes_all = is_pull and missing.num_bytes <= disk_budget(cluster.record, revision, replaced)
+        num_layers = len(holdings.layouts[revision].layers)
+        planned = cluster.get_model_plan(name)
+        shares = updates.assign_shares(
+            old, num_layers, planned, records, cluster.me, takes_all=takes_all or not missing
+        )
         await self._check_room(old, revision, shares, keep_old=keep_old)
+        if takes_all:
+            await self._sync.change_disk(self._set_whole, [revision], True)
+        elif is_pull:
+            await self._sync.change_disk(self._set_whole, holdings.revisions_of(old), False)
+            request.notes.append(STAYS_SPLIT.format(name))
         if (latest := cluster.model_settings.entry_of(name)) and latest.current != current:
             raise ModelError("it was updated or removed meanwhile; try again")
         entry = updates.begin_update(
-            old, self._stamp(), source, revision, shares, keep_old=keep_old, is_here=is_here
+            old, self._stamp(), source, revision, shares, keep_old=keep_old, is_here=not missing
         )
-        await self._store.set_entry(entry)
+        await self._claim(entry)
         request.notes.append(f"There is a newer revision of {name}, which replaces this one.")
         if keep_old:
             request.notes.append("The old files stay until it has loaded and passed its self-test.")
@@ -286,8 +349,8 @@ class Pulls:
         offers = await self._store.sources.find_offers(all_chunks.masks)
         wanted: defaultdict[str, Chunks] = defaultdict(Chunks)
         for share in shares:
-            layers = holdings.layouts[revision].chunks(share.start, share.end, vision=True)
-            wanted[share.node] |= all_chunks if share.is_whole else layers
+            layout = holdings.layouts[revision]
+            wanted[share.node] |= layout.chunks(share.start, share.end, vision=True)
         shortages = []
         fits_alone = True
         for record in self._cluster.live_records():
@@ -296,7 +359,8 @@ class Pulls:
             needed = (wanted[record.id] - present).num_bytes
             # An earlier update that is still under way goes in any case.
             room_beside = disk_budget(record, revision, replaced={old.next})
-            room_alone = disk_budget(record, revision, replaced={old.next, old.current})
+            same_name = {copy.revision for copy in record.models if copy.name == old.name}
+            room_alone = disk_budget(record, revision, replaced=same_name)
             room = room_beside if keep_old else room_alone
             fits_alone &= needed <= room_alone
             if needed > room:
@@ -379,22 +443,23 @@ class Pulls:
     async def remove(self, name: str) -> None:
         """Free a name. Each node deletes its files when it learns of that."""
         old = self._cluster.model_settings.entry_of(name)
-        await self._store.set_entry(updates.point_to(old, self._stamp(), name, "", ""))
+        source = old.source if old else ""
+        await self._store.set_entry(updates.point_to(old, self._stamp(), name, source, ""))
 
     async def free_copy(self, name: str) -> int:
         """Drop this node's weights of a model, if other nodes have them. Return the bytes freed."""
-        revision = self._cluster.model_settings.revision_of(name)
-        if (copy := self._disk.copies.get(revision)) is None:
-            return 0
-        paths = [blob.own_path for blob in self._disk.blobs_of(revision)]
-        before = await in_thread(space.used_bytes, paths)
+        entry = self._cluster.model_settings.entry_of(name)
         holdings = self._disk.holdings()
-        own = holdings.weights_of(revision) - holdings.borrowed
-        await self._sync.change_disk(self._set_whole, revision, False)
-        self._sync.interrupt()
+        revisions = holdings.revisions_of(entry) if entry else []
+        pulled = [revision for revision in revisions if holdings.copies[revision].is_whole]
+        paths = {blob.own_path for key in revisions for blob in self._disk.blobs_of(key)}
+        before = await in_thread(space.used_bytes, paths)
+        own = union(map(holdings.weights_of, revisions)) & holdings.own
+        await self._sync.change_disk(self._set_whole, revisions, False)
+        self._sync.wake()
         await self._sync.drop(Priority.STANDBY, lambda parts: union(parts) & own)
-        if own and own <= self._disk.holdings().present:
-            await self._sync.change_disk(self._set_whole, revision, copy.is_whole)
+        if own and own <= self._disk.holdings().own:
+            await self._sync.change_disk(self._set_whole, pulled, True)
             raise ChoiceError(
                 "in_use",
                 "it runs these layers, stands by with them, or has the only copy online. `pxd pull "

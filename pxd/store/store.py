@@ -6,6 +6,7 @@ import shutil
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -16,7 +17,6 @@ from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, LoadStep
 from pxd.cluster.replicated import PRE_JOIN_STAMP
 from pxd.models import DEMO_DIRECTORY
-from pxd.models.catalog import unknown_model_advice
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError, NoSuchModel
 from pxd.p2p.network import Network
@@ -37,11 +37,13 @@ from pxd.store.threads import in_thread
 from pxd.store.transfer.server import FileServer
 from pxd.store.transfer.sources import Sources
 from pxd.views.progress import CHECKING_WEIGHTS
+from pxd.views.stored import explain_no_files
 
 log = logging.getLogger("pxd.store")
 
-FIRST_SCAN_S = 20.0
+FIRST_SCAN_S = 25.0
 """How long the start of a node waits for a slow disk."""
+DISK_TIMEOUT_S = 60.0
 PROGRESS_S = 0.5
 NUM_SPEED_SAMPLES = 15
 """A download's speed is the average of so many seconds."""
@@ -121,7 +123,7 @@ class Store:
         if name == DEMO_MODEL:
             return describe_demo().revision
         model = self._cluster.get_model_plan(name)
-        return (model and model.spec.revision) or self._cluster.model_settings.revision_of(name)
+        return (model and model.spec.revision) or self._cluster.effective_settings.revision_of(name)
 
     def origin(self, revision: str) -> str:
         """Return the path that a user gave for these files here, or else their repository."""
@@ -133,8 +135,7 @@ class Store:
     async def metadata(self, name: str, revision: str = "", *, use_hub: bool = True) -> Path:
         """Return a directory with all of a model but its weights."""
         if not (revision := revision or self.revision(name)):
-            advice = unknown_model_advice(name, self._cluster.model_settings.sources)
-            raise NoSuchModel(f"there is no model {name!r}; {advice}")
+            raise NoSuchModel(explain_no_files(name))
         use_hub = use_hub and not self._cluster.is_on_demand(name)
         want = Want(Priority.METADATA, name, revision, "metadata", use_hub=use_hub)
         async with self.open(want) as files:
@@ -164,9 +165,17 @@ class Store:
             return
         with self.sync.hold(want):
             with translate_disk_errors(want.model):
+                await self._refresh(want)
                 await self._verify(want.revision, progress, reread=reread)
                 files = await self._wait_for(want, progress)
             yield files
+
+    async def _refresh(self, want: Want) -> None:
+        with trio.move_on_after(DISK_TIMEOUT_S):
+            await in_thread(partial(self.disk.refresh, want.revision, to_open=True))
+            return
+        place = self.origin(want.revision) or want.model
+        raise ModelError(f"the disk that holds {place} does not respond; reconnect it")
 
     async def _verify(self, revision: str, progress: Progress, *, reread: bool = False) -> None:
         blobs = self.disk.blobs_of(revision)
@@ -196,30 +205,37 @@ class Store:
             is_waiting = False
 
     async def _wait_for(self, want: Want, progress: Progress) -> StageFiles:
-        while (files := await self.sync.change_disk(self._open_if_ready, want)) is None:
+        scanned = self.sync.scanned
+        while (files := await self._open_if_ready(want)) is None:
             if error := self.disk.view_errors.get(want.revision):
                 raise ModelError(error)
             if want not in self.sync.attempts and not self.disk.holdings().satisfies(want):
-                self.sync.interrupt()
-            scanned = self.sync.scanned
+                self.sync.wake()
+            self._report_wait(want, progress)
             while not scanned.is_set():
-                self._report_wait(want, progress)
                 with trio.move_on_after(PROGRESS_S):
                     await scanned.wait()
+                self._report_wait(want, progress)
             await self._verify(want.revision, progress)
+            scanned = self.sync.scanned
         progress("fetch", 1.0, "")
         return files
 
-    def _open_if_ready(self, want: Want) -> StageFiles | None:
-        self.disk.refresh(want.revision)
+    async def _open_if_ready(self, want: Want) -> StageFiles | None:
+        # The view may still list as holes the chunks that arrive during the refresh.
+        present_before = self.disk.holdings().present
+        await self._refresh(want)
+        await self.sync.wait_for_deletions()
+        holdings = self.disk.holdings()
+        holdings = holdings._replace(present=holdings.present & present_before)
         blobs = self.disk.blobs_of(want.revision)
         proof = proof_state(blobs)
-        if not self.disk.holdings().satisfies(want) or not all(blob.is_verified for blob in blobs):
+        if not holdings.satisfies(want) or not all(blob.is_verified for blob in blobs):
             return None
         # A stage may serve before the proof. What is made of all files would keep their damage.
         if (want.part, proof) in (("layers", "refuted"), ("all", "refuted"), ("all", "unproven")):
             return None
-        return StageFiles(self.disk.view_directory(want.revision), blobs)
+        return await in_thread(StageFiles, self.disk.view_directory(want.revision), blobs)
 
     def _report_wait(self, want: Want, progress: Progress) -> None:
         """Report how far a want is. Raises `ModelError` if waiting will not help."""
@@ -272,7 +288,7 @@ class Store:
             for copy in self._cluster.record.models
             for layers in copy.layer_ranges
         ]
-        for entry in self._cluster.model_settings.names:
+        for entry in self._cluster.effective_settings.names:
             for blob in damaged.intersection(self.disk.blobs_of(entry.served)):
                 await on_damage(
                     entry.name, f"{describe_origin(blob.file)} did not match its digest"

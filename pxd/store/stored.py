@@ -5,22 +5,22 @@ A copy is whole if it has all layers; a model is complete if its copies have the
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.partial_copies import has_all_layers, is_complete_without_vision
+from pxd.cluster.partial_copies import apply_fallbacks, has_all_layers, is_complete_without_vision
 from pxd.cluster.records import ModelOnDisk, NodeRecord
 from pxd.views.status_types import StoredCopy, StoredModel
 
 
 def stored_models(
-    records: Iterable[NodeRecord], settings: SettingsTable | None = None
+    records: Sequence[NodeRecord], settings: SettingsTable | None = None
 ) -> list[StoredModel]:
     """List the models that the live nodes in `records` have files of, sorted by name. `settings`
     say which revision counts, and may switch off vision."""
-    table = settings or SettingsTable()
+    table = apply_fallbacks(settings or SettingsTable(), records)
     by_name: defaultdict[str, dict[str, list[ModelOnDisk]]] = defaultdict(dict)
     for record in sorted(records, key=lambda record: (record.name, record.id)):
         for held in record.models:

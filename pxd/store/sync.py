@@ -1,7 +1,8 @@
-"""The one task that fetches and deletes. Stages and commands hold a `Want`, and wait for it.
+"""Fetches and deletes. Stages and commands hold a `Want`, and wait for it.
 
-It works in turns. Each asks `decide` anew and reads from the disk what is missing, so a turn that
-fails or is cancelled is simply repeated.
+Each model fetches in turns of its own, so that none waits for another. Before a turn, a scan asks
+`decide` anew and reads from the disk what is missing, so a turn that fails or is cancelled is
+simply repeated.
 """
 
 import logging
@@ -10,11 +11,11 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 import trio
-from msgspec.structs import replace
 
 from pxd.models.errors import HubUnavailable, ModelError
 from pxd.settings import DEMO_MODEL
@@ -28,10 +29,12 @@ from pxd.store.core.wants import (
     Want,
     decide,
     droppable,
+    label_copies,
     next_fetch,
     take_at_least,
 )
 from pxd.store.disk import space
+from pxd.store.disk.blob import STALLED_AFTER_S, Blob
 from pxd.store.disk.disk import Disk
 from pxd.store.importers.local import find_on_this_machine
 from pxd.store.inventory import Inventory
@@ -45,6 +48,8 @@ TURN_S = 20.0
 """After this time, the node's record is updated, and peers are asked again."""
 RESCAN_S = 10.0
 """How often to look at the disk: users delete and replace files."""
+FIRST_BUILD_S = 20.0
+"""How long the first scan waits for the views that have no index, as after an update of pxd."""
 BACKOFF_S = (0.5, 1.0, 2.0, 5.0, 10.0, 20.0)
 MAX_SILENT_FAILURES = 4
 """Peers connect, and make room, within seconds. Who waits is told only of later failures."""
@@ -87,6 +92,14 @@ class Attempt:
         return "" if isinstance(self.error, HubUnavailable) else str(self.lasting_error or "")
 
 
+@dataclass
+class _Turn:
+    want: Want
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    reserved: Chunks = field(default_factory=Chunks)
+    """What it has found room for."""
+
+
 class Sync:
     def __init__(
         self,
@@ -112,9 +125,14 @@ class Sync:
         """Set, and replaced, after each scan."""
         self._disk_lock = trio.Lock()
         """Held from a decision until its deletions are done. Whoever holds a want and then gets
-        this lock can rely on what is there."""
+        this lock can rely on what is there. Nothing waits for a borrowed file meanwhile."""
         self._drop_lock = trio.Lock()
-        self._turn = trio.CancelScope()
+        self._scan_lock = trio.Lock()
+        self._build_patience_s = FIRST_BUILD_S
+        self._turns: dict[str, _Turn] = {}
+        """The running turn of each model."""
+        self._file_locks = WeakValueDictionary[str, trio.Lock]()
+        """Models that share a file fetch it once."""
         self._idle = trio.CancelScope()
 
     @contextmanager
@@ -123,36 +141,38 @@ class Sync:
         self._holds.append(want)
         if not self._disk.holdings().satisfies(want):
             self.attempts[want].advance("")
-            self.interrupt()
+            self.wake()
         try:
             yield
         finally:
             self._holds.remove(want)
             self.wake()
 
-    def interrupt(self) -> None:
-        """Decide anew, even in the middle of a fetch."""
-        self._turn.cancel()
-
     def wake(self) -> None:
-        """Decide anew, after any fetch that is running."""
+        """Decide anew."""
         self._idle.cancel()
 
     async def change_disk(self, call: Callable[..., ResultT], *arguments: object) -> ResultT:
         async with self._disk_lock:
             return await trio.to_thread.run_sync(call, *arguments)
 
+    async def wait_for_deletions(self) -> None:
+        """Wait for what was decided before the caller held its want."""
+        async with self._disk_lock:
+            pass
+
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_cluster)
             while True:
-                self._turn = trio.CancelScope()
                 self._idle = trio.CancelScope()
                 await self.scan()
-                with self._turn:
-                    self._idle.deadline = await self.take_turn()
-                    with self._idle:
-                        await trio.sleep_forever()
+                now = trio.current_time()
+                self._start_turns(nursery, now)
+                retries = (attempt.retry_at for attempt in self.attempts.values())
+                self._idle.deadline = min([now + RESCAN_S, *(at for at in retries if at > now)])
+                with self._idle:
+                    await trio.sleep_forever()
 
     async def _watch_cluster(self) -> None:
         old_needs: object = None
@@ -171,7 +191,8 @@ class Sync:
                     attempt.retry_at = min(attempt.retry_at, trio.current_time() + BACKOFF_S[1])
                 self.wake()
             if needs != old_needs:
-                self.interrupt()
+                for turn in self._turns.values():
+                    turn.scope.cancel()
             old_needs = needs
             old_supply = supply
             await changed.wait()
@@ -188,9 +209,13 @@ class Sync:
 
     async def scan(self) -> None:
         """Look at the disk, decide, delete the garbage, and update the node's record."""
-        async with self._disk_lock:
-            situation = self._situation()
-            self.decision, pending = await trio.to_thread.run_sync(self._scan, situation)
+        async with self._scan_lock:
+            unseen = await self._refresh_all()
+            async with self._disk_lock:
+                situation = self._situation()
+                self.decision = await trio.to_thread.run_sync(self._scan, situation, unseen)
+            holdings = self._disk.holdings()
+            pending = await in_thread(self.decision.pending, holdings)
             self.repairs -= {*situation.holds} - {*pending}
             self.attempts = defaultdict(Attempt, {want: self.attempts[want] for want in pending})
             problems = {
@@ -202,18 +227,38 @@ class Sync:
         self.scanned.set()
         self.scanned = trio.Event()
 
-    def _scan(self, situation: Situation) -> tuple[Decision, list[Want]]:
+    async def _refresh_all(self) -> set[str]:
+        """Refresh each revision in a thread of its own. Return those that take too long."""
         disk = self._disk
-        for revision in disk.copies:
-            disk.refresh(revision)
+        unseen = set(disk.copies)
+        patience_s = self._build_patience_s
+        self._build_patience_s = 0.0
+
+        async def refresh(revision: str) -> None:
+            with trio.move_on_after(STALLED_AFTER_S):
+                await in_thread(disk.refresh, revision)
+                unseen.remove(revision)
+            if patience_s:
+                with trio.move_on_after(patience_s):
+                    await in_thread(disk.wait_until_built, revision)
+
+        async with trio.open_nursery() as nursery:
+            for revision in sorted(unseen):
+                if not disk.is_stalled(revision) and not disk.is_building(revision):
+                    nursery.start_soon(refresh, revision)
+        return unseen
+
+    def _scan(self, situation: Situation, unseen: set[str]) -> Decision:
+        disk = self._disk
         try:
-            self._label_copies(situation)
+            for copy in label_copies(situation.entries, disk.copies).values():
+                disk.save(copy)
         except (ModelError, OSError) as error:
             log.info("cannot note which models this node has: %s", error)
         decision = decide(situation, disk.holdings())
         removed = {entry.name for entry in situation.entries if not entry.current}
         try:
-            for revision in decision.garbage:
+            for revision in sorted({*decision.garbage} - unseen):
                 name = disk.copies[revision].name
                 freed = disk.delete(revision)
                 log.info("deleted revision %s of %s", revision[:12], name or "a refused model")
@@ -223,49 +268,46 @@ class Sync:
                 disk.delete_strays({want.revision for want in decision.wants})
         except OSError as error:
             log.warning("cannot delete unused model files: %s", error)
-        holdings = disk.holdings()
-        return decision, [want for want in decision.wants if not holdings.satisfies(want)]
+        return decision
 
-    def _label_copies(self, situation: Situation) -> None:
-        """Note with each manifest which name points to it, to tell later why it no longer does."""
-        copies = dict(self._disk.copies)
-        for entry in situation.entries:
-            for revision in copies.keys() & entry.revisions:
-                copy = copies[revision]
-                if revision == entry.current:
-                    copy = replace(copy, lineage=entry.lineage)
-                if revision == entry.current or copy.lineage is None:
-                    copy = replace(copy, name=entry.name, source=entry.source)
-                is_mine = (share.is_whole for share in entry.shares if share.node == situation.me)
-                if revision == entry.pulled and any(is_mine):
-                    copy = replace(copy, is_whole=True)
-                copies[revision] = copy
-        for copy in copies.values():
-            self._disk.save(copy)
+    def _start_turns(self, nursery: trio.Nursery, now: float) -> None:
+        """Have each model work on its most urgent want that is due."""
+        due = [want for want, attempt in self.attempts.items() if attempt.retry_at <= now]
+        # A want that keeps failing does not interrupt others each time that it is due.
+        promising = [want for want in due if not self.attempts[want].num_failures]
+        if any(want.priority < Priority.STANDBY for want in promising):
+            due = [want for want in due if want.priority != Priority.STANDBY]
+        for model, turn in self._turns.items():
+            candidates = (want for want in due if want in promising or want == turn.want)
+            if next((want for want in candidates if want.model == model), None) != turn.want:
+                turn.scope.cancel()
+        for want in due:
+            if want.model not in self._turns:
+                self._turns[want.model] = _Turn(want)
+                nursery.start_soon(self._take_turn, self._turns[want.model], self.attempts[want])
 
-    async def take_turn(self) -> float:
-        """Work on the most urgent want that is due. Return when to go on, on trio's clock."""
-        now = trio.current_time()
-        for want, attempt in self.attempts.items():
-            if attempt.retry_at > now:
-                continue
-            try:
-                with space.translate_disk_errors(want.model):
-                    await self._fetch(want, attempt)
-            except ModelError as error:
-                if want.part != "manifest" and str(error) != str(attempt.error):
-                    log.warning("fetching %s will be retried: %s", want.model, error)
-                attempt.fail(error)
-            return now
-        return min([now + RESCAN_S, *(attempt.retry_at for attempt in self.attempts.values())])
+    async def _take_turn(self, turn: _Turn, attempt: Attempt) -> None:
+        want = turn.want
+        try:
+            with turn.scope, space.translate_disk_errors(want.model):
+                await self._fetch(turn, attempt)
+        except ModelError as error:
+            if want.part != "manifest" and str(error) != str(attempt.error):
+                level = logging.INFO if want.priority == Priority.SUCCESSOR else logging.WARNING
+                log.log(level, "fetching %s will be retried: %s", want.model, error)
+            attempt.fail(error)
+        del self._turns[want.model]
+        self.wake()
 
-    async def _fetch(self, want: Want, attempt: Attempt) -> None:
+    async def _fetch(self, turn: _Turn, attempt: Attempt) -> None:
         disk = self._disk
+        want = turn.want
         if want.revision not in disk.copies:
             await self._fetch_manifest(want)
             return
         manifest = disk.copies[want.revision].manifest
         if not (missing := disk.holdings().missing(want)):
+            await in_thread(disk.refresh, want.revision)
             if error := disk.view_errors.get(want.revision):
                 raise ModelError(error)
             return
@@ -274,8 +316,8 @@ class Sync:
             return
         offers = await self._sources.find_offers(files)
         # Metadata is small, and may use the reserve.
-        chunks = missing if missing <= manifest.metadata else await self._fit_on_disk(want)
-        await self._transfer(want, attempt, files, chunks, offers)
+        turn.reserved = missing if missing <= manifest.metadata else await self._fit_on_disk(want)
+        await self._transfer(want, attempt, files, turn.reserved, offers)
 
     async def _fetch_manifest(self, want: Want) -> None:
         if (manifest := await self._sources.find_manifest(want.revision)) is None:
@@ -301,14 +343,33 @@ class Sync:
         """Make room for a want, and return as much of it as fits. Raises `DiskFull`."""
         disk = self._disk
         needed = disk.holdings().missing(want).num_bytes
-        room = await in_thread(space.room, disk.root)
+        room = await self._measure_room(want)
+        if needed > room and want.priority == Priority.SUCCESSOR:
+            raise space.no_room_error(want.model, needed, room)
         if needed > room:
             shortage = needed - room
-            await self.drop(want.priority, lambda parts: take_at_least(parts, shortage))
-            room = await in_thread(space.room, disk.root)
+
+            def choose(parts: list[Chunks]) -> Chunks:
+                chosen = take_at_least(parts, shortage)
+                # Nothing is given up for a whole copy that would still not fit.
+                is_in_vain = want.part == "all" and chosen.num_bytes < shortage
+                return Chunks() if is_in_vain else chosen
+
+            await self.drop(want.priority, choose)
+            room = await self._measure_room(want)
         if chunks := next_fetch(want, disk.holdings(), room):
             return chunks
         raise space.no_room_error(want.model, needed, room)
+
+    async def _measure_room(self, want: Want) -> int:
+        """Return the bytes that a want may take, beside what other models are fetching."""
+        present = self._disk.holdings().present
+        room = await in_thread(space.room, self._disk.root)
+        lowest = max(want.priority, Priority.PULL)
+        reserved = union(
+            turn.reserved for turn in self._turns.values() if turn.want.priority <= lowest
+        )
+        return room - (reserved - present - self._disk.holdings().missing(want)).num_bytes
 
     async def drop(self, priority: Priority, choose: Callable[[list[Chunks]], Chunks]) -> None:
         """Drop what `choose` takes of the chunks that the cluster can do without here.
@@ -368,15 +429,24 @@ class Sync:
         deadline = trio.current_time() + TURN_S
         for file, masks in from_peers or from_hub:
             attempt.repository = file.hub.repository if file.hub and HUB in masks else ""
-            await self._transfer_file(attempt, file, masks, offers, deadline - trio.current_time())
+            async with self._file_locks.setdefault(file.sha256, trio.Lock()):
+                # It may have been removed meanwhile.
+                if blob := self._disk.blobs.get(file.sha256):
+                    seconds = deadline - trio.current_time()
+                    await self._transfer_file(attempt, blob, file, masks, offers, seconds)
             if trio.current_time() > deadline:
                 return
 
     async def _transfer_file(
-        self, attempt: Attempt, file: File, masks: dict[str, int], offers: Offers, seconds: float
+        self,
+        attempt: Attempt,
+        blob: Blob,
+        file: File,
+        masks: dict[str, int],
+        offers: Offers,
+        seconds: float,
     ) -> None:
-        if (blob := self._disk.blobs.get(file.sha256)) is None:
-            return  # It was removed meanwhile.
+        masks = {source: mask & ~blob.present for source, mask in masks.items()}
         await self._sources.learn_proof(blob, offers)
         pieces = []
 
@@ -392,7 +462,7 @@ class Sync:
 
         if blob.proof == "proven" or file.header_chunks != file.all_chunks:
             await self._sources.stream(blob, file, masks, write, seconds)
-        else:
+        elif any(masks.values()):
             # A small file is compared with its SHA-256 before anything reads it.
             await self._sources.stream(blob, file, {min(masks): file.all_chunks}, collect, math.inf)
 

@@ -124,6 +124,14 @@ def online_nodes(status: ClusterStatus) -> list[NodeView]:
     return [node for node in status.nodes if node.live]
 
 
+def explain_no_files(name: str) -> str:
+    """Say how to mend a pin or an alias of a model that the cluster does not have."""
+    return (
+        f"the cluster has no files of {name}; `pxd pull {name}` gets them, or `pxd pull PATH` if "
+        "they are your own"
+    )
+
+
 def format_disk_size(size: float) -> str:
     """Format bytes as `format_size` does, but use KiB below one MiB."""
     return f"{size / 1024:.0f} KiB" if 0 < size < 1 << 20 else format_size(size)

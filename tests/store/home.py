@@ -60,6 +60,12 @@ class Machine:
         """Another program has taken even the reserve."""
         self.writes_until_crash = math.inf
         self.is_online = False
+        self.is_away = False
+        """It may be on, but reaches no other machine."""
+        self.members: dict[str, Member] = {}
+        self.removed: set[str] = set()
+        """The names whose removal it has heard of."""
+        self.num_holes = 0
         self.received = 0
         """Bytes from peers."""
         self.reloaded: list[str] = []
@@ -71,7 +77,8 @@ class Machine:
     async def _run(self, task_status: Any) -> None:
         home = self.home
         home.members[self.name] = Member(NodeRecord(id=self.name, name=self.name, seniority=1))
-        gossip = Described(self.name, home.members, home.notify)
+        self.members[self.name] = home.members[self.name]
+        gossip = Described(self.name, self.members, home.notify)
         self.cluster = view(self.name, gossip=gossip, clock=lambda: NOW + trio.current_time())
         self.network = home.network.network(self.name)
         self.writes_until_crash = math.inf
@@ -129,6 +136,21 @@ class Machine:
         self.nursery.cancel_scope.cancel()
         await self._stopped.wait()
 
+    def leave(self) -> None:
+        self.is_away = True
+        self.home.network.cut(self.name, *self.home.machines)
+        self.home.replicate()
+
+    def come_back(self) -> None:
+        self.is_away = False
+        for machine in self.home.machines.values():
+            if not machine.is_away:
+                self.home.network.heal(self.name, machine.name)
+        self.home.replicate()
+
+    def reaches(self, other: "Machine") -> bool:
+        return other is self or (other.is_online and not (self.is_away or other.is_away))
+
     def count_write(self) -> None:
         self.writes_until_crash -= 1
         if self.writes_until_crash < 0:
@@ -148,9 +170,17 @@ class Machine:
             await self.manager.wait_until_pulled(name)
         return name
 
+    async def load_alone(self, name: str = MODEL) -> Path:
+        """Leave the house, and wait for all layers there."""
+        self.leave()
+        self.home.on_demand = True
+        self.home.place({self.name: (0, LAYERS)}, name)
+        await trio.sleep(1)
+        return await self.load(name)
+
     async def load(self, name: str = MODEL) -> Path:
         """Wait for the files of this machine's stage."""
-        model = self.home.planned[name]
+        model = self.cluster.get_model_plan(name)
         [stage] = [stage for stage in model.pipelines[0].stages if stage.node == self.name]
         opened = self.store.open_stage(model, stage.start, stage.end, lambda *_: None, reread=False)
         with trio.fail_after(300):
@@ -168,6 +198,8 @@ class Home:
         self.machines = {name: Machine(self, name) for name in ("anna", "ben", "carl")}
         self.anna, self.ben, self.carl = self.machines.values()
         self.placements: dict[str, dict[str, tuple[int, int]]] = {}
+        self.table = SettingsTable()
+        """That of the machines at home."""
         self.planned: dict[str, ModelPlan] = {}
         self.on_demand = False
         self.tamper: Callable[[str, bytes], bytes] = lambda _sender, data: data
@@ -179,30 +211,42 @@ class Home:
         return [machine for machine in self.machines.values() if machine.is_online]
 
     def notify(self) -> None:
+        """Do the work of the leader. A machine that is away plans what it runs alone."""
         for machine in self.online:
+            table = machine.cluster.effective_settings
+            planned = {
+                name: ModelPlan(
+                    name=name,
+                    spec=spec(LAYERS, revision=table.revision_of(name)),
+                    pipelines=(PipelinePlan(name, _stages(placement)),),
+                    on_demand=self.on_demand,
+                )
+                for name, placement in self.placements.items()
+                if not machine.is_away or placement.keys() == {machine.name}
+            }
+            machine.cluster.plan = Plan(Epoch(1, "anna", 1), tuple(planned.values()))
             machine.cluster.changed.notify()
+            if not machine.is_away:
+                self.planned = planned
 
     def replicate(self) -> None:
-        """Do the work of gossip and of the leader."""
-        self.table = SettingsTable()
+        """Do the work of gossip."""
         for machine in self.online:
-            self.table = self.table.merge(machine.table)
-        self.planned = {
-            name: ModelPlan(
-                name=name,
-                spec=spec(LAYERS, revision=self.table.revision_of(name)),
-                pipelines=(PipelinePlan(name, _stages(placement)),),
-                on_demand=self.on_demand,
-            )
-            for name, placement in self.placements.items()
-        }
-        gone = (member.record for member in self.members.values() if not member.is_live)
-        former = tuple(make_former_member(record, "dead", 0, 0.0) for record in gone)
-        for machine in self.online:
-            machine.table = machine.cluster.model_settings = self.table
-            machine.cluster.plan = Plan(Epoch(1, "anna", 1), tuple(self.planned.values()))
+            former = []
+            for name, member in self.members.items():
+                other = self.machines[name]
+                if machine.reaches(other):
+                    machine.members[name] = member
+                    machine.table = machine.table.merge(other.table)
+                else:
+                    machine.members[name] = Member(member.record, "dead")
+                    former.append(make_former_member(member.record, "dead", 0, 0.0))
+            machine.cluster.model_settings = machine.table
+            machine.removed |= {entry.name for entry in machine.table.names if not entry.current}
             member = self.members[machine.name]
-            member.record = replace(member.record, former_members=former)
+            member.record = replace(member.record, former_members=tuple(former))
+            if not machine.is_away:
+                self.table = machine.table
         self.notify()
 
     def place(self, placement: dict[str, tuple[int, int]], name: str = MODEL) -> None:
@@ -264,6 +308,7 @@ def _simulate_disks(home: Home, patch: pytest.MonkeyPatch) -> None:
     def write(name: str, call: Callable[..., None], path: Path, *args: Any, **options: Any) -> None:
         machine = home.machine_at(path)
         machine.count_write()
+        machine.num_holes += int(name == "punch_hole")
         if machine.is_full and name in ("replace_file", "write_at"):
             raise OSError(errno.ENOSPC, "No space left on device")
         call(path, *args, **options)

@@ -1,6 +1,8 @@
 """Bytes come from the nearest place, once, and are compared with the published digest."""
 
+import hashlib
 import shutil
+from pathlib import Path
 
 import pytest
 import trio
@@ -14,6 +16,9 @@ from pxd.p2p.network import CallFailed
 from pxd.settings import DataFiles
 from pxd.store.checker import SCRUB_POLL_S
 from pxd.store.core.chunks import CHUNK_BYTES
+from pxd.store.core.manifest import File
+from pxd.store.disk.hashing import FileHasher
+from pxd.store.importers.local import find_on_this_machine
 from pxd.store.transfer.protocol import READ, ReadRequest
 from tests.models.files import flip, write_random
 from tests.store.home import HALVES, LAYER_BYTES, MODEL, Home, intact_layers
@@ -291,3 +296,10 @@ async def test_a_deleted_blob_is_fetched_again(clock: MockClock, home: Home) -> 
     [file] = (await home.ben.load()).glob("*.safetensors")
     file.resolve().unlink()
     assert intact_layers(await home.ben.load(), original) == {2, 3}
+
+
+@pytest.mark.parametrize("name", ["vocab.txt", "model.safetensors", "model.gguf"])
+def test_a_path_from_a_peer_is_followed_only_to_weights(tmp_path: Path, name: str) -> None:
+    (private := tmp_path / "pin").write_bytes(b"PIN 1234")
+    guess = File(name, 8, hashlib.sha256(b"PIN 1234").hexdigest(), 8, path=str(private))
+    assert find_on_this_machine(guess, FileHasher()) is None

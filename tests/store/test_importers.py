@@ -126,13 +126,13 @@ async def test_a_merged_adapter_is_a_model_of_its_own(tmp_path: Path) -> None:
         home.hub.publish("acme/sql", adapter)
         source = join_adapter("demo", "acme/sql")
         assert await home.anna.pull(source) == "sql"
-        before = home.table
+        before = home.table.revision_of("sql")
         await home.anna.pull(source)
         (adapter / "adapter_model.safetensors").write_bytes(bytes(100))
         with pytest.raises(ChoiceError, match=r"merging its adapter failed: .* is damaged"):
             await home.anna.pull(source)
         await home.ben.pull("sql")
-        assert (home.table, home.ben.copy("sql").is_whole) == (before, True)
+        assert (home.table.revision_of("sql"), home.ben.copy("sql").is_whole) == (before, True)
         assert not [*home.anna.store.disk.scratch.iterdir()]
         with pytest.raises(ChoiceError, match="instead of a GGUF file"):
             await home.anna.pull(join_adapter(str(write_gguf(tmp_path / "a.gguf")), str(adapter)))
@@ -153,7 +153,7 @@ async def test_remote_code_runs_only_where_it_is_trusted(tmp_path: Path, is_loca
         assert [*tmp_path.rglob("ran")]
 
         await home.ben.cluster.save(trusted=(source,))
-        (directory / "added.json").write_text("{}")
+        (directory / "added_tokens.json").write_text("{}")
         with pytest.raises(ModelError, match=r"has changed|not on the main branch"):
             await home.ben.manager.tokenizers.tokenizer(name)
 

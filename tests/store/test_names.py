@@ -35,12 +35,12 @@ async def judge(home: Home, warning: str) -> None:
 async def test_a_pin_takes_no_new_upload(clock: MockClock, home: Home) -> None:
     home.upload()
     await home.pin(HALVES)
-    before = home.table
+    before = home.table.entry_of(MODEL).revisions
     home.upload(seed=1)
     await home.ben.stop()
     await home.anna.manager.choose(MODEL, [])
     await home.anna.manager.choose_at_start(f"hf.co/{MODEL}")
-    assert home.table == before
+    assert home.table.entry_of(MODEL).revisions == before
 
 
 async def test_a_split_model_is_updated_and_its_old_files_go_after_the_test(
@@ -50,7 +50,10 @@ async def test_a_split_model_is_updated_and_its_old_files_go_after_the_test(
     await home.pin(HALVES)
     size = home.ben.used_bytes
     new = home.upload(seed=1)
-    await update(home)
+    home.anna.capacity = home.anna.used_bytes + 7 * LAYER_BYTES // 2
+    await trio.sleep(15)
+    assert "stays split" in (await home.anna.manager.pull(MODEL)).notes[0]
+    await trio.sleep(5)
     assert intact_layers(await home.anna.load(), new) == {0, 1}
     assert home.ben.used_bytes > 1.9 * size
     await judge(home, "")
@@ -224,3 +227,46 @@ async def test_an_untested_update_outlasts_the_next_pull(clock: MockClock, home:
     home.hub.fails_after = home.hub.sent + CHUNK_BYTES
     await update(home)
     assert home.anna.copy().is_whole
+
+
+async def test_a_pull_that_finds_an_update_copies_it_here(clock: MockClock, home: Home) -> None:
+    home.upload()
+    await home.anna.pull()
+    new = home.upload(note="mended")
+    await home.ben.pull()
+    assert intact_layers(await home.ben.load_alone(), new) == {0, 1, 2, 3}
+
+
+async def test_a_pull_copies_from_a_peer_what_the_hub_no_longer_has(
+    clock: MockClock, home: Home
+) -> None:
+    original = home.upload()
+    await home.anna.pull()
+    del home.hub.repositories[MODEL]
+    await home.ben.pull()
+    assert intact_layers(await home.ben.load_alone(), original) == {0, 1, 2, 3}
+
+
+async def test_a_pull_never_swaps_the_file_that_a_name_meant(clock: MockClock, home: Home) -> None:
+    mine = write_gguf(home.root / "upload/model-Q4_K_M.gguf")
+    home.hub.publish(MODEL, mine.parent)
+    name = await home.anna.pull(f"{MODEL}:{mine.name}")
+    revisions = home.table.entry_of(name).revisions
+    other = write_gguf(mine.with_name("model-Abliterated-Q4_K_M.gguf"), pre="llama3")
+    for typed in (name, MODEL, f"{MODEL}:{mine.name}", f"{MODEL}:q4_k_m"):
+        assert await home.ben.pull(typed) == name
+    assert await home.anna.pull(f"{MODEL}:{other.name}") != name
+    mine.unlink()
+    assert f"no longer has {mine.name}" in (await home.anna.manager.pull(name)).notes[0]
+    assert home.table.entry_of(name).revisions == revisions
+
+
+async def test_a_folder_gives_other_members_only_what_the_model_needs(
+    clock: MockClock, home: Home
+) -> None:
+    folder = write_random(home.root / "own")
+    needed = {path.name for path in folder.iterdir()}
+    for name in ("notes.txt", "train.json", "wandb_config.json"):
+        (folder / name).write_text("private")
+    await home.ben.pull(await home.anna.pull(folder))
+    assert {blob.file.name for blob in home.ben.store.disk.blobs.values()} == needed

@@ -112,3 +112,17 @@ async def test_two_machines_do_not_each_rely_on_the_others_copy(
             nursery.start_soon(free, machine)
     await trio.sleep(1)
     assert any(machine.copy().is_whole for machine in home.online)
+
+
+async def test_layers_that_a_borrowed_file_duplicates_are_freed_once_no_stage_uses_them(
+    clock: MockClock, home: Home
+) -> None:
+    original = home.upload()
+    await home.pin(HALVES)
+    home.cache(original)
+    await home.anna.pull()
+    with pytest.raises(ChoiceError, match="runs these layers"):
+        await home.anna.remover.free_copy(MODEL, "anna")
+    home.place({})
+    assert (await home.anna.remover.free_copy(MODEL, "anna")).copies[0].freed > LAYER_BYTES
+    assert home.anna.copy().is_whole

@@ -16,6 +16,7 @@ import trio
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.model_names import shortest_unique_name
+from pxd.cluster.partial_copies import find_fallback
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
@@ -150,6 +151,8 @@ class ModelManager:
         # While a machine is away, the old files would do no better.
         if find_missing_machines(cluster, entry.name):
             return None
+        if find_fallback(entry, cluster.live_records()):
+            return None
         status = cluster.status(entry.name)
         stages = (stage for record in cluster.live_records() for stage in record.stages)
         num_crashes = sum(stage.restarts for stage in stages if stage.pipeline in status.pipelines)
@@ -218,7 +221,8 @@ class ModelManager:
         async def check(name: str, revision: str) -> None:
             if model := await self.specs.check(name, revision):
                 records = self._cluster.live_records()
-                request.notes += await in_thread(_memory_notes, name, model, records)
+                entry = self._cluster.model_settings.entry_of(name)
+                request.notes += await in_thread(_memory_notes, name, model, records, entry)
             await self._apply_pending_8_bit_kv(name, revision)
 
         request = Request("pull", check, hub_only, merged_name, replace)
@@ -273,12 +277,14 @@ class ModelManager:
         cluster = self._cluster
         with trio.move_on_after(REPLACED_WITHIN_S):
             while (served := cluster.get_model_plan(name)) and served.all_pipelines:
-                if cluster.model_settings.is_current(name, served.spec.revision):
+                if cluster.effective_settings.is_current(name, served.spec.revision):
                     return
                 await cluster.changed.event.wait()
 
 
-def _memory_notes(name: str, model: DescribedModel, nodes: Iterable[NodeRecord]) -> list[str]:
+def _memory_notes(
+    name: str, model: DescribedModel, nodes: Iterable[NodeRecord], entry: ModelEntry | None
+) -> list[str]:
     """Warn of a model that cannot be loaded now. It is pulled anyway: more machines may join."""
     cost = model.cost
     context = 0 if cost.encoder else min(MIN_CONTEXT, cost.context)
@@ -286,7 +292,9 @@ def _memory_notes(name: str, model: DescribedModel, nodes: Iterable[NodeRecord])
     if not inputs.offers or can_hold_model(inputs):
         return []
     unsplit = f", and {model.description.unsupported}" if model.description.unsupported else ""
-    return [
-        f"Warning: {name} does not fit on the machines that are online{unsplit}. "
-        f"`pxd rm {name}` cancels the pull."
-    ]
+    warning = f"Warning: {name} does not fit on the machines that are online{unsplit}."
+    if entry is None or not entry.current:
+        return [f"{warning} `pxd rm {name}` cancels the pull."]
+    if entry.current != model.revision:
+        return [f"{warning} `pxd pull {name} --cancel` cancels the update."]
+    return [warning]

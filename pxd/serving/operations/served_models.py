@@ -32,6 +32,7 @@ from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.access_control import AccessError
 from pxd.settings import DEMO_MODEL
+from pxd.store.threads import in_thread
 from pxd.views.operation_types import (
     ModelChoiceResult,
     explain_rejected_change,
@@ -156,7 +157,7 @@ class ServedModels:
         cluster = self._cluster
         manager = self._model_manager
         # A directory is only checked. Anything else may take an hour to fetch or make.
-        is_local = requested == DEMO_MODEL or os.path.isdir(requested)
+        is_local = requested == DEMO_MODEL or await in_thread(os.path.isdir, requested)
         with self._hold_default_requests(enabled=only and not is_local):
             notes: list[str] = []
             try:

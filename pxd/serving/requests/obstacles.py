@@ -124,7 +124,8 @@ class Obstacles:
         model = cluster.get_model_plan(name)
         status = cluster.status(name)
         if model and status.ready_pipeline_ids:
-            if not is_running and not cluster.model_settings.is_current(name, model.spec.revision):
+            is_current = cluster.effective_settings.is_current(name, model.spec.revision)
+            if not is_running and not is_current:
                 return _make_wait_obstacle(f"{name} is being updated", awaits_turn=False)
             if status.state == "serving" or is_running:
                 return self._check_capacity(model, hold, tokens, waiting_since)

@@ -302,7 +302,7 @@ def model_views(
                 ],
                 spares=_spare_views(model, members),
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
-                warning=_self_test_warnings(model, members),
+                warning=_model_warnings(model, members),
                 degraded=explain_degraded(model.name, plan, members),
                 standby=standby_views(model, members),
                 why_no_group=explain_no_group(grouping.why_no_group, names),
@@ -366,8 +366,17 @@ def _weight_bytes(model: ModelPlan) -> int:
     return cost.file_bytes + (cost.vision.weight_bytes if cost.vision else 0)
 
 
-def _self_test_warnings(model: ModelPlan, members: Members) -> str:
-    warnings = (pipeline_status(pipeline, members).warning for pipeline in model.all_pipelines)
+def _model_warnings(model: ModelPlan, members: Members) -> str:
+    warnings = [pipeline_status(pipeline, members).warning for pipeline in model.all_pipelines]
+    copies = (
+        copy for member in members.values() if member.is_live for copy in member.record.models
+    )
+    fallbacks = {(copy.name, copy.revision) for copy in copies if copy.is_fallback}
+    if (model.name, model.spec.revision) in fallbacks:
+        warnings.append(
+            "it runs an earlier revision until the online machines have all of its update; "
+            f"`pxd pull {model.name}` fetches that"
+        )
     return " | ".join(dict.fromkeys(filter(None, warnings)))
 
 

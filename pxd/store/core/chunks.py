@@ -27,6 +27,15 @@ def runs_of(mask: int) -> Iterator[range]:
     return (range(*run.span()) for run in re.finditer("1+", f"{mask:b}"[::-1]))
 
 
+def scale_ranges(ranges: Iterable[tuple[int, int]], old_layers: int, new_layers: int) -> int:
+    """Return the mask of the layers that succeed `ranges` in a revision of another depth."""
+    mask = 0
+    for start, end in ranges:
+        stop = min(end, old_layers) * new_layers // old_layers
+        mask |= mask_of(range(min(start * new_layers // old_layers, stop), stop))
+    return mask
+
+
 def split_run(run: range, max_length: int) -> Iterator[range]:
     return (run[index : index + max_length] for index in range(0, len(run), max_length))
 

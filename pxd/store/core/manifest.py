@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from pxd.cluster.model_entry import ModelEntry
 from pxd.models.errors import ModelError
 from pxd.models.file_patterns import MAX_FILES, MAX_METADATA_BYTES
 from pxd.store.core.chunks import CHUNK_BYTES, Chunks, mask_of_bytes, runs_of, union
@@ -95,6 +96,11 @@ class Manifest(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         """The small files, and the headers of the weights."""
         return Chunks({file.sha256: file.header_chunks for file in self.files})
 
+    @property
+    def hub_paths(self) -> dict[str, str]:
+        """The path in its repository of each file that came from the hub, by the file's name."""
+        return {file.name: file.hub.path for file in self.files if file.hub}
+
     def size_of(self, chunks: Chunks) -> int:
         """Return the exact bytes of some of the model's chunks."""
         files = {file.sha256: file for file in self.files}.values()
@@ -160,4 +166,12 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
     local_source: str = ""
     """The path that a user gave for it on this machine."""
     is_whole: bool = False
-    """Whether it was pulled here, so that this node keeps all of it."""
+    """Whether its model was pulled here, so that this node keeps all of it. The model's next
+    revision inherits this, however long the node was away."""
+    models: dict[str, int] = {}
+    """The `model_id` of each name that has pointed to it, unless it has failed its test there."""
+
+    def belongs_to(self, entry: ModelEntry) -> bool:
+        """Whether it is a revision of the model that a name means now, perhaps an earlier one."""
+        is_earlier = bool(entry.current) and self.models.get(entry.name) == entry.model_id
+        return is_earlier or self.manifest.revision in entry.revisions

@@ -15,7 +15,7 @@ from pxd.cluster.model_entry import MAX_SHARES, ModelEntry, Phase, Share
 from pxd.cluster.partial_copies import copies_of, is_complete
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import NodeRecord
-from pxd.store.core.chunks import mask_of, runs_of
+from pxd.store.core.chunks import mask_of, runs_of, scale_ranges
 from pxd.store.core.wants import stage_ranges
 from pxd.wire import MAX_REASON
 
@@ -24,8 +24,12 @@ def point_to(
     old: ModelEntry | None, stamp: int, name: str, source: str, revision: str
 ) -> ModelEntry:
     """Return the entry that points a name to `revision` at once; an empty one removes it."""
-    lineage = old.lineage if old else stamp
-    return ModelEntry(stamp=stamp, name=name, source=source, lineage=lineage, current=revision)
+    entry = ModelEntry(stamp=stamp, name=name, source=source, lineage=stamp, current=revision)
+    if old is None:
+        return entry
+    is_reused = not old.current and source != old.source
+    reused_at = stamp if is_reused else old.reused_at
+    return replace(entry, lineage=old.lineage, reused_at=reused_at, claims=old.claims)
 
 
 def begin_update(
@@ -90,37 +94,28 @@ def assign_shares(
     records: Sequence[NodeRecord],
     me: str,
     *,
-    is_here: bool,
+    takes_all: bool,
 ) -> tuple[Share, ...]:
     """Divide an update of `num_layers` among the online nodes.
 
-    Each gets what it runs, or all if the model was pulled there. Any other layer goes to a node
-    that has its old version, or else to this one.
+    Each gets what it runs. Unless this node `takes_all`, any other layer goes to a node that has
+    its old version, or else to this one.
     """
     copies = copies_of(old.current, records) | copies_of(old.served, records)
     old_layers = max((copy.layers for copy in copies.values()), default=0) or num_layers
     all_layers = mask_of(range(num_layers))
-
-    def scale(ranges: Sequence[tuple[int, int]]) -> int:
-        mask = 0
-        for start, end in ranges:
-            stop = min(end, old_layers) * num_layers // old_layers
-            mask |= mask_of(range(min(start * num_layers // old_layers, stop), stop))
-        return mask
-
-    whole = {node for node, copy in copies.items() if copy.is_pulled}
-    masks = {
-        record.id: scale(stage_ranges(planned, record.id) if planned else ()) for record in records
-    }
-    unassigned = 0 if whole or is_here else all_layers
+    masks = {}
+    for record in records:
+        running = stage_ranges(planned, record.id) if planned else []
+        masks[record.id] = scale_ranges(running, old_layers, num_layers)
+    if takes_all:
+        masks[me] = all_layers
+    unassigned = all_layers
     for mask in masks.values():
         unassigned &= ~mask
     for node, copy in copies.items():
-        masks[node] |= scale(copy.layer_ranges) & unassigned
+        masks[node] |= scale_ranges(copy.layer_ranges, old_layers, num_layers) & unassigned
         unassigned &= ~masks[node]
     masks[me] |= unassigned
-
-    shares = [Share(node, 0, num_layers, is_whole=True) for node in whole]
-    for node in masks.keys() - whole:
-        shares += [Share(node, run.start, run.stop) for run in runs_of(masks[node])]
+    shares = (Share(node, run.start, run.stop) for node in masks for run in runs_of(masks[node]))
     return tuple(sorted(shares)[:MAX_SHARES])

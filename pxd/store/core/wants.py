@@ -2,9 +2,10 @@
 
 `decide` sorts all that a node stores:
 - *Wanted* chunks are fetched, and never dropped.
-- *Protected* revisions are what names point to. A layer of one may be dropped for room, but only
-  while another node has it.
-- *Garbage* is deleted at once: it was removed, or its successor is complete.
+- *Protected* revisions are what names point to, and a fallback that serves instead. A layer of one
+  may be dropped for room, but only while another node has it.
+- *Garbage* is deleted at once: it was removed, or this node has the successors of its layers, and
+  the online nodes have the rest.
 - All else, such as an update that has failed, stays until room is needed.
 """
 
@@ -12,11 +13,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from pxd.cluster.model_entry import ModelEntry, Phase
-from pxd.cluster.partial_copies import is_complete
+from pxd.cluster.partial_copies import find_fallback, is_complete
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import NodeRecord
-from pxd.store.core.chunks import Chunks, union
+from pxd.store.core.chunks import Chunks, runs_of, scale_ranges, union
 from pxd.store.core.manifest import Copy, Layout
 
 
@@ -25,6 +28,8 @@ class Priority(IntEnum):
     STAGE = 1
     PULL = 2
     STANDBY = 3
+    SUCCESSOR = 4
+    """Replaces layers of an earlier revision. It comes from peers, and takes only free room."""
 
 
 class Want(NamedTuple):
@@ -49,6 +54,8 @@ class Holdings(NamedTuple):
     layouts: Mapping[str, Layout]
     """Known once a revision's metadata is here."""
     present: Chunks
+    own: Chunks
+    """What is in pxd's own files, which may also be `borrowed`."""
     borrowed: Chunks
     """What is present in other programs' files."""
     lost: Chunks
@@ -78,6 +85,10 @@ class Holdings(NamedTuple):
         manifest = self.copies[revision].manifest
         return (manifest.all_chunks - manifest.metadata) & self.present
 
+    def revisions_of(self, entry: ModelEntry) -> list[str]:
+        """Return the revisions of a model that this node knows, including earlier ones."""
+        return [revision for revision, copy in self.copies.items() if copy.belongs_to(entry)]
+
     def has_lost_files(self, revision: str) -> bool:
         return bool(self.copies[revision].manifest.all_chunks & self.lost)
 
@@ -104,15 +115,27 @@ class Decision(NamedTuple):
     orphans: list[str]
     """Revisions that have lost their name without a command. They need a new one."""
 
+    def pending(self, holdings: Holdings) -> list[Want]:
+        return [want for want in self.wants if not holdings.satisfies(want)]
+
 
 def decide(situation: Situation, holdings: Holdings) -> Decision:
     """Return what a node is to fetch, keep and delete."""
     wants = {*situation.holds, *_planned_wants(situation)}
     protected: set[str] = set()
+    not_succeeded = set()
     for entry in situation.entries:
         wants.update(_entry_wants(entry, situation.me, holdings))
         protected.update(_live_revisions(entry))
-    in_use = {want.revision for want in wants}
+        if fallback := find_fallback(entry, situation.records):
+            protected.add(fallback)
+        for revision in {*holdings.revisions_of(entry)} - {*entry.revisions}:
+            successors = set(_successor_wants(entry, revision, holdings))
+            wants |= successors
+            is_succeeded = all(map(holdings.satisfies, successors))
+            if not is_succeeded or _awaits_heir(holdings.copies[revision], entry, holdings):
+                not_succeeded.add(revision)
+    kept = not_succeeded | {want.revision for want in wants}
     entries = {entry.name: entry for entry in situation.entries}
     named = {revision for entry in situation.entries for revision in entry.revisions}
 
@@ -129,12 +152,83 @@ def decide(situation: Situation, holdings: Holdings) -> Decision:
         elif not successor.current or is_complete(successor.current, situation.records):
             garbage.append(revision)
     return Decision(
-        # Among equals, a small model does not wait for a download that takes all night.
         sorted(wants, key=lambda want: (want.priority, holdings.missing(want).num_bytes, want)),
         protected.union(orphans),
-        [revision for revision in garbage if revision not in in_use],
+        [revision for revision in garbage if revision not in kept],
         orphans,
     )
+
+
+def list_fallbacks(
+    situation: Situation, decision: Decision, holdings: Holdings, free: int
+) -> list[tuple[str, str]]:
+    """Return the names and revisions that may serve while the online nodes lack the name's own.
+    `free` is the room on this disk, in bytes."""
+    fallbacks = []
+    for entry in situation.entries:
+        if entry.is_replacing:
+            # Stages would keep old layers from making room, here or on another node.
+            wants = (want for want in decision.wants if want.revision == entry.current)
+            needed = union(map(holdings.missing, wants)).num_bytes
+            if len(situation.records) > 1 or needed > free:
+                continue
+        for revision in holdings.revisions_of(entry):
+            if revision not in (entry.served, entry.next):
+                fallbacks.append((entry.name, revision))
+    return fallbacks
+
+
+def label_copies(entries: Iterable[ModelEntry], old: Mapping[str, Copy]) -> dict[str, Copy]:
+    """Note with each revision which names point to it, to tell later why they no longer do."""
+    copies = dict(old)
+    for entry in entries:
+        for revision, copy in copies.items():
+            if _is_same_download(copy, entry):
+                models = copy.models | {entry.name: entry.model_id}
+                copies[revision] = replace(copy, models=models)
+        is_pulled = any(copy.is_whole and copy.belongs_to(entry) for copy in copies.values())
+        for revision in copies.keys() & entry.revisions:
+            copy = copies[revision]
+            models = copy.models | {entry.name: entry.model_id}
+            if revision not in _live_revisions(entry):
+                del models[entry.name]
+            if revision == entry.current:
+                copy = replace(copy, lineage=entry.lineage)
+            if revision == entry.current or copy.lineage is None:
+                copy = replace(copy, name=entry.name, source=entry.source)
+            is_heir = is_pulled and revision == _latest_revision(entry)
+            copies[revision] = replace(copy, models=models, is_whole=copy.is_whole or is_heir)
+    return copies
+
+
+def _is_same_download(copy: Copy, entry: ModelEntry) -> bool:
+    """Whether two machines, while apart, first pulled this name from the same repository."""
+    is_rival = copy.name == entry.name and copy.lineage not in (None, entry.lineage)
+    return is_rival and copy.source == entry.source and bool(copy.manifest.hub_paths)
+
+
+def _awaits_heir(copy: Copy, entry: ModelEntry, holdings: Holdings) -> bool:
+    """Whether an earlier revision is all that says that the model was pulled here."""
+    heir = holdings.copies.get(_latest_revision(entry))
+    return copy.is_whole and not (heir and heir.is_whole)
+
+
+def _successor_wants(entry: ModelEntry, earlier: str, holdings: Holdings) -> Iterator[Want]:
+    """Yield what this node needs of a name's revision to serve what it could with `earlier`."""
+    old = holdings.layouts.get(earlier)
+    if old is None or not (ranges := old.layer_ranges(holdings.present)):
+        return
+    want = Want(Priority.SUCCESSOR, entry.name, entry.current, "metadata", use_hub=False)
+    if (new := holdings.layouts.get(entry.current)) is None:
+        yield want
+        return
+    vision = old.vision <= holdings.present
+    for run in runs_of(scale_ranges(ranges, len(old.layers), len(new.layers))):
+        yield want._replace(part="layers", start=run.start, end=run.stop, vision=vision)
+
+
+def _latest_revision(entry: ModelEntry) -> str:
+    return entry.current if entry.phase == Phase.FAILED else entry.pulled
 
 
 def _has_weights(revision: str, holdings: Holdings) -> bool:
@@ -192,9 +286,7 @@ def _entry_wants(entry: ModelEntry, me: str, holdings: Holdings) -> Iterator[Wan
         elif holdings.weights_of(revision):
             yield Want(Priority.METADATA, entry.name, revision, "metadata")
     for share in entry.shares:
-        if share.node == me and share.is_whole:
-            yield Want(Priority.PULL, entry.name, entry.pulled, "all")
-        elif share.node == me:
+        if share.node == me:
             start = share.start
             end = share.end
             yield Want(Priority.PULL, entry.name, entry.pulled, "layers", start, end, vision=True)
@@ -207,9 +299,8 @@ def droppable(
 
     `peers` is what each other node has. A layer counts only if one of them has all of it.
     """
-    # Standby layers yield to anything else.
-    yields = priority < Priority.STANDBY
-    wants = [want for want in decision.wants if not (yields and want.priority == Priority.STANDBY)]
+    # Standby layers and successors yield to anything more urgent.
+    wants = [want for want in decision.wants if want.priority <= max(priority, Priority.PULL)]
     kept = holdings.borrowed | union(part for want in wants for part in holdings.parts_of(want))
     candidates = []
     for revision in sorted(holdings.copies, key=lambda revision: revision in decision.protected):
@@ -223,7 +314,11 @@ def droppable(
             kept |= union(part for part in parts if not any(part <= peer for peer in peers))
 
     remaining = holdings.present - kept
-    result = []
+    # A stage may have mapped pxd's own chunks of a file before that was borrowed.
+    stages = (want for want in wants if want.priority == Priority.STAGE)
+    mapped = union(part for want in stages for part in holdings.parts_of(want))
+    duplicates = (holdings.own & holdings.borrowed) - mapped
+    result = [duplicates] if duplicates else []
     for candidate in candidates:
         if part := candidate & remaining:
             result.append(part)

@@ -10,12 +10,13 @@ Invariants:
 - Data reaches the disk before its digest, and a digest is erased before its data.
 - If there is a proof, the journal agrees with it. An empty proof says that the cluster's chunks
   did not give the SHA-256.
-- A borrowed file is only read.
+- A borrowed file is only read, and never under `_lock`: its disk may hang.
 """
 
 import errno
 import hashlib
 import logging
+import math
 import os
 import threading
 import time
@@ -40,6 +41,7 @@ log = logging.getLogger("pxd.store")
 
 CHUNKS_PER_CHECK = 16
 DIGESTS_PER_READ = 1 << 16
+STALLED_AFTER_S = 2.0
 
 
 class _Mark(msgspec.Struct, frozen=True):
@@ -76,12 +78,16 @@ class Blob:
         """The inodes of the data and the journal that `_own_chunks` describes."""
         self._mark = _read_mark(self._mark_path) or _Mark()
         self._loan = _read_mark(self._loan_path)
+        self._loan_stamp = next(iter(self._loan.stamps), None) if self._loan else None
+        """The stamp of the borrowed file at the last `refresh`; before the first, its mark's."""
+        self._refresh_lock = threading.Lock()
+        self._refreshing_since = math.inf
         self.is_borrowed = False
         self.is_verified = False
         """Whether nobody but pxd has written to the file since it matched, as of `refresh`."""
-        self.refresh()
-        if self._loan and self.is_borrowed and self.is_verified and (stamp := self._loan.stamps[0]):
-            hasher.remember(self.path, stamp, file.sha256)
+        self._update_state()
+        if self.is_borrowed and self.is_verified and self._loan_stamp:
+            hasher.remember(self.path, self._loan_stamp, file.sha256)
 
     @property
     def _all(self) -> range:
@@ -102,6 +108,16 @@ class Blob:
         return self.file.all_chunks if self.is_borrowed else self._own_chunks
 
     @property
+    def own_chunks(self) -> int:
+        """The chunks in `own_path`; none while a borrowed file that replaces them is in doubt."""
+        return 0 if self.is_borrowed and not self.is_verified else self._own_chunks
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a `refresh` is waiting for a disk that does not respond."""
+        return time.monotonic() - self._refreshing_since > STALLED_AFTER_S
+
+    @property
     def lost(self) -> int:
         """The chunks that went with a borrowed file."""
         return self.file.all_chunks & ~self.present if self._loan else 0
@@ -113,6 +129,17 @@ class Blob:
 
     def refresh(self) -> None:
         """Notice what other programs have done to the files. This reads no data."""
+        with self._refresh_lock:
+            loan = self._loan
+            self._refreshing_since = time.monotonic()
+            stamp = stamp_of(Path(loan.path)) if loan else None
+            self._refreshing_since = math.inf
+            with self._lock:
+                if loan and self._loan and loan.path == self._loan.path:
+                    self._loan_stamp = stamp
+                self._update_state()
+
+    def _update_state(self) -> None:
         with self._lock:
             stamps = self._stamps()
             # Files also come back, as when their disk was unplugged for a while.
@@ -124,7 +151,7 @@ class Blob:
             is_borrowed = False
             is_marked = self._mark.stamps == stamps and self._mark.verified_at > 0
             is_verified = is_marked or not self._own_chunks
-            stamp = stamp_of(Path(self._loan.path)) if self._loan else None
+            stamp = self._loan_stamp
             if self._loan and stamp and stamp.size == self.file.size:
                 # Backup programs change stamps too, so a changed file counts until it is read.
                 is_unchanged = self._loan.stamps == (stamp,)
@@ -136,17 +163,19 @@ class Blob:
 
     def borrow(self, hashed: HashedFile) -> None:
         """Use a file with this SHA-256 in place, unless all bytes are here already."""
+        if self.proof != "proven" and not hashed.digests:
+            self._hasher.forget(hashed.path)
+            hashed = self._hasher.hash(hashed.path)
+        if hashed.sha256 != self.file.sha256:
+            return
+        self.accept_proof(hashed.digests)
+        self._hasher.remember(hashed.path, hashed.stamp, hashed.sha256)
+        self.refresh()
         with self._lock:
-            if self.proof != "proven" and not hashed.digests:
-                self._hasher.forget(hashed.path)
-                hashed = self._hasher.hash(hashed.path)
-            if hashed.sha256 != self.file.sha256:
-                return
-            self.accept_proof(hashed.digests)
-            self._hasher.remember(hashed.path, hashed.stamp, hashed.sha256)
-            self.refresh()
             if self.present != self.file.all_chunks or (self.is_borrowed and not self.is_verified):
+                self._loan_stamp = hashed.stamp
                 self._set_loan(_Mark((hashed.stamp,), time.time(), str(hashed.path)))
+        self.refresh()
 
     def forget_lost_loan(self) -> None:
         with self._lock:
@@ -227,6 +256,7 @@ class Blob:
                     self.borrow(hashed)
                 else:
                     self._set_loan(_Mark((hashed.stamp,), 0.0, str(self.path)))
+                    self.refresh()
             if not self.is_borrowed and not self.is_verified:
                 with self._lock:
                     self._mark = _Mark(self._stamps())
@@ -249,16 +279,16 @@ class Blob:
                 self._set_loan(replace(self._loan, verified_at=time.time()))
 
     def _drop_damage(self, run: range) -> None:
+        self.refresh()
+        loan = self._loan if self.is_borrowed else None
+        digests = hash_chunks(_read_at(Path(loan.path), *self.file.span(run))) if loan else b""
         with self._lock:
-            self.refresh()
-            if not (self._loan and self.is_borrowed):
+            if loan is None:
                 self._check_own_chunks(mask_of(run))
-            elif self.is_verified:
-                digests = hash_chunks(_read_at(self.path, *self.file.span(run)))
-                if self._contradicts_proof(run, digests):
-                    self.num_faults += 1
-                    self._hasher.forget(self.path)
-                    self._set_loan(replace(self._loan, verified_at=0.0))
+            elif loan is self._loan and self.is_verified and self._contradicts_proof(run, digests):
+                self.num_faults += 1
+                self._hasher.forget(self.path)
+                self._set_loan(replace(loan, verified_at=0.0))
 
     def _check_own_chunks(self, mask: int, new_proof: bytes = b"") -> None:
         """Erase the digests of the chunks that are damaged, and mend those of the others."""
@@ -342,7 +372,7 @@ class Blob:
         with self._lock:
             if self._is_deleted:
                 raise FileNotFoundError(errno.ENOENT, "it was removed")
-            self.refresh()
+            self._update_state()
             if not self._own_chunks:
                 self._mark = _Mark(self._stamps(), time.time())
             was_valid = self._mark.stamps == self._stamps()
@@ -362,7 +392,7 @@ class Blob:
             self._save_mark(self._loan_path, loan, durable=True)
 
     def _save_mark(self, path: Path, mark: _Mark, *, durable: bool) -> None:
-        self.refresh()
+        self._update_state()
         try:
             if not self._is_deleted:
                 writes.replace_file(path, msgspec.json.encode(mark), durable=durable)

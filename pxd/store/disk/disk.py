@@ -8,6 +8,8 @@ scratch/                  emptied at each start
 
 import logging
 import shutil
+import threading
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -43,8 +45,12 @@ class Imported(NamedTuple):
 
 
 class Disk:
-    """One thread at a time may call the methods that change something, which raise `OSError`.
-    Others may read the attributes meanwhile, so these are replaced rather than changed."""
+    """Methods that change something raise `OSError`, and only one thread at a time may call them.
+    Others may read the attributes meanwhile, so these are replaced rather than changed.
+
+    `refresh` and `fill` are the exceptions: any thread may call them. No other method touches a
+    borrowed file, whose disk may hang.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
@@ -56,6 +62,10 @@ class Disk:
         self.view_errors: dict[str, str] = {}
         """Why a revision has no view, although its metadata is here."""
         self._view_inputs: dict[str, tuple[object, object]] = {}
+        self._indexed: dict[str, list[int]] = {}
+        """The revisions whose view is only an index so far, with the chunks that they had."""
+        self._build_locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
+        self._views_lock = threading.Lock()
 
     def load(self) -> None:
         """Read what an earlier run has stored. This changes no file."""
@@ -66,6 +76,9 @@ class Disk:
                 if copy.manifest.revision != path.stem:
                     raise ModelError("it does not match its digest")
                 self._register(copy)
+                if view := views.read_index(self.view_directory(path.stem)):
+                    self._set_view(path.stem, view, "")
+                    self._indexed[path.stem] = [blob.present for blob in self.blobs_of(path.stem)]
             except (ModelError, OSError, *DECODE_ERRORS) as error:
                 log.warning("%s is not used: %s", path, error)
 
@@ -96,14 +109,17 @@ class Disk:
             directory.mkdir(exist_ok=True)
 
     def add(self, imported: Imported, local_source: str = "") -> None:
-        """Store what an importer has found. Files in `scratch` are moved; others are borrowed."""
+        """Store the manifest that an importer has made. `fill` stores the rest."""
         manifest = imported.manifest
         copy = self.copies.get(manifest.revision, Copy(manifest))
         hubs = {file.sha256: file.hub for file in copy.manifest.files}
         files = tuple(replace(file, hub=file.hub or hubs[file.sha256]) for file in manifest.files)
         manifest = replace(manifest, files=files)
         self.save(replace(copy, manifest=manifest, local_source=local_source or copy.local_source))
-        for file in files:
+
+    def fill(self, imported: Imported) -> None:
+        """Store what an importer has read. Files in `scratch` are moved; others are borrowed."""
+        for file in imported.manifest.files:
             blob = self.blobs[file.sha256]
             blob.refresh()
             hashed = imported.local.get(file.sha256)
@@ -126,18 +142,37 @@ class Disk:
             self.copies,
             {revision: view.layout for revision, view in self.views.items()},
             Chunks({sha256: blob.present for sha256, blob in blobs}),
+            Chunks({sha256: blob.own_chunks for sha256, blob in blobs}),
             Chunks({sha256: blob.present for sha256, blob in blobs if blob.is_borrowed}),
             Chunks({sha256: blob.lost for sha256, blob in blobs}),
         )
 
-    def refresh(self, revision: str) -> None:
-        """Notice changes to a revision's files, and bring its view up to date."""
-        if revision not in self.copies:
-            return
-        blobs = self.blobs_of(revision)
-        for blob in blobs:
+    def is_building(self, revision: str) -> bool:
+        return self._build_locks[revision].locked()
+
+    def wait_until_built(self, revision: str) -> None:
+        with self._build_locks[revision]:
+            pass
+
+    def is_stalled(self, revision: str) -> bool:
+        return any(blob.is_stalled for blob in self.blobs_of(revision))
+
+    def refresh(self, revision: str, *, to_open: bool = False) -> None:
+        """Notice changes to a revision's files, and bring its view up to date. While they are
+        unchanged, an index will do, except `to_open` them."""
+        for blob in self.blobs_of(revision):
             blob.refresh()
-        manifest = self.copies[revision].manifest
+        with self._build_locks[revision]:
+            present = [blob.present for blob in self.blobs_of(revision)]
+            if self._indexed.get(revision) == present and not to_open:
+                return
+            self._indexed.pop(revision, None)
+            if copy := self.copies.get(revision):
+                self._update_view(copy.manifest)
+
+    def _update_view(self, manifest: Manifest) -> None:
+        revision = manifest.revision
+        blobs = self.blobs_of(revision)
         present = Chunks({blob.file.sha256: blob.present for blob in blobs})
         headers = [(blob.path, blob.num_faults) for blob in blobs]
         old_headers, old_present = self._view_inputs.get(revision, (None, None))
@@ -151,15 +186,19 @@ class Disk:
             elif present.masks != old_present:
                 views.note_incomplete_tensors(view.directory, manifest, present)
         except Exception as failure:
-            # Every start reads all models, so one of them could keep the node from ever running.
+            # A start may read all models, so one of them could keep the node from ever running.
             if not isinstance(failure, ModelError | OSError) and not self.view_errors.get(revision):
                 log.exception("cannot read %s; this is a bug in pxd", revision)
             view = None
             error = str(failure) or type(failure).__name__
         self._view_inputs[revision] = headers, present.masks
-        self.view_errors = self.view_errors | {revision: error}
-        others = {key: other for key, other in self.views.items() if key != revision}
-        self.views = others | {revision: view} if view else others
+        self._set_view(revision, view, error)
+
+    def _set_view(self, revision: str, view: views.View | None, error: str) -> None:
+        with self._views_lock:
+            self.view_errors = self.view_errors | {revision: error}
+            others = {key: other for key, other in self.views.items() if key != revision}
+            self.views = others | {revision: view} if view else others
 
     def _build_view(self, manifest: Manifest, present: Chunks) -> views.View:
         directory = self.view_directory(manifest.revision)
@@ -174,7 +213,12 @@ class Disk:
             (directory / INCOMPLETE_TENSORS).unlink(missing_ok=True)
             layout = views.read_layout(directory, manifest)
         views.note_incomplete_tensors(directory, manifest, present)
-        return views.View(directory, layout, summarize(directory, manifest.revision))
+        view = views.View(directory, layout, summarize(directory, manifest.revision))
+        try:
+            views.write_index(view)
+        except OSError as error:  # A node with a full disk still serves.
+            log.info("%s will be read again at the next start: %s", directory, error)
+        return view
 
     def view_directory(self, revision: str) -> Path:
         return self.root / "views" / revision
@@ -189,7 +233,7 @@ class Disk:
         shared = {file.sha256 for copy in others.values() for file in copy.manifest.files}
         unshared = [blob for blob in self.blobs_of(revision) if blob.file.sha256 not in shared]
         freed = space.used_bytes(blob.own_path for blob in unshared)
-        self.views = {key: view for key, view in self.views.items() if key != revision}
+        self._set_view(revision, None, "")
         for directory in self.root.glob(f"views/{revision}*"):
             shutil.rmtree(directory)
         for blob in unshared:
@@ -200,6 +244,7 @@ class Disk:
         self.copies = others
         self.blobs = {sha256: blob for sha256, blob in self.blobs.items() if sha256 in shared}
         self._view_inputs.pop(revision, None)
+        self._indexed.pop(revision, None)
         return freed
 
     def delete_strays(self, named: Collection[str]) -> None:

@@ -1,10 +1,12 @@
 """Presents a model's files as a Hugging Face directory, which engines and tokenizers expect.
 
-A view has links to the files, and for GGUF the JSON that pxd generates from the header. Nothing
-depends on what an earlier run wrote there. Functions raise `ModelError` and `OSError`.
+A view has links to the files, and for GGUF the JSON that pxd generates from the header. That takes
+a second for a large model, so each run builds a view when it is first opened. Until then, the node
+lists the model by an index from an earlier run. Functions raise `ModelError` and `OSError`.
 """
 
 import os
+import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatch
@@ -13,6 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
+import pxd
 from pxd.cluster.records import ModelOnDisk
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
@@ -23,8 +26,11 @@ from pxd.models.shards import read_tensor_spans
 from pxd.store.core.chunks import Chunks, mask_of_bytes
 from pxd.store.core.manifest import OLLAMA_PREFIX, Layout, Manifest
 from pxd.store.disk import writes
+from pxd.units import cdiv
 from pxd.weights.gguf import read_parts
+from pxd.wire import DECODE_ERRORS
 
+INDEX = f"{BOOKKEEPING_DIR}/index"
 MAX_LAYOUT_BYTES = 128 << 20
 MAX_LAYOUT_WORK = 1 << 35
 """In tensors times the chunks of their files. A header may claim any sizes; a real model of a
@@ -36,6 +42,38 @@ class View(NamedTuple):
     layout: Layout
     summary: ModelOnDisk
     """What the node's record says of the model, whichever parts are here."""
+
+
+class _Index(msgspec.Struct, frozen=True):
+    version: str
+    """Another version of pxd may read the same headers differently."""
+    summary: ModelOnDisk
+    parts: list[dict[str, bytes]]
+    """The masks of the vision encoder, and then those of each layer."""
+
+
+def write_index(view: View) -> None:
+    parts = [
+        {file: mask.to_bytes(cdiv(mask.bit_length(), 8)) for file, mask in part.masks.items()}
+        for part in (view.layout.vision, *view.layout.layers)
+    ]
+    index = msgspec.json.encode(_Index(pxd.__version__, view.summary, parts))
+    _write_if_different(view.directory / INDEX, zlib.compress(index, level=1))
+
+
+def read_index(directory: Path) -> View | None:
+    """Return a view as an earlier run saw it; None if its index is absent, damaged or outdated."""
+    try:
+        data = zlib.decompress((directory / INDEX).read_bytes())
+        index = msgspec.json.decode(data, type=_Index)
+    except (OSError, zlib.error, *DECODE_ERRORS):
+        return None
+    if index.version != pxd.__version__:
+        return None
+    vision, *layers = (
+        Chunks({file: int.from_bytes(mask) for file, mask in part.items()}) for part in index.parts
+    )
+    return View(directory, Layout(tuple(layers), vision), index.summary)
 
 
 def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
@@ -55,7 +93,7 @@ def write_view(directory: Path, files: Mapping[str, Path], texts: Mapping[str, s
     What is right already is left alone: a stage may be using it, and the disk may be full.
     """
     (directory / BOOKKEEPING_DIR).mkdir(parents=True, exist_ok=True)
-    names = {*files, *texts, INCOMPLETE_TENSORS}
+    names = {*files, *texts, INCOMPLETE_TENSORS, INDEX}
     for path in list(directory.rglob("*")):
         if not path.is_dir() and path.relative_to(directory).as_posix() not in names:
             path.unlink()

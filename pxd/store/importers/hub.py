@@ -18,12 +18,12 @@ from pxd.models.config import MAX_CONFIG_BYTES, ModelConfig
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
 from pxd.models.families.table import family_of
 from pxd.models.file_patterns import MAX_FILES, METADATA_PATTERNS
-from pxd.models.gguf.directory import MTP_HEAD
+from pxd.models.gguf.directory import MMPROJ, MTP_HEAD
 from pxd.models.lora.adapter_files import ADAPTER_CONFIG, ADAPTER_PATTERNS
 from pxd.models.shards import INDEX_NAME, ShardIndex
 from pxd.store.core.manifest import SHARD_NAME, SMALL_FILE_NAME, Manifest
 from pxd.store.disk.disk import Imported
-from pxd.store.importers.hub_gguf import GgufRepository
+from pxd.store.importers.hub_gguf import GgufRepository, gguf_path_of
 from pxd.store.importers.hub_repository import Head, Repository
 from pxd.store.transfer.hub_errors import translate_hub_errors
 from pxd.weights.safetensors import check_json_size
@@ -35,15 +35,21 @@ NUM_THREADS = 8
 _MLX_REPO_NAME = re.compile(r"([^/]+/[^/]+?)(?:-MLX)?-(\dbit|bf16|mxfp\d|nvfp4)(?:-[\w-]+)?", re.I)
 
 
-def import_hub(source: str, commit: str = "") -> tuple[str, Imported]:
+def import_hub(
+    source: str, commit: str = "", previous: Manifest | None = None
+) -> tuple[str, Imported]:
     """Import OWNER/REPO or OWNER/REPO:TAG, by default at the latest commit.
 
-    Also returns the canonical source: OWNER/REPO:x-Q8_0.gguf becomes OWNER/REPO:Q8_0.
+    Also returns the canonical source: OWNER/REPO:x-Q8_0.gguf becomes OWNER/REPO:Q8_0. An update
+    reads the files that `previous` came from, whatever else the publisher has added.
     """
     name, _, tag = source.partition(":")
     repository = Repository(name, commit)
     gguf = GgufRepository(repository)
-    if tag or (gguf.paths and not any(map(SHARD_NAME.fullmatch, repository.paths))):
+    has_only_gguf = gguf.paths and not any(map(SHARD_NAME.fullmatch, repository.paths))
+    if previous and (old_path := gguf_path_of(previous)):
+        heads = gguf.read_model(gguf.find_again(old_path), previous.hub_paths.get(MMPROJ, ""))
+    elif tag or (has_only_gguf and previous is None):
         path = gguf.find_model(tag)
         source = f"{name}:{gguf.shortest_tag(path)}"
         heads = gguf.read_model(path)

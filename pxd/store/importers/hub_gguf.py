@@ -9,18 +9,21 @@ files, its parts, and goes by the path of the first. A projector is a vision enc
 import logging
 import re
 from collections.abc import Collection, Iterator
+from fnmatch import fnmatch
 from pathlib import Path
 
 from pxd.cluster.model_names import parse_quantization
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
 from pxd.models.gguf.directory import (
     MMPROJ,
+    WEIGHTS,
     auxiliary_kind,
     is_projector_for,
     part_file_names,
     read_metadata_value,
 )
 from pxd.settings import GGUF
+from pxd.store.core.manifest import Manifest
 from pxd.store.importers.file_names import (
     all_part_paths,
     choose_projectors,
@@ -39,6 +42,7 @@ DEFAULT_TAGS = (DEFAULT_QUANTIZATION, "Q8_0")
 """What llama.cpp tries for a name without a tag, before it takes the first model."""
 MAX_CANDIDATES = 8
 """How many headers are read in search of a model, or of its projector."""
+_PART = re.compile(r"-\d{5}-of-\d{5}(?=\.gguf$)")
 
 
 class GgufRepository:
@@ -61,6 +65,17 @@ class GgufRepository:
         tags = [self.shortest_tag(path) for path in list(filter(is_model_name, self.paths))[:30]]
         raise NoSuchModel(f"{problem}; choose one of {', '.join(tags)}" if tags else problem)
 
+    def find_again(self, old_path: str) -> str:
+        """Return the path of a model that was pulled earlier. It may have other parts by now."""
+        if old_path in self.paths:
+            return old_path
+        for path in self.paths:
+            if _PART.sub("", path) == _PART.sub("", old_path):
+                return first_part_name(path)
+        raise NoSuchModel(
+            f"{self.name} no longer has {old_path}; to get another file, pull it by its name"
+        )
+
     def shortest_tag(self, path: str) -> str:
         """Return the shortest tag that means this file."""
         for tag in (parse_quantization(path), Path(path).name):
@@ -69,7 +84,7 @@ class GgufRepository:
                 return tag
         return path
 
-    def find_projector(self, model: str, hidden_size: int) -> Head | None:
+    def find_projector(self, model: str, hidden_size: int, preferred: str = "") -> Head | None:
         """Find the vision encoder in the model's folder or above it."""
         nearby = [path for path in self.paths if Path(path).parent in Path(model).parents]
         # Try the files whose names fit the model, the nearest first, then any other. The header
@@ -78,7 +93,8 @@ class GgufRepository:
         by_name.sort(key=lambda path: -path.count("/"))
         others = [path for path in nearby if model_stem(path) != model_stem(model)]
         others.sort(key=lambda path: not is_projector_name(path))
-        for path in list(dict.fromkeys(by_name + others))[:MAX_CANDIDATES]:
+        first = [preferred] if preferred in nearby else []
+        for path in list(dict.fromkeys(first + by_name + others))[:MAX_CANDIDATES]:
             try:
                 candidate = self.read(path)
             except HubUnavailable:
@@ -91,12 +107,12 @@ class GgufRepository:
             self._repository.release(self._heads.pop(path))
         return None
 
-    def read_model(self, first_part: str) -> dict[str, Head]:
+    def read_model(self, first_part: str, preferred_projector: str = "") -> dict[str, Head]:
         """Return the parts of a model and its projector, by their names in a view."""
         parts = [self.read(str(path)) for path in all_part_paths(Path(first_part))]
         heads = dict(zip(part_file_names(len(parts)), parts, strict=True))
         hidden_size = read_metadata_value(self.header(first_part), ".embedding_length", int)
-        if projector := self.find_projector(first_part, hidden_size):
+        if projector := self.find_projector(first_part, hidden_size, preferred_projector):
             heads[MMPROJ] = projector
         return heads
 
@@ -116,6 +132,12 @@ class GgufRepository:
         header = parse_header(head.data, Path(path), head.file.size)
         assert header is not None
         return header
+
+
+def gguf_path_of(manifest: Manifest | None) -> str:
+    """Return where a GGUF model, or its first part, was in its repository; else empty."""
+    paths = manifest.hub_paths if manifest else {}
+    return next((paths[name] for name in sorted(paths) if fnmatch(name, WEIGHTS)), "")
 
 
 def find_files_by_tag(paths: Collection[str], tag: str) -> list[str]:

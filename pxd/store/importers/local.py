@@ -8,12 +8,13 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from pxd.models.containment import BOOKKEEPING_DIR, check_directory
 from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError, ModelError, NoSuchModel
-from pxd.models.file_patterns import metadata_files
+from pxd.models.file_patterns import NEEDED_PATTERNS, metadata_files
 from pxd.models.gguf.directory import MMPROJ, is_gguf, is_projector_for, part_file_names
 from pxd.models.shards import read_tensor_spans
 from pxd.models.stamps import stamp_of
@@ -103,8 +104,12 @@ def _list_directory(directory: Path) -> dict[str, Path]:
     names = [path.relative_to(directory).as_posix() for path in metadata_files(directory)]
     weights = describe_files(directory).present_files
     reject_lfs_pointer(directory / "tokenizer.json")
-    small = filter(SMALL_FILE_NAME.fullmatch, names)
+    small = (name for name in names if SMALL_FILE_NAME.fullmatch(name) and _is_needed(name))
     return {name: directory / name for name in (*weights, *small)}
+
+
+def _is_needed(name: str) -> bool:
+    return "/" in name or any(fnmatchcase(name, pattern) for pattern in NEEDED_PATTERNS)
 
 
 def _list_gguf(path: Path) -> dict[str, Path]:
@@ -170,14 +175,17 @@ def find_on_this_machine(file: File, hasher: FileHasher) -> HashedFile | None:
     for path in _list_candidates(file):
         stamp = stamp_of(path)
         if stamp and stamp.size == file.size and os.path.isfile(path):
-            with suppress(OSError):  # It is fetched instead.
+            with suppress(OSError, ModelError):  # It is fetched instead.
+                if file.is_weights:
+                    read_tensor_spans(path, file.name)  # Raises without the header of weights.
                 if (hashed := hasher.hash(path)).sha256 == file.sha256:
                     return hashed
     return None
 
 
 def _list_candidates(file: File) -> Iterator[Path]:
-    if file.path:
+    # A peer may have named the path and the digest, to test its guesses at a private file.
+    if file.path and file.is_weights:
         yield Path(file.path)
     if file.hub:
         cache = cache_directory(file.hub.repository)

@@ -45,6 +45,7 @@ def _prepare(source: str, scratch: Path) -> Path:
     revision = imported.manifest.revision
     disk = Disk(scratch)
     disk.add(imported)
+    disk.fill(imported)
     disk.refresh(revision)
     if error := disk.view_errors[revision]:
         raise ModelError(error)

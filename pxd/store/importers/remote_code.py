@@ -18,7 +18,10 @@ def find_remote_code(disk: Disk, source: str, revision: str) -> Path:
     All of it comes from `source`, because another node's settings could name any other code.
     """
     if os.path.isabs(source):
-        if import_path(Path(source), disk.hasher).manifest.revision != revision:
+        # An earlier version of pxd may have listed further files of the folder.
+        pulled = {blob.file.sha256 for blob in disk.blobs_of(revision)}
+        files = import_path(Path(source), disk.hasher).manifest.files
+        if not {file.sha256 for file in files} <= pulled:
             raise ModelError(f"{source} has changed; `pxd pull {source}` switches to the new files")
         return Path(source)
     key = hashlib.sha256(source.encode()).hexdigest()[:16]

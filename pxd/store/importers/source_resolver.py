@@ -92,11 +92,11 @@ class SourceResolver:
             return await self._source_for_entry(entry, notes, latest=latest)
         return await self._resolve_on_hub(requested, notes, latest=latest)
 
-    async def read(self, source: str) -> tuple[str, Imported]:
-        """Import a path or a model on the hub as it is now. Also return the canonical source."""
+    async def read(self, source: str, previous: Manifest | None = None) -> tuple[str, Imported]:
+        """Import a path or a model on the hub as it is now; see `import_hub`."""
         if os.path.isabs(source):
             return source, await in_thread(import_path, Path(source), self._hasher)
-        return await in_thread(import_hub, source)
+        return await in_thread(partial(import_hub, source, previous=previous))
 
     async def _read_hub_or_cache(self, source: str, *, latest: bool) -> tuple[str, Imported]:
         """Import from the hub or, while that cannot be reached, from its cache."""

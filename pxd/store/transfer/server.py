@@ -8,6 +8,7 @@ from pxd.store.cluster_view import ClusterView
 from pxd.store.core.chunks import CHUNK_BYTES, Chunks
 from pxd.store.core.manifest import Manifest
 from pxd.store.disk.disk import Disk
+from pxd.store.threads import in_thread
 from pxd.store.transfer.protocol import (
     GET_MANIFEST,
     GET_OFFERS,
@@ -24,6 +25,9 @@ from pxd.wire import Weights
 
 MAX_CONCURRENT_READS = 8
 READS_WHILE_BUSY = 1
+OFFERS_TIMEOUT_S = 5.0
+READ_TIMEOUT_S = 15.0
+"""After these times, a file whose disk hangs no longer holds up the others."""
 
 
 class FileServer:
@@ -51,14 +55,18 @@ class FileServer:
 
     async def _on_offers(self, _peer: str, request: OffersRequest) -> OffersResponse:
         blobs = list(filter(None, map(self._disk.blobs.get, set(request.files))))
+        refreshed = []
 
         def refresh() -> None:
             for blob in blobs:
-                blob.refresh()
+                if not blob.is_stalled:
+                    blob.refresh()
+                    refreshed.append(blob)
 
-        await trio.to_thread.run_sync(refresh)
+        with trio.move_on_after(OFFERS_TIMEOUT_S):
+            await in_thread(refresh)
         offers = {}
-        for blob in blobs:
+        for blob in tuple(refreshed):
             mask = blob.present & ~self.withheld[blob.file.sha256]
             bitmap = mask.to_bytes(cdiv(mask.bit_length(), 8), "little")
             offers[blob.file.sha256] = Offer(bitmap, blob.proof, blob.is_verified)
@@ -69,10 +77,13 @@ class FileServer:
         self._reads.total_tokens = READS_WHILE_BUSY if busy else MAX_CONCURRENT_READS
         async with self._reads:
             try:
-                data = await trio.to_thread.run_sync(self._read, request)
+                with trio.fail_after(READ_TIMEOUT_S):
+                    data = await in_thread(self._read, request)
                 await self._network.send(peer, Weights(number=request.number, size=len(data)), data)
             except (ModelError, OSError, NetworkError) as error:
                 raise CallFailed("not-sent", str(error)) from error
+            except trio.TooSlowError as error:
+                raise CallFailed("not-sent", "its disk does not respond") from error
         return ReadResponse(busy)
 
     def _read(self, request: ReadRequest) -> bytes:

@@ -37,7 +37,7 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
     )
     imported = import_path(write_model(tmp_path / "model"), FileHasher())
     monkeypatch.setattr(
-        "pxd.store.importers.source_resolver.import_hub", lambda name: (name, imported)
+        "pxd.store.importers.source_resolver.import_hub", lambda name, **_: (name, imported)
     )
     cluster = view("a")
     cluster.update(devices=make_hypothetical_node("a", find_machine(card)).devices)

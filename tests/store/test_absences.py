@@ -1,0 +1,136 @@
+"""A machine that leaves the house keeps what it could serve, and the others keep theirs."""
+
+from itertools import permutations
+
+import pytest
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.model_entry import ModelEntry
+from pxd.store.stored import stored_models
+from tests.models.files import write_random
+from tests.store.home import LAYER_BYTES, LAYERS, MODEL, Home, intact_layers
+
+ALL = set(range(LAYERS))
+
+
+async def update_without_ben(home: Home, failure: str = "") -> None:
+    home.ben.leave()
+    await home.anna.pull()
+    await home.anna.store.end_test(MODEL, home.table.entry_of(MODEL).next, failure)
+    await trio.sleep(1)
+
+
+@pytest.mark.parametrize("command", ["pull", "pin"])
+async def test_a_laptop_that_missed_an_update_fetches_it_and_then_frees_the_old_files(
+    clock: MockClock, home: Home, command: str
+) -> None:
+    home.upload()
+    await home.anna.pull()
+    if command == "pull":
+        await home.ben.pull()
+    else:
+        await home.pin({"ben": (0, LAYERS)})
+        home.place({})
+    size = home.ben.used_bytes
+    new = home.upload(seed=1)
+    await update_without_ben(home)
+    home.hub.fails_after = 0
+    home.ben.come_back()
+    await trio.sleep(30)
+    assert intact_layers(await home.ben.load_alone(), new) == ALL
+    assert home.ben.used_bytes == size
+
+
+@pytest.mark.parametrize("has_room", [True, False], ids=["roomy", "room-for-one"])
+async def test_old_files_serve_while_no_machine_at_hand_has_the_update(
+    clock: MockClock, home: Home, has_room: bool
+) -> None:
+    old = home.upload()
+    await home.anna.pull()
+    await home.ben.pull()
+    if not has_room:
+        home.ben.capacity = home.ben.used_bytes + LAYER_BYTES
+    new = home.upload(seed=1)
+    await update_without_ben(home)
+    home.hub.fails_after = 0
+    home.ben.come_back()
+    home.ben.leave()
+    await home.ben.stop()
+    await home.ben.start()
+    await trio.sleep(60)
+    [stored] = (
+        m for m in stored_models([home.ben.cluster.record], home.ben.table) if m.name == MODEL
+    )
+    assert stored.complete
+    assert intact_layers(await home.ben.load_alone(), old) == ALL
+    home.ben.come_back()
+    await trio.sleep(60)
+    assert intact_layers(await home.ben.load_alone(), new) == ALL
+
+
+async def test_a_failed_update_is_no_fallback(clock: MockClock, home: Home) -> None:
+    home.upload()
+    await home.anna.pull()
+    home.upload(seed=1)
+    await home.ben.pull()
+    await update_without_ben(home, "it gives NaN")
+    home.hub.fails_after = 0
+    home.ben.come_back()
+    home.ben.leave()
+    await trio.sleep(1)
+    await home.ben.manager.pulls.cancel_update(MODEL)
+    await trio.sleep(1)
+    assert home.ben.cluster.effective_settings == home.ben.table
+
+
+async def test_a_removed_model_is_no_fallback_for_another_of_its_name(
+    clock: MockClock, home: Home
+) -> None:
+    await home.ben.pull(await home.anna.pull(write_random(home.root / "a/tiny")))
+    home.ben.leave()
+    await home.anna.remover.remove("tiny")
+    await home.anna.pull(write_random(home.root / "b/tiny", seed=1))
+    home.ben.come_back()
+    home.ben.leave()
+    await trio.sleep(1)
+    assert home.ben.cluster.effective_settings == home.ben.table
+
+
+@pytest.mark.parametrize("order", [("rm", "pull"), ("pull", "rm")], ids="-then-".join)
+@pytest.mark.parametrize("command", ["pull", "pin"])
+async def test_a_removal_spares_a_pull_or_pin_that_it_did_not_know_of(
+    clock: MockClock, home: Home, command: str, order: tuple[str, ...]
+) -> None:
+    original = home.upload()
+    await home.anna.pull()
+    await home.ben.pull()
+    home.ben.leave()
+    for step in order:
+        await trio.sleep(60)
+        if step == "rm":
+            await home.anna.pull()
+            await home.anna.remover.remove(MODEL)
+        elif command == "pull":
+            await home.ben.pull()
+        else:
+            await home.ben.manager.choose(MODEL, [])
+    home.hub.fails_after = 0
+    home.ben.come_back()
+    await trio.sleep(30)
+    assert intact_layers(await home.ben.store.metadata(MODEL), original) == ALL
+    await home.anna.remover.remove(MODEL)
+    assert not home.ben.used_bytes
+
+
+def test_entries_converge_in_any_order_of_merging() -> None:
+    first = ModelEntry(stamp=2, name="m", current="a").with_claim("anna", 2)
+    updated = replace(first, stamp=5, current="b").with_claim("anna", 5)
+    entries = [first, first.with_claim("ben", 3), updated, replace(updated, stamp=6, current="")]
+    for order in permutations(entries):
+        held = list(order)
+        for one, other in 2 * list(permutations(range(len(held)), 2)):
+            held[one] = held[one].merge(held[other])
+        assert len({*held}) == 1
+        assert held[0].current
