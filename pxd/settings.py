@@ -384,6 +384,7 @@ class DataFiles:
 
     def __init__(self, root: Path, models_dir: str | None = None) -> None:
         self.root = root
+        self.format = root / "format"
         self.node_key = root / "node.key"
         self.cluster_key = root / "cluster.key"
         self.bans = root / "bans.json"

@@ -75,7 +75,7 @@ class Daemon:
         if join:
             # With `--join` it would start anew, to hide the ticket.
             self._environment["PXD_JOIN"] = join
-        self.data_dir.mkdir(parents=True)
+        self.data_dir.mkdir(parents=True, exist_ok=True)
         (self.data_dir / "descriptions").symlink_to(self._descriptions.name)
         if Daemon._hardware:
             measured = json.loads(Daemon._hardware)

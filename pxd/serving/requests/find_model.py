@@ -21,6 +21,7 @@ from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 from pxd.store.stored import stored_models
+from pxd.views.stored import explain_no_files
 
 
 def find_model(
@@ -87,6 +88,8 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
             f"the online machines have only part of {name}, and requests do not start downloads; "
             f"`pxd pull {at_least_partial[name]}` downloads the rest"
         )
+    if requested_name in cluster.model_settings.alias_targets.values():
+        raise UnknownModel(explain_no_files(requested_name))
     raise make_unknown_model_error(requested_name, [*(pinned_or_planned | fully_stored)])
 
 

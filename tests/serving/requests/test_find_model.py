@@ -24,3 +24,13 @@ async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
     assert find_model(cluster, "acme/red") == "red"
     with pytest.raises(UnknownModel):
         find_model(cluster, "removed")
+
+
+async def test_an_alias_without_files_says_which_pull_mends_it() -> None:
+    cluster = view("a")
+    cluster.plan = Plan(Epoch(1, "a", 1), ())
+    cluster.model_settings = cluster.model_settings.with_changes(
+        0, "acme/red", {}, {"r": "acme/red"}
+    )
+    with pytest.raises(UnknownModel, match="`pxd pull acme/red`"):
+        find_model(cluster, "acme/red")

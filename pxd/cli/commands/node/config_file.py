@@ -9,6 +9,7 @@ from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
+from pxd.cli.commands.node.data_format import check_format
 from pxd.cli.commands.node.start_options import (
     ConfigOption,
     build_settings,
@@ -72,7 +73,11 @@ def _describe_type(value_type: Any) -> str:
 
 
 def read_config(data_dir: Path) -> dict[str, Any]:
-    """Return the options in config.toml, by field of `Settings`. Raises `UsageError`."""
+    """Return the options in config.toml, by field of `Settings`. Raises `CommandError`.
+
+    Every command that starts a node or changes its options begins here.
+    """
+    check_format(data_dir)
     path = DataFiles(data_dir).config
     # Imported here, so that other commands start faster.
     import tomllib

@@ -16,6 +16,7 @@ import typer
 
 from pxd.cli.commands.node import welcome
 from pxd.cli.commands.node.config_file import list_config_options, read_config
+from pxd.cli.commands.node.data_format import mark_format
 from pxd.cli.commands.node.start_options import (
     CONTEXT_PARAMETER,
     HELP_ALL_PARAMETER,
@@ -90,7 +91,8 @@ def _check_restart(settings: Settings, overridden: Container[str]) -> None:
     print(*(name for name, entry in list_config_options().items() if entry.field in overridden))
 
 
-def _print_welcome(settings: Settings, started: StartupInfo) -> None:
+def _on_started(settings: Settings, started: StartupInfo) -> None:
+    mark_format(settings.data_dir)
     stop_hint = "Press Ctrl-C to stop, or twice to stop without waiting for other nodes."
     welcome.print_welcome(settings, started, stop_hint)
 
@@ -128,7 +130,7 @@ def _run_in_foreground(settings: Settings) -> None:
 
     try:
         should_restart = trio.run(
-            partial(run_daemon.run, settings, started=partial(_print_welcome, settings))
+            partial(run_daemon.run, settings, started=partial(_on_started, settings))
         )
         if should_restart:
             from pxd.p2p.address.address_book import has_saved_peers

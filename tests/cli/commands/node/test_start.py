@@ -265,3 +265,28 @@ def test_what_is_logged() -> None:
         "libp2p",
         "py.warnings",
     ]
+
+
+@pytest.mark.parametrize("command", ["start", "start --detach", "config name ben"])
+def test_a_directory_in_a_newer_format_is_refused_and_left_alone(
+    node: FakeNode, tmp_path: Path, command: str
+) -> None:
+    (root := tmp_path / "data").mkdir()
+    (root / "format").write_text("2\n")
+    result = pxd(*command.split(), "--data-dir", str(root))
+    assert result.exit_code == 1
+    assert "is in format 2, from a newer pxd" in " ".join(result.output.split())
+    assert node.settings is None
+    assert [path.name for path in root.iterdir()] == ["format"]
+
+
+def test_a_new_format_is_marked_only_once_the_node_has_started(
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pxd.cli.commands.node.data_format.DATA_FORMAT", 2)
+    node.failure = StartupError("a port is taken")
+    assert pxd("start", "--data-dir", str(tmp_path)).exit_code == 1
+    assert not (tmp_path / "format").exists()
+    node.failure = None
+    assert pxd("start", "--data-dir", str(tmp_path)).exit_code == 0
+    assert (tmp_path / "format").read_text() == "2\n"
