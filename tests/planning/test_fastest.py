@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, without_machine
 from pxd.models.catalog import find_catalog_entry
+from pxd.planning.context import choose_context
 from pxd.planning.fastest import SessionSearch
 from pxd.planning.forecast import forecast
 from pxd.planning.links import Link
@@ -164,3 +165,13 @@ def test_a_hybrid_is_cut_anywhere_but_each_stage_has_both_kinds_of_layers(max_la
     for _, start, end in chain(*(pipeline.placement for pipeline in pipelines)):
         assert any(inputs.model.kv_bytes_per_token[start:end])
         assert any(inputs.model.state_bytes[start:end])
+
+
+def test_the_order_is_chosen_together_with_the_layout() -> None:
+    inputs = household("gemma4:31b", "rtx-4060-ti-16", "m4-pro-24")
+    problem = Problem(choose_context(inputs))
+    bare = SessionSearch(problem).find_fastest(range(len(problem.node_ids)))
+    assert bare is not None
+    [pipeline] = forecast(inputs).plan.pipelines
+    assert [problem.node_index[stage.node] for stage in pipeline.stages] == [*bare.order[::-1]]
+    assert pipeline.stages[0].layout.requests == 4

@@ -5,16 +5,11 @@ import pytest
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import choose_files
-from pxd.planning.context import choose_context
-from pxd.planning.fastest import SessionSearch
-from pxd.planning.forecast import forecast
 from pxd.planning.machines import find_machine
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.planning.problem import Problem
 from pxd.views.layout import LayoutView
 from pxd.views.one_more_machine import WhatIfResult
 from pxd.views.plan_report import PlanQuery, PlanReport, describe_layout
-from tests.planning.test_fastest import household
 
 
 def plan_layout(model: str, *machines: str) -> LayoutView:
@@ -69,13 +64,3 @@ def test_mlx_gets_two_states_and_working_memory_before_more_context() -> None:
 def test_no_batch_is_reserved_that_a_slow_stage_would_not_get() -> None:
     layout = plan_layout("qwen3.8:27b", "rtx-3060", "m4-pro-24")
     assert (layout.batch, layout.requests, layout.gave_up) == (512, 4, [])
-
-
-def test_the_order_is_chosen_together_with_the_layout() -> None:
-    inputs = household("gemma4:31b", "rtx-4060-ti-16", "m4-pro-24")
-    problem = Problem(choose_context(inputs))
-    bare = SessionSearch(problem).find_fastest(range(len(problem.node_ids)))
-    assert bare is not None
-    [pipeline] = forecast(inputs).plan.pipelines
-    assert [problem.node_index[stage.node] for stage in pipeline.stages] == [*bare.order[::-1]]
-    assert pipeline.stages[0].layout.requests == 4

@@ -2,10 +2,8 @@
 
 import random
 import shutil
-from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from tests.markers import extended_except
@@ -14,20 +12,17 @@ pytest.importorskip("llama_cpp")
 
 from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp.context import (
-    Batch,
-    ContextOptions,
-    ContextSize,
     LlamaContext,
 )
-from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.protocol import CacheTarget
 from pxd.planning.model import Layout
 from pxd.scheduler import kv_offload
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import ModelVariant
-from tests.executors.llama_cpp.tiny import EXPERTS, VOCAB_SIZE, WIDTH, tiny_gguf
-from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
+from tests.executors.llama_cpp.answers import END, Reference, message, offloading
+from tests.executors.llama_cpp.tiny import EXPERTS, WIDTH, tiny_gguf
+from tests.executors.scheduled import Guesser, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 from tests.simulated_card.card import SimulatedCard
 
@@ -39,7 +34,6 @@ FAMILIES = [
     *("llama", "qwen35moe", "gpt-oss", "gemma4", "qwen3next", "nemotron_h", "glm-5"),
     *("deepseek4", "minimax-m3"),
 ]
-END = 1
 SETTINGS = {
     # Among few keys, rounding would decide which ones an indexer takes.
     "glm-5": {"attention.indexer.top_k": 1024},
@@ -54,35 +48,6 @@ def model(family: str, root: Path) -> Path:
         settings = settings | {"expert_used_count": EXPERTS}
     file = tiny_gguf(family, LAYERS, root / family, settings)
     return directory_of(file, root / family)
-
-
-def offloading(root: Path) -> dict:
-    return {"offload_bytes": 1 << 28, "offload_directory": str(root / "kv")}
-
-
-def message(seed: int, length: int) -> list[int]:
-    return [*random.Random(seed).choices(range(2, VOCAB_SIZE), k=length - 1), END]
-
-
-class Reference:
-    """Scores each answer in an empty context of the whole file, in one call."""
-
-    def __init__(self, path: Path, kv_bits: int = 16, tokens: int = 768) -> None:
-        model = LlamaModel([*path.glob("*.gguf")])
-        size = ContextSize(tokens, 1, batch=tokens, outputs=tokens)
-        self._context = LlamaContext(model, size, ContextOptions(kv_bits))
-        self._context.set_threads(1)
-
-    def check(self, prompt: Sequence[int], output: Output) -> None:
-        text = np.array([*prompt, *output.tokens[:-1]], np.int32)
-        positions = np.arange(len(text), dtype=np.int32)
-        self._context.remove(0)
-        logits = self._context.decode(
-            Batch(text, positions, 0 * positions, positions >= len(prompt) - 1)
-        )
-        logprobs = logits - np.log(np.exp(logits).sum(axis=1, keepdims=True))
-        wanted = logprobs[range(len(logits)), output.tokens]
-        assert np.abs(np.subtract(output.logprobs, wanted)).max() < 0.05
 
 
 def bounds_of(path: Path, stages: int) -> list[int]:

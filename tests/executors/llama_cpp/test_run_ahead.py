@@ -18,20 +18,16 @@ from pxd.executors.worker.async_decode import FORCE_ENV_VAR
 from pxd.scheduler import checkpoint_manager
 from pxd.scheduler.requests import EngineRequest
 from pxd.wire import Embed, SamplingParams
+from tests.executors.llama_cpp.answers import Reference, message, offloading
 from tests.executors.llama_cpp.plain import PlainLlama
-from tests.executors.llama_cpp.test_kv_cache import (
-    KIND,
-    LAYERS,
-    Reference,
-    message,
-    model,
-    offloading,
-)
+from tests.executors.llama_cpp.tiny import EXPERTS, tiny_gguf
 from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline
+from tests.models.gguf_files import directory_of
 
 pytestmark = pytest.mark.slow
 
 FAMILIES = extended_except(["llama", "qwen35moe", "qwen3next", "gpt-oss", "deepseek4"], "qwen35moe")
+LAYERS = 8
 PROMPT_TOKENS = 122
 OUTPUT_TOKENS = 12
 """The output passes the end of the second block, where a model with state saves a checkpoint."""
@@ -43,8 +39,14 @@ def run_ahead_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_manager, "PROGRESS_INTERVAL", 1)
 
 
+def model(family: str, root: Path) -> Path:
+    # With all experts in use, rounding cannot change which ones a token gets.
+    settings = {} if family in ("llama", "deepseek4") else {"expert_used_count": EXPERTS}
+    return directory_of(tiny_gguf(family, LAYERS, root, settings), root)
+
+
 def load(path: Path, **spec: Any) -> ScheduledPipeline:
-    pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, context=1024, **spec)
+    pipeline = ScheduledPipeline.load(path, (0, LAYERS), ["llama.cpp"], context=1024, **spec)
     runner: Any = pipeline.engines[0].runner
     runner._threads = ThreadCount(1)  # Attention rounds differently with more.
     pipeline.start()
