@@ -31,15 +31,17 @@ def with_other_protocols(
     status: ClusterStatus, refusals: Iterable[Refusal], names: Mapping[str, str], now: float
 ) -> ClusterStatus:
     """Add the machines whose version recently kept them from connecting. `names` are by id."""
+    member_ids = {node.id for node in status.nodes}
     mismatches = {
         refusal.peer: refusal
         for refusal in refusals
         if refusal.reason in _MISMATCHES and now - refusal.at < REJECTION_SHOWN_S
+        # A caller states its version before it proves the key. Only members are ever dialed.
+        if refusal.by_peer or refusal.peer in member_ids
     }
     outdated = []
     for peer, refusal in mismatches.items():
-        # Only the address of a dial has a port.
-        host = refusal.address.rpartition(":")[0] if refusal.by_peer else refusal.address
+        host = refusal.address.rpartition(":")[0]
         name = names.get(peer) or f"the machine at {host or refusal.address}"
         if refusal.reason == "older":
             problem = "runs an older pxd, and cannot connect"

@@ -86,3 +86,12 @@ def test_the_machine_with_the_older_protocol_is_named(reason: str, behind: str, 
     [machine] = with_other_protocols(before, refusals, names, 1001.0).outdated
     assert "the machine at 10.0.0.2" in f"{machine.name} {machine.problem}"
     assert with_other_protocols(before, refusals, names, 1000.0 + REJECTION_SHOWN_S) == before
+
+
+def test_only_a_member_can_make_the_status_ask_for_an_update() -> None:
+    before = replace(serving_status(), nodes=[node("anna"), node("ben", state="dead")])
+    names = {each.id: each.name for each in before.nodes} | {"kicked": "eve"}
+    strangers = [Refusal("10.0.0.9", peer, "newer", 1000.0) for peer in ("unknown", "kicked")]
+    assert with_other_protocols(before, strangers, names, 1001.0) == before
+    member = Refusal("10.0.0.2", PEERS["ben"], "newer", 1000.0)
+    assert with_other_protocols(before, [member], names, 1001.0).outdated
