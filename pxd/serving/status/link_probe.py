@@ -59,6 +59,13 @@ class LinkProber:
         self._unconnected_since: dict[str, float] = {}
         self.meter = BandwidthProber(network, self._is_busy)
         self.all_reduces = AllReduceProber(network, cluster, self._is_busy, self._publish_paths)
+        network.on_peer(self._on_peer)
+
+    def _on_peer(self, peer: str, up: bool) -> None:
+        """Count each connection at once: rounds may miss all those of a link that flaps."""
+        if up and peer in self._unconnected_since:
+            del self._unconnected_since[peer]
+            self._publish_unreachable()
 
     def _is_busy(self) -> bool:
         loading = any(stage.state == "loading" for stage in self._cluster.record.stages)

@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import MAX_LINKS, NodeRecord, PeerLink
-from pxd.p2p.network import PeerUnreachable
+from pxd.p2p.network import PeerHandler, PeerUnreachable
 from pxd.planning.links import GroupPath
 from pxd.serving.status.link_probe import (
     FAILED_FOR_S,
@@ -38,6 +38,9 @@ class Surroundings:
         self.prober.meter = self  # type: ignore[assignment]
 
     def serve(self, *_: object) -> None: ...
+
+    def on_peer(self, handler: PeerHandler) -> None:
+        self.notify_peer = handler
 
     def host_of(self, peer: str) -> str | None:
         return self.hosts.get(peer)
@@ -160,3 +163,17 @@ async def test_only_a_lasting_lack_of_connection_with_a_live_member_is_published
     around.hosts["b"] = ""  # Through a relay.
     await around.go(LONGEST_S)
     assert around.view.record.unreachable == ()
+
+
+async def test_a_connection_between_two_rounds_counts_at_once(clock: MockClock) -> None:
+    around = Surroundings({"b": "eth"})
+    del around.hosts["b"]
+    await around.go(UNREACHABLE_S + 2 * LONGEST_S)
+    assert around.view.record.unreachable == ("b",)
+    around.notify_peer("b", True)
+    assert not around.view.record.unreachable
+    # The link flaps, and each round happens to find it down.
+    for _ in range(10):
+        await around.go(LONGEST_S)
+        assert not around.view.record.unreachable
+        around.notify_peer("b", True)
