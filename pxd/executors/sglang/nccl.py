@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from pxd.executors.client.watchdog import MAX_TIMEOUT_S
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.tensor_parallel.collective import Collective, GroupBroken, Messenger
+from pxd.executors.tensor_parallel.rank_messages import store_round_decoder
 from pxd.wire import CollectiveKind, LinkEnd, LinkSpec
 
 TIMEOUT = timedelta(seconds=MAX_TIMEOUT_S)
@@ -139,9 +140,7 @@ def _open_shared_store(spec: LinkSpec, link: Messenger) -> Iterator[dist.Store]:
             link.send(msgspec.msgpack.encode((all_done, new_entries)))
             for peer in spec.peers:
                 message = link.receive(peer.rank, MAX_MESSAGE_BYTES)
-                peer_is_done, peer_entries = msgspec.msgpack.decode(
-                    message, type=tuple[bool, dict[str, bytes]]
-                )
+                peer_is_done, peer_entries = store_round_decoder.decode(message)
                 store.multi_set(list(peer_entries), list(peer_entries.values()))
                 new_entries |= peer_entries
                 all_done &= peer_is_done

@@ -41,6 +41,9 @@ class StepEmbeddings(msgspec.Struct, frozen=True, tag="embeddings"):
 RankMessage = Step | Discard | StepEmbeddings
 _decoder: msgspec.msgpack.Decoder[RankMessage] = msgspec.msgpack.Decoder(RankMessage)
 
+store_round_decoder = msgspec.msgpack.Decoder(tuple[bool, dict[str, bytes]])
+"""While ranks set up NCCL: whether the sender is done, and its new entries of the shared store."""
+
 
 def send_message(link: SocketCollective, message: RankMessage, body: Buffer = b"") -> None:
     """Send a message to all other ranks. Raises `GroupBroken`, or `WireError` for its size."""
