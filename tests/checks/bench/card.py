@@ -99,6 +99,7 @@ def card(
     if reason := netns.why_not():
         sys.exit(reason)
     columns: dict[str, Column] = {name: {} for name in names}
+    serving: AbstractContextManager[Server]
     # /tmp may be in RAM, and pxd offloads gigabytes of KV.
     with TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root:
         try:
