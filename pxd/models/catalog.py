@@ -34,8 +34,8 @@ from pxd.planning.model import ExecutorRefusal, ModelCost
 
 NON_EXPERT_BITS = 8.5
 """About how many bits per weight the GGUF file of an MoE model uses outside its experts."""
-_FIRST_GGUF_CUTS = {"deepseek_v4": 3}
-"""The families whose shortest first stage differs from their other stages."""
+_SHORTEST_GGUF_ENDS = {"deepseek_v4": (3, 1), "gpt_oss": (1, 2)}
+"""The layers of the shortest first and last stage, where they differ from other stages'."""
 _PER_LAYER_FIELDS = (
     "layer_bytes",
     "kv_bytes_per_token",
@@ -176,6 +176,9 @@ def _estimate_gguf_cuts(cost: ModelCost, model_type: str) -> tuple[int, ...]:
     """
     if not any(cost.state_bytes):
         return cost.splits
+    if model_type in _SHORTEST_GGUF_ENDS:
+        first, last = _SHORTEST_GGUF_ENDS[model_type]
+        return tuple(range(first, cost.layers - last + 1))
 
     def is_valid_stage(start: int, end: int) -> bool:
         has_both_kinds = any(cost.state_bytes[start:end]) and any(
@@ -185,7 +188,7 @@ def _estimate_gguf_cuts(cost: ModelCost, model_type: str) -> tuple[int, ...]:
 
     return tuple(
         cut
-        for cut in range(_FIRST_GGUF_CUTS.get(model_type, 1), cost.layers)
+        for cut in range(1, cost.layers)
         if is_valid_stage(0, cut) and is_valid_stage(cut, cost.layers)
     )
 

@@ -203,6 +203,8 @@ def _derive_implied_settings(header: GgufHeader, layers: range) -> dict[str, byt
         case "gemma3" if header.setting(_WINDOW_PATTERN_KEY) is None:
             # Five sliding-window layers, then one with full attention.
             settings[_WINDOW_PATTERN_KEY] = encode_value(BOOL, [layer % 6 < 5 for layer in layers])
+        case "gpt-oss" if header.setting(_WINDOW_PATTERN_KEY) is None:
+            settings[_WINDOW_PATTERN_KEY] = encode_value(BOOL, [layer % 2 == 0 for layer in layers])
         case "glm-dsa" if header.setting(_INDEXER_TYPES_KEY) is None:
             if _read_count(header, "context_length") >= 1 << 20:  # GLM-5.2
                 has_indexer = [layer < 2 or layer % 4 == 2 for layer in layers]
