@@ -1,5 +1,6 @@
 """A machine that leaves the house keeps what it could serve, and the others keep theirs."""
 
+import json
 from itertools import permutations
 
 import pytest
@@ -41,6 +42,24 @@ async def test_a_laptop_that_missed_an_update_fetches_it_and_then_frees_the_old_
     await trio.sleep(30)
     assert intact_layers(await home.ben.load_alone(), new) == ALL
     assert home.ben.used_bytes == size
+
+
+async def test_a_copy_that_an_earlier_pxd_stored_outlasts_a_missed_update(
+    clock: MockClock, home: Home
+) -> None:
+    home.upload()
+    await home.ben.pull(await home.anna.pull())
+    await home.ben.stop()
+    [path] = home.ben.files.store.glob("manifests/*")
+    notes = json.loads(path.read_text())
+    del notes["models"]
+    path.write_text(json.dumps(notes))
+    new = home.upload(seed=1)
+    await update_without_ben(home)
+    home.ben.come_back()
+    await home.ben.start()
+    await trio.sleep(30)
+    assert intact_layers(await home.ben.load_alone(), new) == ALL
 
 
 @pytest.mark.parametrize("has_room", [True, False], ids=["roomy", "room-for-one"])
