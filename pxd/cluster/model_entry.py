@@ -100,9 +100,13 @@ class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
     def merge(self, other: "ModelEntry") -> "ModelEntry":
         earlier, later = sorted((self, other))
         claims = _latest_claims((*self.claims, *other.claims))
-        is_removal_uninformed = not later.current and claims != later.claims
-        winner = earlier if earlier.current and is_removal_uninformed else later
-        return replace(winner, claims=claims)
+        if earlier.current and claims != later.claims:
+            if not later.current:
+                return replace(earlier, claims=claims)
+            if later.lineage == earlier.lineage and later.model_id != earlier.model_id:
+                # One of them has reused the name. In a new lineage, it replaces no other files.
+                later = replace(later, lineage=later.stamp, reused_at=later.model_id)
+        return replace(later, claims=claims)
 
     def with_claim(self, node: str, stamp: int) -> "ModelEntry":
         """Return the entry after a pull or pin on `node`."""

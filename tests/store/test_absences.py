@@ -1,7 +1,9 @@
 """A machine that leaves the house keeps what it could serve, and the others keep theirs."""
 
 import json
+import shutil
 from itertools import permutations
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -9,6 +11,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_entry import ModelEntry
+from pxd.store.disk import views
 from pxd.store.stored import stored_models
 from tests.models.files import write_random
 from tests.store.home import LAYER_BYTES, LAYERS, MODEL, Home, intact_layers
@@ -89,6 +92,23 @@ async def test_old_files_serve_while_no_machine_at_hand_has_the_update(
     assert intact_layers(await home.ben.load_alone(), new) == ALL
 
 
+async def test_old_files_stay_while_their_view_cannot_be_built(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home.upload()
+    await home.ben.pull(await home.anna.pull())
+    size = home.ben.used_bytes
+    await home.ben.stop()
+    home.upload(seed=1)
+    await update_without_ben(home)
+    shutil.rmtree(home.ben.files.store / "views")
+    monkeypatch.setattr(views, "write_view", Mock(side_effect=OSError("Too many open files")))
+    home.ben.come_back()
+    await home.ben.start()
+    await trio.sleep(30)
+    assert home.ben.used_bytes >= size
+
+
 async def test_a_failed_update_is_no_fallback(clock: MockClock, home: Home) -> None:
     home.upload()
     await home.anna.pull()
@@ -141,6 +161,22 @@ async def test_a_removal_spares_a_pull_or_pin_that_it_did_not_know_of(
     assert intact_layers(await home.ben.store.metadata(MODEL), original) == ALL
     await home.anna.remover.remove(MODEL)
     assert not home.ben.used_bytes
+
+
+@pytest.mark.parametrize("is_updated", [False, True], ids=["pulled", "updated"])
+async def test_a_name_that_was_reused_during_an_absence_costs_neither_model(
+    clock: MockClock, home: Home, is_updated: bool
+) -> None:
+    await home.ben.pull(await home.anna.pull(write_random(home.root / "a/tiny")))
+    home.anna.leave()
+    await home.anna.remover.remove("tiny")
+    await home.anna.pull(write_random(home.root / "b/tiny", seed=1))
+    await trio.sleep(60)
+    await home.ben.pull(write_random(home.root / "a/tiny", seed=2) if is_updated else "tiny")
+    pulled = {machine.table.revision_of("tiny") for machine in home.online}
+    home.anna.come_back()
+    await trio.sleep(30)
+    assert pulled <= {entry.served for entry in home.table.names}
 
 
 def test_entries_converge_in_any_order_of_merging() -> None:

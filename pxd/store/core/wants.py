@@ -89,6 +89,11 @@ class Holdings(NamedTuple):
         """Return the revisions of a model that this node knows, including earlier ones."""
         return [revision for revision, copy in self.copies.items() if copy.belongs_to(entry)]
 
+    def has_unknown_layers(self, revision: str) -> bool:
+        """Whether its weights and headers are here, but its view could not be built."""
+        has_metadata = self.copies[revision].manifest.metadata <= self.present
+        return revision not in self.layouts and has_metadata and bool(self.weights_of(revision))
+
     def has_lost_files(self, revision: str) -> bool:
         return bool(self.copies[revision].manifest.all_chunks & self.lost)
 
@@ -133,6 +138,7 @@ def decide(situation: Situation, holdings: Holdings) -> Decision:
             successors = set(_successor_wants(entry, revision, holdings))
             wants |= successors
             is_succeeded = all(map(holdings.satisfies, successors))
+            is_succeeded &= not holdings.has_unknown_layers(revision)
             if not is_succeeded or _awaits_heir(holdings.copies[revision], entry, holdings):
                 not_succeeded.add(revision)
     kept = not_succeeded | {want.revision for want in wants}
