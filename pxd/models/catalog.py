@@ -10,7 +10,7 @@ in one format and quantization. A cost (`ModelCost`) is the bytes and FLOPs of e
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.models.read_cost import scale_cost
 from pxd.models.vision import add_vision_cost
 from pxd.planning.cost.encoders import encoder_cost, max_positions
-from pxd.planning.cost.llama_cpp_cache import add_cache_reserves
+from pxd.planning.cost.llama_cpp_cache import add_cache_reserves, is_long_enough
 from pxd.planning.model import ExecutorRefusal, ModelCost
 
 NON_EXPERT_BITS = 8.5
@@ -169,27 +169,17 @@ class CatalogEntry(msgspec.Struct, frozen=True):
 
 
 def _estimate_gguf_cuts(cost: ModelCost, model_type: str) -> tuple[int, ...]:
-    """Estimate the layers at which llama.cpp's executor will find that a stage can begin.
-
-    If a model has sliding windows or recurrent state, a stage needs two layers. That of a hybrid
-    also needs a recurrent layer and one with attention.
-    """
+    """Estimate the layers at which llama.cpp's executor will find that a stage can begin."""
     if not any(cost.state_bytes):
         return cost.splits
     if model_type in _SHORTEST_GGUF_ENDS:
         first, last = _SHORTEST_GGUF_ENDS[model_type]
         return tuple(range(first, cost.layers - last + 1))
-
-    def is_valid_stage(start: int, end: int) -> bool:
-        has_both_kinds = any(cost.state_bytes[start:end]) and any(
-            cost.kv_bytes_per_token[start:end]
-        )
-        return end - start >= 2 and (has_both_kinds or any(cost.windows))
-
+    can_be_stage = partial(is_long_enough, cost.kv_bytes_per_token, cost.state_bytes, cost.windows)
     return tuple(
         cut
         for cut in range(1, cost.layers)
-        if is_valid_stage(0, cut) and is_valid_stage(cut, cost.layers)
+        if can_be_stage(0, cut) and can_be_stage(cut, cost.layers)
     )
 
 

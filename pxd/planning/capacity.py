@@ -20,7 +20,7 @@ from pxd.planning.cost.llama_cpp_cache import (
     CELL_PADDING,
     CPU_BATCH,
     bare_state_bytes,
-    min_middle_layers,
+    is_long_enough,
     window_bytes_per_token,
 )
 from pxd.planning.layout import layout_on, smallest_layout
@@ -208,11 +208,6 @@ class StageSizes:
         self._vision = model.vision_bytes
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
-        self._min_middle_layers = 1
-        if model.gguf:
-            self._min_middle_layers = min_middle_layers(
-                model.kv_bytes_per_token, model.state_bytes, model.windows
-            )
         # Prefix sums over the layers: the size of a range is the difference of two entries.
         self._weights = _prefix_sums(model.layer_bytes)
         self._kv = _prefix_sums(model.kv_bytes_per_token)
@@ -336,8 +331,12 @@ class StageSizes:
     def is_too_short(self, start: int, end: int) -> bool:
         """Whether layers [start, end) lie between two cuts that are too close to be used
         together."""
-        is_middle = start > 0 and end < self.model.layers
-        return is_middle and end - start < self._min_middle_layers
+        model = self.model
+        if not model.gguf or start == 0 or end == model.layers:
+            return False
+        return not is_long_enough(
+            model.kv_bytes_per_token, model.state_bytes, model.windows, start, end
+        )
 
     def fits(self, budget: Budget, start: int, end: int) -> bool:
         """Whether layers [start, end) and their KV cache fit, with all the experts in RAM that may

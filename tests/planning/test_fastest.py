@@ -175,3 +175,10 @@ def test_the_order_is_chosen_together_with_the_layout() -> None:
     [pipeline] = forecast(inputs).plan.pipelines
     assert [problem.node_index[stage.node] for stage in pipeline.stages] == [*bare.order[::-1]]
     assert pipeline.stages[0].layout.requests == 4
+
+
+def test_a_stage_of_an_irregular_hybrid_need_not_span_its_longest_gap() -> None:
+    inputs = household("nemotron-3-nano:30b", *["m4-max-64"] * 4)
+    limits = {"0": 6, "1": 7, "2": 7, "3": 32}  # The last nine layers have no attention.
+    offers = tuple(replace(offer, max_layers=limits[offer.node]) for offer in inputs.offers)
+    assert plan_cluster(replace(inputs, offers=offers)).pipelines

@@ -4,6 +4,7 @@ No weights are read: the sizes come from a simulated model, and from the file's 
 """
 
 import operator
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -26,7 +27,7 @@ from pxd.executors.loading.model_files import (
 )
 from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.models.gguf.directory import read_model_header
-from pxd.planning.cost.llama_cpp_cache import min_middle_layers
+from pxd.planning.cost.llama_cpp_cache import is_long_enough
 from pxd.planning.model import Sharding
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
@@ -40,11 +41,11 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     if model.layers != files.layers:
         raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")
     sizes = measure_layers(model, ContextOptions(variant.kv_bits, files.yarn))
-    min_layers = min_middle_layers(
-        sizes.kv_bytes_per_token, sizes.state_bytes, sizes.window_bytes_per_token
+    can_be_stage = partial(
+        is_long_enough, sizes.kv_bytes_per_token, sizes.state_bytes, sizes.window_bytes_per_token
     )
     # `splits.cuts` are the layers at which a later stage may begin; empty if there are none.
-    splits = run_once("splits", Splits, lambda: SplitProver(header).find_splits(min_layers))
+    splits = run_once("splits", Splits, lambda: SplitProver(header).find_splits(can_be_stage))
     description = build_description(
         files,
         # The values per token that go from stage to stage; `width` is 0 without cuts.

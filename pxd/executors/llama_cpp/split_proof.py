@@ -16,7 +16,7 @@ Terms:
 
 import logging
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from operator import indexOf
 from statistics import mode
@@ -89,12 +89,12 @@ class SplitProver:
             raise JobFailed(reason)
         return run_forked(partial(_trace_whole_model, self._header), _WholeModelTrace)
 
-    def find_splits(self, min_layers: int = 1) -> Splits:
+    def find_splits(self, can_be_stage: Callable[[int, int], bool] = lambda *_: True) -> Splits:
         """Return the cuts at which the model can be split.
 
         For each, three stages pass the proof: [cut, end), [0, cut), and the shortest from an
-        earlier cut that has at least `min_layers`; see `min_middle_layers`. Longer stages between
-        these cuts are likely to pass, but need their own proof.
+        earlier cut that `can_be_stage(start, end)` allows. Longer stages between these cuts are
+        likely to pass, but need their own proof.
         """
         try:
             boundaries = self._reference.boundaries
@@ -112,7 +112,7 @@ class SplitProver:
             return Splits(why_whole=_summarize_failures(errors.values()))
         cuts: list[int] = []
         for cut in sorted(layers.stop for layers in first_stages):
-            starts = [start for start in cuts if cut - start >= min_layers]
+            starts = [start for start in cuts if can_be_stage(start, cut)]
             _, errors = self._prove_all([range(start, cut) for start in starts[-1:]])
             if not errors:
                 cuts.append(cut)

@@ -7,7 +7,6 @@ file; for a model of the catalog they follow from its config.
 
 import operator
 from collections.abc import Sequence
-from itertools import groupby
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -54,23 +53,19 @@ class LayerSizes(NamedTuple):
         return tuple(overheads)
 
 
-def min_middle_layers(kv: Sequence[int], state: Sequence[int], windows: Sequence[int]) -> int:
-    """Return how many layers a stage between two others needs, wherever it begins.
+def is_long_enough(
+    kv: Sequence[int], state: Sequence[int], windows: Sequence[int], start: int, end: int
+) -> bool:
+    """Whether layers [start, end) are enough for a stage.
 
     With sliding windows, llama.cpp needs two. A hybrid's stage needs a recurrent layer and one with
-    attention. The arguments say, in any unit, which layers have KV, state and a window.
+    attention. The sequences say, in any unit, which layers have KV, state and a window.
     """
     if not any(state) or not any(kv):
-        return 1
+        return True
     if any(windows):
-        return 2
-    gaps = (
-        len(list(run))
-        for sizes in (kv, state)
-        for is_present, run in groupby(sizes, bool)
-        if not is_present
-    )
-    return max(gaps, default=0) + 1
+        return end - start >= 2
+    return any(kv[start:end]) and any(state[start:end])
 
 
 def bare_state_bytes(cost: ModelCost) -> tuple[int, ...]:

@@ -21,7 +21,8 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, stage_header
 from pxd.executors.protocol import LoadSpec, StageRejected
-from pxd.planning.cost.llama_cpp_cache import min_middle_layers
+from pxd.planning.cost.llama_cpp_cache import is_long_enough
+from pxd.planning.model import ModelCost
 from pxd.serving.model_manager.planned_cost import read_planned_cost
 from pxd.store.importers.preview import preview
 from pxd.weights.errors import ModelError
@@ -58,17 +59,15 @@ def check_exact(
         np.testing.assert_array_equal(logits, expected, f"cut at {cuts}")
 
 
-def find_cuts(file: Path) -> tuple[tuple[int, ...], int]:
-    """Return a file's cuts, and the fewest layers that the planner leaves between two."""
+def read_cost(file: Path) -> ModelCost:
     with preview(file) as directory:
-        cost = read_planned_cost(directory)
-    return cost.splits, min_middle_layers(cost.kv_bytes_per_token, cost.state_bytes, cost.windows)
+        return read_planned_cost(directory)
 
 
-def shortest_stages(cuts: Sequence[int], min_layers: int) -> list[int]:
+def shortest_stages(cost: ModelCost, cuts: Sequence[int]) -> list[int]:
     chosen = list(cuts[:1])
-    for cut in cuts:
-        if cut - chosen[-1] >= min_layers:
+    for cut in cuts[1:]:
+        if is_long_enough(cost.kv_bytes_per_token, cost.state_bytes, cost.windows, chosen[-1], cut):
             chosen.append(cut)
     return chosen
 
@@ -78,9 +77,11 @@ def shortest_stages(cuts: Sequence[int], min_layers: int) -> list[int]:
 def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
     layers = 27 if family == "deepseek-lite" else 14  # llama.cpp knows it by its depth
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
-    cuts, min_layers = find_cuts(file)
-    assert cuts
-    splits = [shortest_stages(cuts[first:], min_layers) for first in range(min(min_layers, 2))]
+    cost = read_cost(file)
+    assert cost.splits
+    splits = [shortest_stages(cost, cost.splits)]
+    if len(splits[0]) < len(cost.splits):
+        splits.append(shortest_stages(cost, cost.splits[1:]))
     check_exact(file, layers, splits, kv_bits)
 
 
@@ -95,7 +96,7 @@ def test_up_to_three_stages_are_exact_at_real_depths(
     tmp_path: Path, family: str, layers: int
 ) -> None:
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
-    cuts, _ = find_cuts(file)
+    cuts = read_cost(file).splits
     assert len(cuts) + 1 >= MIN_STAGES.get(family, layers)
     check_exact(file, layers, [(), cuts[:1], (cuts[len(cuts) // 3], cuts[-1])])
 
