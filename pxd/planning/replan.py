@@ -76,7 +76,8 @@ def choose_replan_context(basis: ReplanInputs) -> ReplanInputs:
     """Return `basis` with its context fixed to one number of tokens. Call this before `replan`.
 
     That is the longest context that a new plan would get, shortened to what all previous pipelines
-    that can still serve hold. Only with `rebalance` do they give way to a longer context.
+    that can still serve hold. Only with `rebalance` do they give way to a longer context. A
+    pipeline that lies on the machines' disks gives way to one that is clearly longer.
     """
     inputs = choose_context(basis.inputs)
     settings = basis.inputs.settings
@@ -91,11 +92,16 @@ def choose_replan_context(basis: ReplanInputs) -> ReplanInputs:
     kept_tokens = [
         max_context_of_placement(shortest, placement, best_tokens) for placement in servable
     ]
+    may_move = basis.rebalance or not kept_tokens
     if not kept_tokens:
-        kept_tokens = [best_tokens]
+        stored_tokens = (
+            max_context_of_placement(shortest, placement, best_tokens)
+            for placement in _stored_pipelines(problem, basis)
+        )
+        kept_tokens = [max(stored_tokens, default=best_tokens)]
     # Growing must beat even the best kept pipeline. Otherwise use a context that all of them hold.
     min_gain = 0.0 if best_tokens == target_context(settings) else CONTEXT_GAIN
-    should_grow = basis.rebalance and best_tokens > max(kept_tokens) * (1 + min_gain)
+    should_grow = may_move and best_tokens > max(kept_tokens) * (1 + min_gain)
     return replace(
         basis, inputs=with_exact_context(inputs, best_tokens if should_grow else min(kept_tokens))
     )
@@ -506,6 +512,17 @@ def _previous_and_joined_pipelines(problem: Problem, basis: ReplanInputs) -> lis
     joined_ids = {node_id for placement in joined for node_id in node_ids_of(placement)}
     untouched = [old for old in basis.previous if joined_ids.isdisjoint(node_ids_of(old))]
     return untouched + joined
+
+
+def _stored_pipelines(problem: Problem, basis: ReplanInputs) -> list[Placement]:
+    """Return the pipelines that the layers form on machines that have only some of them."""
+    stages = (
+        (node_id, layers.start, layers.end)
+        for layers in basis.stored
+        for node, node_id in enumerate(problem.node_ids)
+        if layers.node == problem.machine_of(node) and layers.node not in basis.on_disk
+    )
+    return join_loaded_stages(problem, stages)
 
 
 def can_serve(problem: Problem, placement: Placement) -> bool:

@@ -19,7 +19,8 @@ from pxd.planning.machines import find_machine
 from pxd.planning.model import ModelCost
 from pxd.planning.planner import plan_cluster
 from pxd.planning.problem import Problem
-from pxd.planning.result import PlanInputs
+from pxd.planning.replan import choose_replan_context, replan
+from pxd.planning.result import PlanInputs, ReplanInputs, Spare
 from pxd.planning.session import SessionTimer
 
 MACHINES = (
@@ -182,3 +183,12 @@ def test_a_stage_of_an_irregular_hybrid_need_not_span_its_longest_gap() -> None:
     limits = {"0": 6, "1": 7, "2": 7, "3": 32}  # The last nine layers have no attention.
     offers = tuple(replace(offer, max_layers=limits[offer.node]) for offer in inputs.offers)
     assert plan_cluster(replace(inputs, offers=offers)).pipelines
+
+
+def test_a_restart_does_not_swap_stored_layers_for_a_little_more_context() -> None:
+    inputs = household("gemma4:31b", "rtx-3060", "m4-pro-24")
+    placement = ("0", 0, 20), ("1", 20, 60)
+    stored = tuple(Spare(*stage) for stage in placement)
+    basis = ReplanInputs(inputs=inputs, rebalance=True, max_pipelines=1, stored=stored)
+    [pipeline] = replan(choose_replan_context(basis)).pipelines
+    assert pipeline.placement == placement
