@@ -156,7 +156,9 @@ async def is_unused_gpu_free(settings: Settings, devices: Sequence[Device], num_
     or none if it is Vulkan's."""
     used = {device.gpu: device for device in devices if device.gpu is not None}
     executors = (LLAMA_CPP,) if LLAMA_CPP in installed_kinds() else ()
-    for gpu in sorted(set(range(max(num_gpus, len(used) + 1))) - used.keys()):
+    requested = parse_devices(settings.devices)
+    wanted = requested[0] if requested else range(max(num_gpus, len(used) + 1))
+    for gpu in sorted(set(wanted) - used.keys()):
         [card] = await query_free_memory([Device(kind="cuda", gpu=gpu, executors=executors)])
         if card.free is not None and card.free < MIN_FREE_TO_MEASURE:
             continue  # A measurement would take the last memory of the program that runs there.

@@ -287,6 +287,11 @@ async def test_a_full_gpu_is_found_once_it_is_free(box: Box, gpu: str) -> None:
     assert await is_unused_gpu_free(box.settings(), found, num_gpus)
 
 
+async def test_a_gpu_that_the_owner_has_left_out_causes_no_restart(box: Box) -> None:
+    settings = box.settings(devices="cuda:0")
+    assert not await is_unused_gpu_free(settings, await measure_devices(settings), num_gpus=2)
+
+
 async def test_corrected_speeds_are_stored_but_not_offers(box: Box) -> None:
     first, *others = await measure_devices(box.settings())
     store_speeds(box.settings(), (replace(first, bandwidth=777.0, offer=5),))
