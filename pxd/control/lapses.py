@@ -40,7 +40,7 @@ def find_absent_machines(machines: Mapping[str, str], members: Members) -> tuple
 
 
 def name_machines(pipeline: PipelinePlan, members: Members) -> dict[str, str]:
-    return {node: members[node].record.name for node in sorted(pipeline.nodes)}
+    return {node: members[node].record.name for node in sorted(pipeline.nodes) if node in members}
 
 
 def _resume(model: ModelPlan, members: Members) -> ModelPlan:
@@ -81,15 +81,13 @@ def _is_loaded(model: ModelPlan, stage: StagePlan, members: Members) -> bool:
 
 
 def _suspend(model: ModelPlan, snapshot: Snapshot) -> ModelPlan:
-    members = snapshot.members
+    online = {node for node, member in snapshot.members.items() if member.is_live}
     suspended = {entry.pipeline.id: entry for entry in model.suspended}
     for pipeline in model.pipelines or model.retiring:
         # A shard is no spare, so a tensor-parallel group begins anew.
         has_group = any(stage.other_ranks for stage in pipeline.stages)
-        if has_group or not pipeline.nodes <= members.keys():
-            continue
-        if not all(members[node].is_live for node in pipeline.nodes):
-            suspended.setdefault(pipeline.id, _make_entry(model, pipeline, members))
+        if not has_group and not pipeline.nodes <= online:
+            suspended.setdefault(pipeline.id, _make_entry(model, pipeline, snapshot))
     entries = (
         replace(entry, held_tokens=0, prefill_s=0.0) if _has_lost_kv(entry, snapshot) else entry
         for entry in suspended.values()
@@ -97,15 +95,19 @@ def _suspend(model: ModelPlan, snapshot: Snapshot) -> ModelPlan:
     return replace(model, suspended=tuple(entries))
 
 
-def _make_entry(model: ModelPlan, pipeline: PipelinePlan, members: Members) -> SuspendedPipeline:
+def _make_entry(model: ModelPlan, pipeline: PipelinePlan, snapshot: Snapshot) -> SuspendedPipeline:
+    # Records may have been dropped already, if this leader has slept since it lost the machine.
+    members = snapshot.members
     head = head_report(pipeline, members)
     held_tokens = head.held_tokens if head else 0
     prefill_s = 0.0
-    if held_tokens and model.cost:
+    if held_tokens and model.cost and pipeline.nodes <= members.keys():
         records = [members[node].record for node in sorted(pipeline.nodes)]
         inputs = inputs_from_records(model.name, model.cost, records)
         prefill_s = prefill_seconds(inputs, pipeline.placement, held_tokens)
-    machines = tuple(name_machines(pipeline, members).items())
+    baseline = snapshot.baselines.get(model.name)
+    names = (baseline.machines if baseline else {}) | name_machines(pipeline, members)
+    machines = tuple((node, names[node]) for node in sorted(pipeline.nodes) if node in names)
     return SuspendedPipeline(pipeline, machines, held_tokens, prefill_s)
 
 

@@ -39,7 +39,7 @@ RETRY_S = 30.0
 NO_FIT_S = 120.0
 """How long a model keeps its stages for memory without which it no longer fits."""
 CONTESTED_NO_FIT_S = 30.0
-"""Replaces `NO_FIT_S` while a drain or another model waits."""
+"""Replaces `NO_FIT_S` while a drain waits, or another model waits for memory."""
 
 
 class Residents(msgspec.Struct, frozen=True):
@@ -202,12 +202,20 @@ class _Residency:
         is_draining = any(members[node].record.drained for node in nodes)
         if is_draining and not self._snapshot.usage_of(name).is_busy:
             return False
-        uses = self._snapshot.uses
-        is_contested = is_draining or any(uses[other].waiting for other in uses if other != name)
+        others = (other for other in self._snapshot.uses if other != name)
         wait_s = SPARE_TTL_S if model.suspended else NO_FIT_S
-        if is_contested:
+        if is_draining or any(map(self._waits_for_memory, others)):
             wait_s = CONTESTED_NO_FIT_S
         return not self._timers.has_lasted(("no fit", name), wait_s)
+
+    def _waits_for_memory(self, name: str) -> bool:
+        """Whether requests wait for a model that fits only if models on demand are unloaded."""
+        use = self._snapshot.usage_of(name)
+        planner = self._planner
+        if not use.waiting or name in self._undescribed:
+            return False
+        need = {name: min(use.context_needed, planner.max_context(name))}
+        return planner.fits(need) and not planner.fits(need, keep_others=True)
 
     def _context_in_use(self, name: str) -> int:
         """Return the tokens of its current context that a model's requests need (rule 5)."""

@@ -136,3 +136,26 @@ async def test_a_prompt_with_images_waits_for_the_machine_that_made_room_for_the
         set_state(house, "alive")
         with trio.fail_after(LOAD_S + 5):
             await send_image()
+
+
+async def test_a_model_on_demand_outlasts_a_nap_beside_a_guests_model(clock: MockClock) -> None:
+    async with Household(a=5, b=5, c=1).running() as house:
+        await house.request("red", at="a")
+        before = house.model("red").pipelines
+        set_state(house, "dead")
+        await trio.sleep(100)
+        await house.request("tiny", at="a")
+        assert tuple(entry.pipeline for entry in house.model("red").suspended) == before
+
+
+async def test_a_stage_keeps_its_cache_if_the_other_machines_record_is_gone(
+    clock: MockClock,
+) -> None:
+    """So it is for a leader whose clock has jumped before it could plan."""
+    async with split_for_context().running() as house:
+        [before] = house.model("agent").pipelines
+        del house.cluster.members["b"], house.views["b"]
+        house.told()
+        await trio.sleep(5)
+        own_stages = tuple(stage for stage in before.stages if stage.node == "a")
+        assert house.model("agent").spares == own_stages
