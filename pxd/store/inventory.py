@@ -10,12 +10,13 @@ from itertools import accumulate
 import msgspec
 from msgspec.structs import replace
 
-from pxd.cluster.partial_copies import copies_of
+from pxd.cluster.partial_copies import copies_of, find_fallback
 from pxd.cluster.records import (
     MAX_COPY_PROBLEM,
     MAX_LAYER_RUNS,
     MAX_MODELS,
     ModelOnDisk,
+    NodeRecord,
     ProofState,
 )
 from pxd.models import DEMO_DIRECTORY
@@ -73,9 +74,10 @@ class Inventory:
         models = await in_thread(self._list_models, situation, decision, problems, free)
         sizes = accumulate(len(msgspec.msgpack.encode(model)) for model in models)
         num_fitting = min(bisect_right(list(sizes), MAX_BYTES), MAX_MODELS)
-        # The sort is stable, so a name's served revision stays its first.
-        published = tuple(sorted(models[:num_fitting], key=lambda model: model.name))
         record = self._cluster.record
+        published = _sort_served_first(
+            replace(record, models=tuple(models[:num_fitting])), situation
+        )
         old_free = -1 if record.free_disk is None else record.free_disk
         is_close = math.isclose(free, old_free, rel_tol=FREE_DISK_TOLERANCE)
         # The planner adds a model's size to the free space, so both change at once.
@@ -150,6 +152,19 @@ class Inventory:
             return model
         capabilities = tuple(ability for ability in model.capabilities if ability != "tools")
         return replace(model, capabilities=capabilities)
+
+
+def _sort_served_first(record: NodeRecord, situation: Situation) -> tuple[ModelOnDisk, ...]:
+    """Sort this node's models by name. The planner takes a name's first for the one that serves."""
+    records = [record, *(other for other in situation.records if other.id != record.id)]
+    served = {
+        entry.name: find_fallback(entry, records) or entry.served for entry in situation.entries
+    }
+
+    def order(model: ModelOnDisk) -> tuple[str, bool]:
+        return model.name, model.revision != served.get(model.name)
+
+    return tuple(sorted(record.models, key=order))
 
 
 def _estimate_peers(situation: Situation, holdings: Holdings) -> list[Chunks]:

@@ -86,6 +86,7 @@ async def test_old_files_serve_while_no_machine_at_hand_has_the_update(
         m for m in stored_models([home.ben.cluster.record], home.ben.table) if m.name == MODEL
     )
     assert stored.complete
+    assert home.ben.copy().is_whole, "the planner reads the first copy of a name"
     assert intact_layers(await home.ben.load_alone(), old) == ALL
     home.ben.come_back()
     await trio.sleep(60)
