@@ -25,7 +25,7 @@ from pxd.executors.loading.model_files import (
     find_usable_vision,
     open_files,
 )
-from pxd.executors.protocol import ModelDescription, ModelRefused
+from pxd.executors.protocol import ModelDescription
 from pxd.models.gguf.directory import read_model_header
 from pxd.planning.cost.llama_cpp_cache import is_long_enough
 from pxd.planning.model import Sharding
@@ -38,14 +38,20 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     files = open_files(path, variant)
     header = read_model_header(path)
     model = simulate(header)
-    if model.layers != files.layers:
-        raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {files.layers}")
-    sizes = measure_layers(model, ContextOptions(variant.kv_bits, files.yarn))
-    can_be_stage = partial(
-        is_long_enough, sizes.kv_bytes_per_token, sizes.state_bytes, sizes.window_bytes_per_token
-    )
-    # `splits.cuts` are the layers at which a later stage may begin; empty if there are none.
-    splits = run_once("splits", Splits, lambda: SplitProver(header).find_splits(can_be_stage))
+    sizes = measure_layers(model, header, ContextOptions(variant.kv_bits, files.yarn))
+    if model.layers > files.layers:
+        splits = Splits(why_whole="its layers run several times for each token")
+    elif model.has_tokenizer:  # A stage's header has none.
+        splits = Splits(why_whole="llama.cpp loads it only with its tokenizer")
+    else:
+        can_be_stage = partial(
+            is_long_enough,
+            sizes.kv_bytes_per_token,
+            sizes.state_bytes,
+            sizes.window_bytes_per_token,
+        )
+        # `splits.cuts` are the layers at which a later stage may begin; empty if there are none.
+        splits = run_once("splits", Splits, lambda: SplitProver(header).find_splits(can_be_stage))
     description = build_description(
         files,
         # The values per token that go from stage to stage; `width` is 0 without cuts.

@@ -105,7 +105,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     options = ContextOptions(spec.variant.kv_bits, files.yarn, ports)
     options = _enable_fast_paths(options)
     simulated = simulate(stage, spec.host_layers)
-    layer_sizes = measure_layers(simulated, options)
+    layer_sizes = measure_layers(simulated, stage, options)
     device_bytes = estimate_weight_bytes(stage, spec.host_layers, on_gpu=has_dedicated_vram())
     check_weights_fit(device_bytes, free_memory(), LOW_MEMORY_ADVICE)
     if spec.host_layers:

@@ -9,6 +9,7 @@ import ctypes
 import os
 import re
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -79,10 +80,13 @@ class LlamaModel:
         llama.llama_model_meta_val_str(self.pointer, b"general.architecture", name, len(name))
         self.architecture = name.value.decode()
         self.layers: int = llama.llama_model_n_layer(self.pointer)
+        """A layer that runs several times counts once for each pass; see `LayerLoop`."""
         self.hidden_size: int = llama.llama_model_n_embd(self.pointer)
         self.input_size: int = llama.llama_model_n_embd_inp(self.pointer)
         """The width of an input embedding. With DeepStack, it exceeds `hidden_size`."""
-        self.vocab_size: int = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(self.pointer))
+        vocab = llama.llama_model_get_vocab(self.pointer)
+        self.vocab_size: int = llama.llama_vocab_n_tokens(vocab)
+        self.has_tokenizer: bool = llama.llama_vocab_type(vocab) != llama.LLAMA_VOCAB_TYPE_NONE
         self.window: int = llama.llama_model_n_swa(self.pointer)  # sliding window in tokens, or 0
         is_hybrid = llama.llama_model_is_hybrid(self.pointer)
         self.is_recurrent: bool = llama.llama_model_is_recurrent(self.pointer) or is_hybrid
@@ -144,18 +148,28 @@ def estimate_weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool)
 
 
 def simulate(header: GgufHeader, host_layers: int = 0, *, mtp: bool = False) -> LlamaModel:
-    """Check a header, and return its model without weights or tokenizer. Raises `ModelRefused`.
+    """Check a header, and return its model without weights. Raises `ModelRefused`.
 
     Contexts of that model allocate nothing, but report what they would take.
     """
-    return LlamaModel(strip_tokenizer(header), host_layers=host_layers, simulate=True, mtp=mtp)
+    load = partial(LlamaModel, host_layers=host_layers, simulate=True, mtp=mtp)
+    try:
+        return load(strip_tokenizer(header))  # Building a tokenizer takes most of the time.
+    except ModelRefused:
+        # Some architectures compare their settings with it, as Inkling does its padded vocabulary.
+        return load(_as_single_file(header))
+
+
+def _as_single_file(header: GgufHeader) -> GgufHeader:
+    """Drop the `split.*` keys, which describe a model that comes in several files."""
+    encoded = {key: value for key, value in header.metadata.encoded.items() if "split." not in key}
+    return header._replace(metadata=Metadata(encoded))
 
 
 def strip_tokenizer(header: GgufHeader) -> GgufHeader:
     """Return `header` as that of a single file, with the vocabulary replaced by its size."""
-    metadata = header.metadata
-    # The `split.*` keys describe a model that comes in several files.
-    encoded = {key: value for key, value in metadata.encoded.items() if "split." not in key}
+    metadata = _as_single_file(header).metadata
+    encoded = dict(metadata.encoded)
     if size := metadata.array_length("tokenizer.ggml.tokens"):
         encoded["tokenizer.ggml.model"] = encode_value(STRING, "none")
         encoded[f"{header.architecture}.vocab_size"] = encode_value(UINT32, size)

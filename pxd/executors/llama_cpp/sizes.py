@@ -17,12 +17,15 @@ from pxd.executors.llama_cpp.context import (
 )
 from pxd.executors.llama_cpp.library import find_gpus, find_viewed_tensors, ggml, llama
 from pxd.executors.llama_cpp.model import LlamaModel
+from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.tensor_names import is_cache_name, parse_layer_index
 from pxd.executors.loading.model_files import kv_bits_error
 from pxd.executors.protocol import ModelRefused
+from pxd.models.gguf.layer_loop import LayerLoop, read_layer_loop
 from pxd.planning.cost.llama_cpp_cache import CELL_PADDING, CPU_BATCH, LayerSizes
 from pxd.planning.layout import FULL_BATCH
 from pxd.units import cdiv
+from pxd.weights.gguf import GgufHeader
 
 MIN_BATCH = 32
 MAX_ROUNDING_ERROR = 4
@@ -36,8 +39,9 @@ class _CacheTensor(NamedTuple):
     nbytes: int
 
 
-def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
-    """Measure the caches of a simulated model's layers, by comparing contexts of two lengths.
+def measure_layers(model: LlamaModel, header: GgufHeader, options: ContextOptions) -> LayerSizes:
+    """Measure the caches of the layers in `header`, whose simulation `model` is, by comparing
+    contexts of two lengths.
 
     Raises:
         ExecutorError: The model cannot generate with these options.
@@ -45,13 +49,17 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
     pointer = model.pointer
     if llama.llama_model_has_encoder(pointer) or llama.llama_model_is_diffusion(pointer):
         raise ModelRefused("pxd runs neither encoder-decoder models nor diffusion models")
+    num_layers = count_layers(header)
+    if model.layers < num_layers:
+        raise ModelRefused(f"llama.cpp finds {model.layers} layers in it, not {num_layers}")
+    loop = read_layer_loop(header, num_layers)
     window_cells = pad_cells(model.window + MIN_BATCH)
     # Much longer than the window, so that a window's tensors are the same in both contexts.
     cells = 4 * window_cells + 32_768  # so that compressed KV needs no padding
     context = _simulate_context(model, ContextSize(cells, 1, batch=MIN_BATCH), options)
     longer = _simulate_context(model, ContextSize(2 * cells, 1, batch=MIN_BATCH), options)
-    small = _list_cache_tensors(context)
-    large = _list_cache_tensors(longer)
+    small = _list_cache_tensors(context, loop)
+    large = _list_cache_tensors(longer, loop)
     kv_bytes_per_token = Counter[int]()
     state_bytes = Counter[int]()
     window_bytes_per_token = Counter[int]()
@@ -73,7 +81,7 @@ def measure_layers(model: LlamaModel, options: ContextOptions) -> LayerSizes:
         # Ask for one snapshot. llama.cpp grants none if the architecture cannot roll back.
         with_snapshot = ContextSize(CELL_PADDING, 1, snapshots=1)
         can_snapshot = _simulate_context(model, with_snapshot, options).size.snapshots > 0
-    layers = range(model.layers)
+    layers = range(num_layers)
     return LayerSizes(
         kv_bytes_per_token=tuple(kv_bytes_per_token[layer] for layer in layers),
         state_bytes=tuple(state_bytes[layer] for layer in layers),
@@ -113,13 +121,14 @@ def _simulate_context(
     return context
 
 
-def _list_cache_tensors(context: LlamaContext) -> list[_CacheTensor]:
+def _list_cache_tensors(context: LlamaContext, loop: LayerLoop) -> list[_CacheTensor]:
     """Return the tensors of a context's cache, ordered by layer and name."""
     tensors = []
     for address in find_viewed_tensors(context.pointer):
         name = ggml.ggml_get_name(address)
-        layer = parse_layer_index(name)
-        if layer is not None and is_cache_name(name):
+        index = parse_layer_index(name)
+        if index is not None and is_cache_name(name):
+            layer = loop.stored_layer(index)
             tensors.append(
                 _CacheTensor(layer, name, ggml.ggml_nrows(address), ggml.ggml_nbytes(address))
             )

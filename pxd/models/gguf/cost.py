@@ -15,6 +15,7 @@ from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import read_metadata_value, read_model_header
+from pxd.models.gguf.layer_loop import read_layer_loop
 from pxd.planning.cost.config import RECURRENT_STATE_BYTES
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.weights import check_size_limits
@@ -53,17 +54,20 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
     kv_bytes = [0] * num_layers
     state_bytes = [0] * num_layers
     experts: list[Experts | None] = [None] * num_layers
+    loop = read_layer_loop(header, num_layers)
     for layer in range(num_layers):
+        passes = loop.passes_of(layer)
         flops[layer], experts[layer] = _flops_and_experts(
-            layer_tensors[layer], num_experts[layer], num_active[layer]
+            layer_tensors[layer], num_experts[layer], num_active[layer], passes
         )
         if any(name.startswith(_RECURRENT) for name in layer_tensors[layer]):
-            state_bytes[layer] = RECURRENT_STATE_BYTES * hidden_size
+            state_bytes[layer] = passes * RECURRENT_STATE_BYTES * hidden_size
         elif kv_heads[layer] > 0:
-            attention_flops[layer] = 2 * heads[layer] * (key_dims[layer] + value_dims[layer])
+            key_value_dim = key_dims[layer] + value_dims[layer]
+            attention_flops[layer] = passes * 2 * heads[layer] * key_value_dim
             # Latent attention (MLA) caches one vector that serves as both key and value.
-            cached_dim = key_dims[layer] if is_latent else key_dims[layer] + value_dims[layer]
-            kv_bytes[layer] = 2 * kv_heads[layer] * cached_dim  # float16
+            cached_dim = key_dims[layer] if is_latent else key_value_dim
+            kv_bytes[layer] = passes * 2 * kv_heads[layer] * cached_dim  # float16
     task = encoder_task(ModelConfig.read(directory).raw)
     is_encoder = bool(task)
     if is_encoder:
@@ -81,7 +85,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         lm_head_bytes=model_files.lm_head_bytes,
         tied=model_files.tied,
         kv_bytes_per_token=tuple(kv_bytes),
-        splits=() if is_encoder else tuple(range(1, num_layers)),
+        splits=() if is_encoder or loop.num_passes > 1 else tuple(range(1, num_layers)),
         layer_flops=tuple(flops),
         attention_flops=tuple(attention_flops),
         windows=windows,
@@ -101,18 +105,18 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
 
 
 def _flops_and_experts(
-    tensors: dict[str, GgufTensor], num_experts: int, num_active: int
+    tensors: dict[str, GgufTensor], num_experts: int, num_active: int, passes: int
 ) -> tuple[int, Experts | None]:
     """Return a layer's FLOPs per token, two for each parameter used, and its routed experts if it
-    has any."""
+    has any. The layer runs `passes` times, and chooses experts each time."""
     num_parameters = _count_parameters(list(tensors.values()))
     routed = [tensor for name, tensor in tensors.items() if "_exps." in name]
     if not routed or not num_experts:
-        return 2 * num_parameters, None
+        return passes * 2 * num_parameters, None
     num_unused = _count_parameters(routed) * max(0, num_experts - num_active) // num_experts
     bytes_each = sum(tensor.nbytes for tensor in routed) // num_experts
-    experts = Experts(num_experts, min(num_active, num_experts), bytes_each)
-    return 2 * (num_parameters - num_unused), experts
+    experts = Experts(num_experts, min(passes * num_active, num_experts), bytes_each)
+    return passes * 2 * (num_parameters - num_unused), experts
 
 
 def _count_parameters(tensors: list[GgufTensor]) -> int:

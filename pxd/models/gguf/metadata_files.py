@@ -1,8 +1,8 @@
 """Generates config.json and the other small files of a Hugging Face directory from a GGUF header.
 
-They are only for pxd, and no part of a model's revision. llama.cpp reads the header itself, so no
-architecture is refused here. A metadata key with a leading dot is relative to the architecture:
-".block_count" may mean "llama.block_count".
+They are only for pxd, and no part of a model's revision. llama.cpp reads the header itself, so an
+unknown architecture is not refused here. A metadata key with a leading dot is relative to the
+architecture: ".block_count" may mean "llama.block_count".
 """
 
 import json
@@ -31,6 +31,8 @@ _RANK_POOLING = 4
 _MAX_TEMPLATES = 16
 _ENCODER_ARCHITECTURES = ("gemma-embedding", "llama-embed", "t5encoder")
 """Their files need not say that attention is bidirectional."""
+_DIFFUSION_ARCHITECTURES = ("dream", "llada", "llada-moe", "rnd1")
+"""Their attention is bidirectional too, but they are no encoders."""
 
 
 def generate_metadata_files(
@@ -91,6 +93,8 @@ def _build_config(header: GgufHeader) -> Config:
 
 def _detect_encoder_task(header: GgufHeader, architecture: str) -> str:
     """Return "embedding" or "rerank" for an encoder, and "" for a causal language model."""
+    if architecture in _DIFFUSION_ARCHITECTURES:
+        raise ModelError("it is a diffusion model, and pxd only generates token by token")
     is_causal_by_default = architecture not in _ENCODER_ARCHITECTURES
     if not read_metadata_value(header, ".attention.causal", bool, is_causal_by_default):
         has_classifier = "cls.weight" in header.tensors or "cls.output.weight" in header.tensors

@@ -55,12 +55,14 @@ def check_model(file: Path) -> tuple[object, ...]:
     try:
         description = Backend("llama.cpp").describe(make_view(file, file.parent / "linked"))
     except (ExecutorError, ModelError) as error:
-        return "", "", f"refused: {error}"
+        if "it is a diffusion model" in str(error):
+            return "", "", "refused: it is a diffusion model"
+        return "", "", f"{FAILED}: llama.cpp runs it, and pxd refuses it: {error}"
     layers = description.layers
     cuts = description.splits
+    expected = batch_logits(file, layers, ())
     if not cuts:
         return layers, "", "whole: " + description.unsupported.partition(": ")[2]
-    expected = batch_logits(file, layers, ())
     for chosen in {(cuts[len(cuts) // 2],), tuple(sorted({cuts[0], cuts[-1]}))}:
         if not (batch_logits(file, layers, chosen) == expected).all():
             return layers, "", f"{FAILED}: the logits differ with cuts at {chosen}"
@@ -97,7 +99,7 @@ def main() -> None:
     TABLE.write_text(introduction + COLUMNS + "".join(sorted(rows.values())))
     print(f"{sum(f'| {EXACT} |' in row for row in rows.values())} of {len(rows)} split exactly")
     if failed := [name for name, row in rows.items() if FAILED in row]:
-        sys.exit(f"mend split_proof.py, or add these to its NEVER_SPLIT: {', '.join(failed)}")
+        sys.exit(f"{', '.join(failed)} failed; split_proof.py's NEVER_SPLIT keeps a model whole")
 
 
 if __name__ == "__main__":

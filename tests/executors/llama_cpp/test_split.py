@@ -29,7 +29,7 @@ from pxd.weights.errors import ModelError
 from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, batch_logits, load_stages
-from tests.executors.llama_cpp.tiny import FAMILIES, SHORT_WINDOW, short_window, tiny_gguf
+from tests.executors.llama_cpp.tiny import FAMILIES, HEAD, SHORT_WINDOW, short_window, tiny_gguf
 from tests.models.views import make_view
 
 MIN_STAGES = {
@@ -99,6 +99,20 @@ def test_up_to_three_stages_are_exact_at_real_depths(
     cuts = read_cost(file).splits
     assert len(cuts) + 1 >= MIN_STAGES.get(family, layers)
     check_exact(file, layers, [(), cuts[:1], (cuts[len(cuts) // 3], cuts[-1])])
+
+
+@pytest.mark.parametrize(
+    ("family", "passes"), [("inkling", (0, 1, 0, 3, 0, 3, 0, 1)), ("nanbeige", (2,) * 8)]
+)
+def test_a_looped_model_runs_whole_with_kv_for_each_pass(
+    tmp_path: Path, family: str, passes: tuple[int, ...]
+) -> None:
+    file = tiny_gguf(family, 8, tmp_path)
+    description = Backend("llama.cpp").describe(make_view(file, tmp_path / "linked"))
+    assert not description.splits
+    assert "several times" in description.unsupported
+    assert description.kv_bytes_per_token == tuple(count * 2 * 2 * HEAD for count in passes)
+    check_exact(file, 8, [()])
 
 
 @pytest.mark.parametrize("on_card", [False, True], ids=["cpu", "card"])

@@ -297,6 +297,54 @@ FAMILIES = {
 }  # fmt: skip
 
 
+def _inkling(i: int) -> Shapes:
+    shapes = ATTENTION | ROUTER | _norms("ffn_res_query ffn_norm") | {
+        "attn_gate": (WIDTH, 64), "attn_q_clip": (HEAD, 2), "attn_sink_proj": (WIDTH, 2),
+        "attn_rel": (WIDTH, 32), "attn_rel_bias": (16, 1024), "attn_rel_clip": (16, 2),
+        "attn_k_conv": (4, HEAD), "attn_v_conv": (4, HEAD), "attn_post_conv": (4, WIDTH),
+        "ffn_post_conv": (4, WIDTH), "ffn_gate_up_exps": (WIDTH, 2 * FFN, EXPERTS),
+        "ffn_down_exps": (FFN, WIDTH, EXPERTS),
+    }  # fmt: skip
+    has_window = i % 2 == 0
+    if has_window:
+        shapes |= _norms("attn_norm")
+    else:
+        shapes |= _norms("attn_q_inp_norm attn_k_inp_norm attn_v_inp_norm")
+        shapes |= dict.fromkeys(("attn_k_conv_proj", "attn_v_conv_proj"), (WIDTH, 4))
+    if i > 0:
+        shapes["attn_res_query"] = (WIDTH, 1 if has_window else 3)
+    if 2 <= i < 6:
+        shapes["loop_msg_query"] = (WIDTH, 4)
+        for name in ("q", "k", "v", "ffn"):
+            shapes[f"loop_{name}_ctrl_down"] = (2 * WIDTH, 32)
+            shapes |= {f"loop_{name}_ctrl_{part}": (32, WIDTH) for part in ("gain", "forget")}
+    return shapes
+
+
+INKLING = ROUTED | {
+    "vocab_size": VOCAB_SIZE + 8, "vocab_size_unpadded": VOCAB_SIZE, "expert_weights_scale": 8.0,
+    "attention.sliding_window": SHORT_WINDOW, "attention.sliding_window_pattern": lambda i: i % 2 == 0,
+    "attention.qk_clip": 22.6, "attention.relative_length": 16, "attention.relative_extent": 1024,
+    "attention.relative_clip": 8.0, "attention.log_scale_floor": 8192,
+    "attention.log_scale_alpha": 0.1, "activation.situ_beta": 4.0,
+    "activation.situ_linear_beta": 25.0, "attn_res.block_size": 2, "shortconv.l_cache": 4,
+    "rope.dimension_count": 0, "loop.start": 2, "loop.end": 6, "loop.count": 3,
+    "loop.gate_rank": 32,
+}  # fmt: skip
+PADDED_TABLES: Shapes = dict.fromkeys(("token_embd", "output"), (WIDTH, VOCAB_SIZE + 8))
+LOOPED_FAMILIES = {
+    "inkling": Family(
+        "inkling2_loop",
+        (8,),
+        _inkling,
+        INKLING,
+        PADDED_TABLES | _norms("token_embd_norm output_res_query"),
+    ),
+    "nanbeige": Family("nanbeige", (8,), LLAMA, {"num_loops": 2}),
+}
+"""Their layers run several times, so they are never split."""
+
+
 def short_window(family: str) -> dict[str, int]:
     """Return settings that replace a family's real window with one that a short text exceeds."""
     key = "attention.sliding_window"
@@ -315,7 +363,7 @@ def tiny_gguf(
 
     `settings` replace the family's, such as `context_length`. `special` are further special tokens.
     """
-    architecture, _, layer, defaults, others, mtp = FAMILIES[family]
+    architecture, _, layer, defaults, others, mtp = (FAMILIES | LOOPED_FAMILIES)[family]
     blocks = [layer(i) if callable(layer) else layer for i in range(layers)]
     blocks += [mtp | MTP] if mtp else []
     counts = {"block_count": len(blocks)} | ({"nextn_predict_layers": 1} if mtp else {})
@@ -359,7 +407,7 @@ def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
         else:
             values *= shape[0] ** -0.5
             values = values if "conv1d" in name or "position" in name else values.astype(np.float16)
-        named = name.endswith(("bias", ".scale", "ssm_a", "ssm_d", ".weight.1", "img_break"))
+        named = name.endswith((".bias", ".scale", "ssm_a", "ssm_d", ".weight.1", "img_break"))
         arrays[name if named else f"{name}.weight"] = values
     path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, metadata, arrays)
