@@ -164,8 +164,11 @@ def bytes_reserved_by_pipelines(
         weights = sizes.resident_bytes(stage.start, stage.end, offer.expansion, stage.host_layers)
         reservations[stage.device_id] += weights + offer.overhead
         reservations[stage.device_id] += model.basis.inputs.settings.working_bytes
-        # Experts that are offloaded from a GPU count against the memory of its host.
-        if stage.host_layers and (host := offers.get(offer.host or "")):
+        # A GPU's lazy table and offloaded experts count against the memory of its host.
+        host = offers.get(offer.host or "")
+        if table_bytes := sizes.model.loaded_table_bytes(stage.start, stage.end):
+            reservations[host.id if host else stage.device_id] += table_bytes
+        if stage.host_layers and host:
             experts = sizes.expert_bytes(stage.start, stage.host_layers)
             reservations[host.id] += math.ceil(experts * host.expansion) + host.overhead
             reservations[host.id] += sizes.model.embedding_bytes

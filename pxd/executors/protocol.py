@@ -183,7 +183,8 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     sharding: Sharding = NO_SHARDING
     shardings: Shardings = ()  # of all the node's executors that run the model
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
-    is_paged: bool = True  # for this and the next, see `ModelCost`
+    lazy_bytes: int = 0  # for this and the next two, see `ModelCost`
+    is_paged: bool = True
     can_snapshot: bool = False
     why_no_images: Reason = ""  # why the executor runs a vision model as text only
     tools: ToolSupport = ToolSupport()

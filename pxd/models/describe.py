@@ -25,7 +25,7 @@ from pxd.models.config import MAX_LAYERS, ModelConfig, read_json_bytes
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
-from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, read_model_header, weight_files
+from pxd.models.gguf.directory import LAZY_TABLE, MMPROJ, MTP_HEAD, is_gguf, lazy_table_bytes, read_model_header, weight_files
 from pxd.models.rope_scaling import Yarn
 from pxd.models.shards import (
     INDEX_NAME,
@@ -90,6 +90,8 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     layer_bytes: tuple[int, ...]
     embedding_bytes: int
     lm_head_bytes: int
+    lazy_bytes: int = 0
+    """See `ModelCost`."""
     vision_bytes: int
     """The size of the vision encoder's tensors; an estimate while files are missing."""
     tied: bool
@@ -115,7 +117,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     def total_bytes(self) -> int:
         """The size of the language model's weights."""
         lm_head_bytes = 0 if self.tied else self.lm_head_bytes
-        return sum(self.layer_bytes) + self.embedding_bytes + lm_head_bytes
+        return sum(self.layer_bytes) + self.embedding_bytes + lm_head_bytes + self.lazy_bytes
 
     @property
     def input_tensors(self) -> frozenset[str]:
@@ -237,6 +239,8 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
                 needed = start <= layer < end
             elif not from_gguf and IGNORED.search(tensor):
                 needed = False  # It is not part of the language model.
+            elif tensor == LAZY_TABLE and self.lazy_bytes:
+                needed = is_first
             elif EMBEDDING.search(tensor):
                 needed = is_first or (is_last and last_needs_embedding)
             elif LM_HEAD.search(tensor):
@@ -327,7 +331,8 @@ def _read_mtp_head(directory: Path) -> dict[str, TensorInfo]:
 
 
 def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
-    tensors = read_model_header(directory).tensors
+    header = read_model_header(directory)
+    tensors = header.tensors
     layers = config.layers
     paths = weight_files(directory)
     if layers is None:
@@ -335,7 +340,10 @@ def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
     headers = {path.name: gguf.read_header(path) for path in paths}
     # Reversed, so that the first file wins if two have a tensor of the same name.
     shards = {tensor: file for file in reversed(headers) for tensor in headers[file].tensors}
-    sizes = sum_tensor_sizes({name: tensor.nbytes for name, tensor in tensors.items()}, layers)
+    loaded_bytes = {name: tensor.nbytes for name, tensor in tensors.items()}
+    if lazy_bytes := lazy_table_bytes(header):
+        del loaded_bytes[LAZY_TABLE]
+    sizes = sum_tensor_sizes(loaded_bytes, layers)
     vision = headers[MMPROJ].tensors.values() if MMPROJ in headers else ()
     layer_prefix, _ = find_layers(tensors, layers)
     return ModelFiles(
@@ -348,6 +356,7 @@ def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
         layer_bytes=sizes.layers,
         embedding_bytes=sizes.embedding,
         lm_head_bytes=sizes.lm_head,
+        lazy_bytes=lazy_bytes,
         vision_bytes=sum(tensor.nbytes for tensor in vision),
         tied=sizes.tied,
         may_tie="output.weight" not in tensors,

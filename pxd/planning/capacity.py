@@ -54,6 +54,8 @@ class Budget(msgspec.Struct, frozen=True, order=True):
     expansion: float = 1.0
     host_expert_bytes: int = 0
     """Stored bytes of routed experts that the host's RAM can hold in addition."""
+    host_table_bytes: int = 0
+    """The RAM that is left beside those for a card's lazy table; see `ModelCost.lazy_bytes`."""
     ranks: tuple["Budget", ...] = ()
     """The budget of each rank. Only a TP group has `ranks`, `shares` and `executor`."""
     shares: tuple[int, ...] = ()
@@ -126,7 +128,8 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     """Return new budgets for the GPUs that can keep routed experts in RAM, and for their hosts.
 
     A GPU gets RAM for the experts of as many layers as it could run (llama.cpp's `--n-cpu-moe`).
-    The rest of the RAM remains for a stage on the CPU.
+    It also gets RAM for a lazy table, which a first stage takes from its experts if need be. The
+    rest of the RAM remains for a stage on the CPU.
     """
     model = inputs.model
     gpus_by_host: dict[str, list[str]] = {}
@@ -148,19 +151,25 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
         # The host also holds the GPU's checkpoints of recurrent state, and the embedding table.
         overhead = host.overhead + sum(model.state_bytes) + model.embedding_bytes
         free_ram = host.memory - host.taken - host.reserved
-        ram_per_gpu = free_ram // len(gpus_by_host[host.id]) - overhead
-        taken = host.taken
-        for gpu in gpus_by_host[host.id]:
+        gpus = gpus_by_host[host.id]
+        # Several GPUs split the model, and any of them may be the first: set the table aside once.
+        shared_bytes = model.lazy_bytes if len(gpus) > 1 and model.lazy_bytes < free_ram else 0
+        ram_per_gpu = (free_ram - shared_bytes) // len(gpus) - overhead
+        taken = host.taken + shared_bytes
+        for gpu in gpus:
             # A GPU that holds half of `gpu_only_bytes` can use at most half of the experts.
             useful_bytes = min(
                 expert_bytes, expert_bytes * budgets[gpu].total_bytes // gpu_only_bytes
             )
             offloaded_bytes = min(useful_bytes, int(ram_per_gpu / host.expansion))
             if offloaded_bytes > 0:
+                own_bytes = min(model.lazy_bytes - shared_bytes, ram_per_gpu - offloaded_bytes)
                 changed[gpu] = msgspec.structs.replace(
-                    budgets[gpu], host_expert_bytes=offloaded_bytes
+                    budgets[gpu],
+                    host_expert_bytes=offloaded_bytes,
+                    host_table_bytes=shared_bytes + own_bytes,
                 )
-                taken += math.ceil(offloaded_bytes * host.expansion) + overhead
+                taken += math.ceil(offloaded_bytes * host.expansion) + own_bytes + overhead
         rest = msgspec.structs.replace(host, taken=taken)
         changed[host.id] = compute_budget(rest, model, inputs.settings)
     return changed
@@ -314,11 +323,21 @@ class StageSizes:
         """Bytes of a cache for `min_kv_tokens` positions."""
         return self.kv_bytes(start, end, self.min_kv_tokens)
 
+    def table_bytes_on(self, kind: MemoryKind, start: int, end: int) -> int:
+        """Return what the lazy table takes of a device itself. A card's is in the host's RAM."""
+        return 0 if kind == "card" else self.model.loaded_table_bytes(start, end)
+
+    def _host_bytes_left(self, budget: Budget, start: int, end: int) -> int:
+        """Return the RAM for a stage's experts; negative if not even its lazy table fits there."""
+        table_bytes = self.model.loaded_table_bytes(start, end) if budget.memory_kind == "card" else 0
+        return budget.host_expert_bytes - max(0, table_bytes - budget.host_table_bytes)
+
     def max_host_layers(self, budget: Budget, start: int, end: int) -> int:
         """Return the most layers from `start` on whose routed experts fit into the host's RAM."""
-        if not budget.host_expert_bytes:
+        free_bytes = self._host_bytes_left(budget, start, end)
+        if free_bytes <= 0:
             return 0
-        limit = self._experts[start] + budget.host_expert_bytes
+        limit = self._experts[start] + free_bytes
         end_layer = bisect_right(self._experts, limit, start, end + 1) - 1
         return end_layer - start
 
@@ -346,12 +365,13 @@ class StageSizes:
                 self.for_shard(Shard(rank, budget.shares), budget.executor).fits(limits, start, end)
                 for rank, limits in enumerate(budget.ranks)
             )
-        if end - start > budget.max_layers:
+        if end - start > budget.max_layers or self._host_bytes_left(budget, start, end) < 0:
             return False
         return self._fits(budget, start, end, self.max_host_layers(budget, start, end))
 
     def _fits(self, budget: Budget, start: int, end: int, host_layers: int) -> bool:
         weights = self.weight_bytes(start, end, host_layers)
+        weights += self.table_bytes_on(budget.memory_kind, start, end)
         # The vision encoder is not dequantized, so cancel the `expansion` that budgets apply.
         weights += math.ceil(self.vision_bytes(start) / budget.expansion)
         if weights > budget.weight_bytes:
@@ -359,14 +379,17 @@ class StageSizes:
         sizes = self.with_layout(self.layout, budget.memory_kind)
         return sizes.min_kv_bytes(start, end) <= budget.kv_bytes_left(weights)
 
-    def farthest_cut(self, budget: Budget, start_cut: int) -> int:
-        """Index of the farthest cut that a stage from the cut at index `start_cut` can get to."""
+    def farthest_cut(self, budget: Budget, start_cut: int, max_cut: int | None = None) -> int:
+        """Index of the farthest cut up to `max_cut` that a stage from `start_cut` can get to.
+
+        A whole model may fit where its first layers alone do not: those load the lazy table.
+        """
         start = self.cuts[start_cut]
-        last = len(self.cuts) - 1
+        last = len(self.cuts) - 1 if max_cut is None else min(max_cut, len(self.cuts) - 1)
         if start_cut < last and self.fits(budget, start, self.cuts[last]):
             return last
-        # The last cut is left out: it alone adds `lm_head`, so sizes below it grow steadily.
-        inner = self.cuts[start_cut + 1 : last]
+        # Sizes grow steadily up to the model's last cut, which is not among these.
+        inner = self.cuts[start_cut + 1 : max(0, last)]
         # Binary search for the first end that is too far.
         num_fitting = bisect_left(inner, True, key=lambda end: not self.fits(budget, start, end))
         end_cut = start_cut + num_fitting

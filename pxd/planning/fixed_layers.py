@@ -99,7 +99,7 @@ def _fill_devices(
     stages = []
     start = first_cut
     for device, budget in budgets.items():
-        end = min(sizes.farthest_cut(budget, start), start + max_pieces, last_cut)
+        end = sizes.farthest_cut(budget, start, min(start + max_pieces, last_cut))
         if end > start and not sizes.is_too_short(sizes.cuts[start], sizes.cuts[end]):
             stages.append((device, sizes.cuts[start], sizes.cuts[end]))
             start = end

@@ -78,7 +78,11 @@ def max_context_beside_layout(problem: Problem, placement: Placement, high: int)
     budgets = {}
     for (node_id, start, _), count in zip(placement, host_layers, strict=True):
         offloaded = problem.sizes.expert_bytes(start, count)
-        budgets[node_id] = replace(problem.budgets[node_id], host_expert_bytes=offloaded)
+        budgets[node_id] = replace(
+            problem.budgets[node_id],
+            host_expert_bytes=offloaded,
+            host_table_bytes=problem.model.lazy_bytes,
+        )
     return max_context_within(budgets, problem.inputs, placement, high, layout)
 
 

@@ -213,6 +213,9 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     """None if no vision encoder is loaded."""
     mtp_bytes: Size = 0
     """What an MTP head takes on the last stage. A plain step does not read it."""
+    lazy_bytes: Size = 0
+    """A large lookup table, such as of n-grams, which is no part of `total_bytes`. llama.cpp reads
+    its rows from the disk if it runs the whole file. Otherwise the first stage holds it in RAM."""
     reserve_bytes: Size = 0
     """How much of `total_bytes` is not weights, but llama.cpp's fixed overhead for them."""
     is_paged: bool = True
@@ -227,7 +230,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def file_bytes(self) -> int:
         """The size of the language model's weights in its files."""
-        return self.total_bytes - self.reserve_bytes
+        return self.total_bytes - self.reserve_bytes + self.lazy_bytes
 
     @property
     def vision_bytes(self) -> int:
@@ -267,8 +270,12 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def total_bytes(self) -> int:
-        """Bytes of all weights of the language model, on one node."""
+        """Bytes that the language model's weights take in the memory of one node."""
         return sum(self.layer_bytes) + self.non_layer_bytes()
+
+    def loaded_table_bytes(self, start: int, end: int) -> int:
+        """Return how much of `lazy_bytes` a stage of layers [start, end) holds in RAM."""
+        return self.lazy_bytes if start == 0 and end < self.layers else 0
 
     def non_layer_bytes(self, *, embedding: bool = True, lm_head: bool = True) -> int:
         """Return the bytes of the embedding and/or `lm_head`, counting tied weights once."""

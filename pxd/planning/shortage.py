@@ -70,6 +70,9 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     stored = sum(size / offer.expansion for size, offer in zip(free, offers, strict=True))
     expansion = sum(free) / stored if stored else 1.0
     needed = _bytes_needed_from_layer(sizes, settings, 0, expansion)
+    num_nodes = len({offer.node for offer in offers})
+    if num_nodes > 1:
+        needed += sizes.model.lazy_bytes  # A split model loads it.
     unplaced_bytes = _bytes_needed_from_layer(sizes, settings, num_placed_layers, expansion)
     overheads = [overhead_bytes(offer, settings) for offer in offers]
     # Each node loses its fixed overhead, or all its free memory if that is less.
@@ -96,7 +99,7 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
         needed_bytes=needed,
         offered_bytes=sum(offer.memory for offer in offers),
         free_bytes=sum(free),
-        nodes=len({offer.node for offer in offers}),
+        nodes=num_nodes,
     )
 
 
@@ -125,6 +128,7 @@ def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
         needed = sizes.resident_bytes(start, end, offers[0].expansion) + sizes.min_kv_bytes(
             start, end
         )
+        needed += sizes.model.loaded_table_bytes(start, end)
         needed += sum(overhead_bytes(offer, inputs.settings) for offer in offers)
         free_bytes = sum(_free_bytes(offer) for offer in offers)
         missing_bytes = needed - free_bytes

@@ -245,6 +245,7 @@ class PlanView:
         return build_table(*columns, width=width)
 
     def _render_stage_notes(self, pipeline: Allocation) -> RenderResult:
+        model = self._inputs.model
         for stage in pipeline.stages:
             if group := find_group(self._report, stage.node):
                 ranks = [(self._device_name(offer), share) for offer, share in group.ranks]
@@ -253,6 +254,11 @@ class PlanView:
             if stage.host_layers:
                 experts = f"the experts of {pluralize(stage.host_layers, 'layer')}"
                 note = f"{self._device_name(stage.node)} keeps {experts} in RAM"
+                yield Padding.indent(Text(note, GREY), _INDENT)
+            if model.lazy_bytes and stage.start == 0:
+                where = "in RAM" if model.loaded_table_bytes(0, stage.end) else "on the disk"
+                table = f"a lookup table of {format_size(model.lazy_bytes)}"
+                note = f"{self._device_name(stage.node)} keeps {table} {where}"
                 yield Padding.indent(Text(note, GREY), _INDENT)
 
     def _capacity_table(self, width: int) -> Table:

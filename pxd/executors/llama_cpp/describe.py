@@ -80,6 +80,7 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         embedding_bytes=embedding_bytes,
         lm_head_bytes=lm_head_bytes,
         mtp_bytes=mtp_bytes(header, sizes),
+        lazy_bytes=files.lazy_bytes,
         is_paged=sizes.is_paged,
         can_snapshot=sizes.can_snapshot,
         why_no_images=find_vision_problem(path)[:MAX_REASON]

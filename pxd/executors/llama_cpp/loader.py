@@ -62,7 +62,7 @@ from pxd.executors.protocol import (
     ModelRefused,
     Progress,
 )
-from pxd.models.gguf.directory import WEIGHTS, read_model_header
+from pxd.models.gguf.directory import WEIGHTS, lazy_table_bytes, read_model_header
 from pxd.models.gguf.projector import Projector
 from pxd.weights.gguf import GgufHeader
 
@@ -106,13 +106,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     options = _enable_fast_paths(options)
     simulated = simulate(stage, spec.host_layers)
     layer_sizes = measure_layers(simulated, stage, options)
-    device_bytes = estimate_weight_bytes(stage, spec.host_layers, on_gpu=has_dedicated_vram())
-    check_weights_fit(device_bytes, free_memory(), LOW_MEMORY_ADVICE)
-    if spec.host_layers:
-        # Pinned memory cannot be swapped out.
-        pinned_bytes = estimate_weight_bytes(stage, 0, on_gpu=True) - device_bytes
-        advice = f"their experts need that much RAM, so {LOW_MEMORY_ADVICE}"
-        check_weights_fit(pinned_bytes, available_host_memory(), advice)
+    # If the header is unchanged, llama.cpp can open the files itself, and map them.
+    is_lazy = stage is header and files.lazy_bytes > 0
+    device_bytes = _check_memory(stage, spec.host_layers, 0 if is_lazy else lazy_table_bytes(stage))
     has_mtp = False
     # If all layers keep their experts in RAM, so does the MTP head.
     has_mtp_on_host = spec.host_layers == len(layers)
@@ -132,10 +128,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         if has_mtp:
             stage = stage_with_mtp
 
-    # If the header is unchanged, llama.cpp can open the files itself.
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     host_layers = spec.host_layers + 1 if has_mtp_on_host else spec.host_layers
-    model = LlamaModel(source, host_layers=host_layers, progress=progress, mtp=has_mtp)
+    model = LlamaModel(source, host_layers=host_layers, progress=progress, mtp=has_mtp, lazy=is_lazy)
     mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
 
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.
@@ -180,6 +175,25 @@ def _cut_out_stage(
         header, layers.start, layers.stop, reads_tokens=ports.reads_tokens, grids=has_image_grids
     )
     return stage, ports
+
+
+def _check_memory(stage: GgufHeader, host_layers: int, table_bytes: int) -> int:
+    """Return the bytes of weights on the device. Raises `NoMemory` unless all weights fit.
+
+    Args:
+        table_bytes: The size of the lazy table, if it must be loaded.
+    """
+    if not has_dedicated_vram():
+        device_bytes = estimate_weight_bytes(stage, host_layers, on_gpu=False) + table_bytes
+        check_weights_fit(device_bytes, free_memory(), LOW_MEMORY_ADVICE)
+        return device_bytes
+    device_bytes = estimate_weight_bytes(stage, host_layers, on_gpu=True)
+    check_weights_fit(device_bytes, free_memory(), LOW_MEMORY_ADVICE)
+    # Pinned memory cannot be swapped out.
+    if pinned_bytes := estimate_weight_bytes(stage, 0, on_gpu=True) - device_bytes + table_bytes:
+        advice = f"their experts and tables need that much RAM, so {LOW_MEMORY_ADVICE}"
+        check_weights_fit(pinned_bytes, available_host_memory(), advice)
+    return device_bytes
 
 
 def _simulate_mtp_head(stage: GgufHeader, options: ContextOptions, required_bytes: int) -> None:

@@ -20,6 +20,7 @@ from pxd.executors.llama_cpp.library import ThreadPoolParams, capture_log, find_
 from pxd.executors.llama_cpp.stage_file import open_stream
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, Progress
+from pxd.models.gguf.directory import lazy_table_bytes
 from pxd.weights.gguf import STRING, UINT32, GgufHeader, Metadata, encode_value
 
 _MROPE = (llama.LLAMA_ROPE_TYPE_MROPE, llama.LLAMA_ROPE_TYPE_IMROPE)
@@ -36,6 +37,7 @@ class LlamaModel:
         progress: Progress = lambda _: None,
         simulate: bool = False,
         mtp: bool = False,
+        lazy: bool = False,
     ) -> None:
         """Load the model. Raises `ExecutorError` or `OSError`.
 
@@ -44,6 +46,7 @@ class LlamaModel:
             host_layers: How many of the first layers keep their routed experts on the host.
             simulate: Read and allocate no weights.
             mtp: Load the MTP head, too.
+            lazy: Leave the lazy table on the disk. That needs files: a stream cannot be mapped.
         """
         self.host_layers = host_layers
         self.is_simulated = simulate
@@ -57,8 +60,8 @@ class LlamaModel:
         # experts are not pinned, which halves the speed of their uploads.
         if isinstance(source, GgufHeader) or not find_gpus() or host_layers:
             params.load_mode = llama.LLAMA_LOAD_MODE_NONE
-        if isinstance(source, GgufHeader):
-            params.lazy_mode = llama.LLAMA_LAZY_MODE_OFF  # A stream cannot be mapped.
+        # Left to itself, llama.cpp would load the table beside an integrated GPU, against the plan.
+        params.lazy_mode = llama.LLAMA_LAZY_MODE_ON if lazy else llama.LLAMA_LAZY_MODE_OFF
 
         def on_progress(done: float, _: object) -> bool:
             progress(done)
@@ -132,13 +135,14 @@ def _experts_pattern(num_layers: int) -> str:
 
 
 def estimate_weight_bytes(header: GgufHeader, host_layers: int, *, on_gpu: bool) -> int:
-    """Return a lower bound of the bytes of weights on the device, without an MTP head.
+    """Return a lower bound of the bytes of weights on the device, without an MTP head or a lazy
+    table.
 
     A GPU leaves the embeddings, and the routed experts of `host_layers` layers, to the host.
     """
     decoder_layer = re.compile(_layers_pattern(count_layers(header)))
     host_experts = re.compile(_experts_pattern(host_layers))
-    total = 0
+    total = 0 if on_gpu else -lazy_table_bytes(header)
     for name, tensor in header.tensors.items():
         is_mtp_head = name.startswith("blk") and not decoder_layer.match(name)
         stays_on_host = on_gpu and ("token_embd" in name or host_experts.match(name) is not None)

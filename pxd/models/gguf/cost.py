@@ -83,6 +83,7 @@ def read_gguf_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         layer_bytes=model_files.layer_bytes,
         embedding_bytes=model_files.embedding_bytes,
         lm_head_bytes=model_files.lm_head_bytes,
+        lazy_bytes=model_files.lazy_bytes,
         tied=model_files.tied,
         kv_bytes_per_token=tuple(kv_bytes),
         splits=() if is_encoder or loop.num_passes > 1 else tuple(range(1, num_layers)),

@@ -21,6 +21,10 @@ _AUXILIARY_TYPES = {
     "mmproj": "a vision encoder",
 }
 _DRAFT_ARCHITECTURES = ("dflash", "dspark", "eagle3", "gemma4-assistant")
+LAZY_TABLE = "per_layer_token_embd.weight"
+_LAZY_ARCHITECTURES = ("deepseek41", "gemma4", "qwen4exp")
+_MIN_LAZY_BYTES = 4 << 30
+"""llama.cpp reads `LAZY_TABLE` lazily in these architectures, if it is larger than this."""
 
 
 def is_gguf(directory: Path) -> bool:
@@ -52,6 +56,14 @@ def read_metadata_value(header: GgufHeader, key: str, kind: Any, default: Any = 
         return msgspec.convert(header.metadata[key], kind)
     except msgspec.ValidationError as error:
         raise ModelError(f"its {key[:100]!r} is invalid: {error}") from error
+
+
+def lazy_table_bytes(header: GgufHeader) -> int:
+    """Return the size of the table that llama.cpp can leave on the disk; see `ModelCost`."""
+    table = header.tensors.get(LAZY_TABLE)
+    if table is None or header.architecture not in _LAZY_ARCHITECTURES:
+        return 0
+    return table.nbytes if table.nbytes > _MIN_LAZY_BYTES else 0
 
 
 def part_file_names(count: int) -> list[str]:

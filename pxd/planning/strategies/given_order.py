@@ -88,11 +88,12 @@ def split_exactly(
     cuts = sizes.cuts
     targets = _estimate_layer_counts(sizes, budgets, compute)
     best_by_end = {0: _PartialSplit(squared_error=0, cut_indices=(0,))}
-    for budget, target in zip(budgets, targets, strict=True):
+    for stage, (budget, target) in enumerate(zip(budgets, targets, strict=True)):
+        max_cut = len(cuts) - len(budgets) + stage  # Each later stage needs a piece.
         best_by_start = best_by_end
         best_by_end = {}
         for start, split in best_by_start.items():
-            for end in range(start + 1, sizes.farthest_cut(budget, start) + 1):
+            for end in range(start + 1, sizes.farthest_cut(budget, start, max_cut) + 1):
                 if sizes.is_too_short(cuts[start], cuts[end]):
                     continue
                 error = split.squared_error + (cuts[end] - cuts[start] - target) ** 2
@@ -149,7 +150,7 @@ def split_near_targets(
     for stage, budget in enumerate(budgets):
         min_end = max(start + 1, earliest_starts[stage + 1])
         # Leave one piece for each later stage.
-        max_end = min(sizes.farthest_cut(budget, start), last_cut - (len(budgets) - 1 - stage))
+        max_end = sizes.farthest_cut(budget, start, last_cut - (len(budgets) - 1 - stage))
         end = min(max(targets[stage], min_end), max_end)
         if min_end > max_end or sizes.is_too_short(cuts[start], cuts[end]):
             return None

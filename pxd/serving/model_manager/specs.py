@@ -172,6 +172,7 @@ def combine_costs(description: ModelDescription, file_cost: ModelCost | None) ->
         "embedding_bytes": description.embedding_bytes,
         "lm_head_bytes": description.lm_head_bytes,
         "mtp_bytes": description.mtp_bytes,
+        "lazy_bytes": description.lazy_bytes,
         "is_paged": description.is_paged,
         "can_snapshot": description.can_snapshot,
         "tied": description.tied,
@@ -189,7 +190,7 @@ def combine_costs(description: ModelDescription, file_cost: ModelCost | None) ->
     cost = msgspec.structs.replace(file_cost, **sizes)
     if not cost.gguf:
         return cost
-    reserve_bytes = max(0, cost.total_bytes - cost.mtp_bytes - file_cost.file_bytes)
+    reserve_bytes = max(0, cost.total_bytes - cost.mtp_bytes - file_cost.total_bytes)
     return msgspec.structs.replace(cost, reserve_bytes=reserve_bytes)
 
 
