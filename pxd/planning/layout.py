@@ -53,9 +53,9 @@ def full_gguf_layout(
 ) -> Layout:
     """Like `full_layout`, from the bytes of one request's state and the tokens of its window."""
     batch = min(FULL_BATCH, max(SMALLEST_BATCH, context))
-    if not is_paged:
-        return Layout(batch, HOUSEHOLD_REQUESTS)
     snapshots = MAX_MTP_TOKENS if can_snapshot else 0
+    if not is_paged:
+        return Layout(batch, HOUSEHOLD_REQUESTS, snapshots)
     num_states = MAX_STATE_BYTES // max(1, state_bytes * (snapshots + 1))
     # All windows together get no more cells than the context has.
     num_windows = context // max(1, window)

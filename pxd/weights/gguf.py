@@ -236,9 +236,12 @@ def encode_header(header: GgufHeader) -> tuple[bytes, list[int]]:
 
 
 def encode_metadata(values: Mapping[str, Any]) -> Metadata:
-    """Encode flags, floats, texts and integers, and lists of them that are not empty."""
+    """Encode flags, floats, texts and integers, and lists of them that are not empty. Bytes are
+    taken as the result of `encode_value`."""
 
     def encode(value: Any) -> bytes:
+        if isinstance(value, bytes):
+            return value
         is_array = isinstance(value, list)
         kinds = {bool: BOOL, float: FLOAT32, str: STRING, int: INT32 if is_array else UINT32}
         return encode_value(kinds[type(value[0] if is_array else value)], value)

@@ -258,7 +258,7 @@ class ContextAllocator:
             kv_tokens=allocation.tokens,
             prefix_cache=True,
             shares_blocks=True,
-            can_rollback=is_paged,
+            can_rollback=is_paged or self._sizes.can_snapshot,
             samples_with_prefill=True,
             host_checkpoints=allocation.checkpoints,
             whole_checkpoints=not is_paged,

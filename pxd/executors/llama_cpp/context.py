@@ -198,7 +198,7 @@ class LlamaContext:
         llama.llama_set_embeddings(self.pointer, True)
         try:
             logits = self.decode(batch._replace(outputs=np.ones_like(batch.outputs)))
-            width = llama.llama_model_n_embd_out(self.model.pointer)
+            width = self.model.output_size
             normed = self._read_output(llama.llama_get_embeddings, len(batch.inputs), width).copy()
         finally:
             llama.llama_set_embeddings(self.pointer, False)
@@ -206,7 +206,7 @@ class LlamaContext:
 
     def mtp_hidden(self, tokens: int) -> Floats:
         """Return the MTP head's input ``(tokens, hidden)`` after a batch. Needs `feeds_mtp`."""
-        view = self._read_output(llama.llama_get_embeddings_nextn, tokens, self.model.hidden_size)
+        view = self._read_output(llama.llama_get_embeddings_nextn, tokens, self.model.output_size)
         return view.copy()
 
     def pool(self, batch: Batch, width: int) -> list[Floats]:

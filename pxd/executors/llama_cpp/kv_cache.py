@@ -49,6 +49,7 @@ class LlamaKVCache(PagedKVCache):
         self.spec = spec
         self._running: dict[int, _Sequence] = {}  # by request
         self._free_ids = set(range(context.size.sequences))
+        self._keeps_draft_states = False  # the latest result of `keep_draft_states`
 
     def sequence_of(self, request: int) -> int:
         return self._running[request].id
@@ -58,6 +59,34 @@ class LlamaKVCache(PagedKVCache):
         for new in step.new_requests:
             sequence = self._running[new.request] = _Sequence(min(self._free_ids))
             self._free_ids.remove(sequence.id)
+
+    def commit(self, request: int, start: int, end: int) -> None:
+        super().commit(request, start, end)
+        sequence = self._running[request]
+        sequence.length = end
+        sequence.has_draft_states = self._keeps_draft_states
+
+    def keep_draft_states(self, count: int, *, is_one_call: bool, is_whole_row: bool) -> bool:
+        """Return whether llama.cpp can roll back `count` draft tokens of the next batch.
+
+        Implements `RunnerConfig.keep_draft_states`. The answer is also remembered: `commit` notes
+        it for the batch's requests, and `truncate` then knows how to roll them back.
+        """
+        model = self.context.model
+        # KV that has left a sliding window survives only until the next `llama_decode` call.
+        keeps_windows = is_one_call or not model.window
+        # Snapshots are of the states after a call's tokens, and not of the one before them.
+        has_snapshots = count <= self.context.size.snapshots and not is_whole_row
+        keeps_recurrent = has_snapshots or not model.is_recurrent
+        self._keeps_draft_states = keeps_windows and keeps_recurrent
+        return self._keeps_draft_states
+
+    def snapshot(self, request: int) -> Buffer:
+        return self.context.save(self.sequence_of(request), state_only=True)
+
+    def restore(self, request: int, snapshot: object) -> None:
+        assert isinstance(snapshot, memoryview)
+        self.context.load(self.sequence_of(request), snapshot, state_only=True)
 
     def free(self, requests: Collection[int]) -> None:
         super().free(requests)
@@ -109,6 +138,20 @@ class WholeSequenceCache(LlamaKVCache):
         new_requests = tuple(replace(new, cached=0) for new in step.new_requests)
         super().check(replace(step, new_requests=new_requests), seq_lens)
 
+    def truncate(self, request: int, length: int) -> None:
+        """Roll a request back to `length` tokens, or leave that to the `restore` that follows."""
+        super().truncate(request, length)
+        sequence = self._running[request]
+        sequence.length = length
+        if sequence.has_draft_states or length == 0:
+            self.context.remove(sequence.id, length)
+
+    def restore(self, request: int, snapshot: object) -> None:
+        super().restore(request, snapshot)
+        # llama.cpp removes KV only once the recurrent state is no longer ahead of it.
+        sequence = self._running[request]
+        self.context.remove(sequence.id, sequence.length)
+
     def read(self, blocks: Sequence[int]) -> list[Buffer | None]:
         return [None] * len(blocks)  # No single block can be offloaded.
 
@@ -120,7 +163,7 @@ class WholeSequenceCache(LlamaKVCache):
 
 
 class SharedPrefixCache(LlamaKVCache):
-    """For KV that divides into blocks: requests share prefixes, and roll back draft tokens.
+    """For KV that divides into blocks: requests share prefixes.
 
     The context has one sequence more than requests may use. Health checks take it, and blocks on
     their way to and from the disk.
@@ -129,7 +172,6 @@ class SharedPrefixCache(LlamaKVCache):
     def __init__(self, context: LlamaContext, spec: CacheSpec) -> None:
         super().__init__(context, spec)
         self._cells = SharedCells(context)  # keeps full blocks alive after their request has ended
-        self._keeps_draft_states = False  # the latest result of `keep_draft_states`
 
     def open(self, step: Step) -> None:
         """Give new requests their cached prefixes (`hits`), and drop the blocks that are stale."""
@@ -150,28 +192,10 @@ class SharedPrefixCache(LlamaKVCache):
     def commit(self, request: int, start: int, end: int) -> None:
         """Record that positions [start, end) are computed, and keep the full blocks for reuse."""
         super().commit(request, start, end)
-        sequence = self._running[request]
-        sequence.length = end
-        sequence.has_draft_states = self._keeps_draft_states
         first_block = start // BLOCK_TOKENS
         full_blocks = self.block_table(request)[first_block : end // BLOCK_TOKENS]
         if full_blocks:
-            self._cells.add(sequence.id, full_blocks, first_block)
-
-    def keep_draft_states(self, count: int, *, is_one_call: bool, is_whole_row: bool) -> bool:
-        """Return whether llama.cpp can roll back `count` draft tokens of the next batch.
-
-        Implements `RunnerConfig.keep_draft_states`. The answer is also remembered: `commit` notes
-        it for the batch's requests, and `truncate` then knows how to roll them back.
-        """
-        model = self.context.model
-        # KV that has left a sliding window survives only until the next `llama_decode` call.
-        keeps_windows = is_one_call or not model.window
-        # Snapshots are of the states after a call's tokens, and not of the one before them.
-        has_snapshots = count <= self.context.size.snapshots and not is_whole_row
-        keeps_recurrent = has_snapshots or not model.is_recurrent
-        self._keeps_draft_states = keeps_windows and keeps_recurrent
-        return self._keeps_draft_states
+            self._cells.add(self.sequence_of(request), full_blocks, first_block)
 
     def truncate(self, request: int, length: int) -> None:
         """Roll a request back to `length` tokens."""
@@ -226,13 +250,7 @@ class SharedPrefixCache(LlamaKVCache):
         self.commit(request, positions.start, positions.stop)
 
     def read_state(self, request: int) -> Buffer:
-        return self.context.save(self.sequence_of(request), state_only=True)
+        return self.snapshot(request)
 
     def write_state(self, request: int, data: Buffer) -> None:
         self.context.load(self.sequence_of(request), data, state_only=True)
-
-    snapshot = read_state
-
-    def restore(self, request: int, snapshot: object) -> None:
-        assert isinstance(snapshot, memoryview)
-        self.write_state(request, snapshot)

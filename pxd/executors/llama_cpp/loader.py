@@ -136,7 +136,6 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.
     # The exception is a tied table that also serves as this stage's lm_head.
     has_table_on_host = has_dedicated_vram() and spec.start == 0 and not (files.tied and is_last)
-    can_snapshot = layer_sizes.is_paged and layer_sizes.can_snapshot
     allocator = ContextAllocator(
         model,
         simulated,
@@ -146,7 +145,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         spare_bytes=files.embedding_bytes if has_table_on_host else 0,
         # Image tokens that attend to each other must run in one call.
         min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
-        snapshots=can_snapshot and use_fast_path("state-snapshots"),
+        snapshots=layer_sizes.can_snapshot and use_fast_path("state-snapshots"),
     )
     # If llama.cpp has no embedding table on the first stage, pxd looks up the tokens itself.
     has_vocabulary = is_whole or ports.reads_tokens
@@ -241,7 +240,7 @@ def _open_mtp_head(
     def run() -> None:
         nonlocal mtp_head
         mtp_head = LlamaMtpHead(model, options, None if has_embeddings else Embedding(header))
-        logits, _ = mtp_head([0], np.zeros((1, model.hidden_size), np.float32), 0)
+        logits, _ = mtp_head([0], np.zeros((1, model.output_size), np.float32), 0)
         if not np.isfinite(logits).all():
             raise ArithmeticError("its logits are not finite")
 

@@ -44,6 +44,14 @@ def find_paged_kv(memory: int, *, has_state: bool) -> int | None:
     return memory if is_plain and not has_state else None
 
 
+def is_indexed_hybrid(memory: int) -> bool:
+    """Whether `memory` has recurrent state, KV and an indexer's keys, as Qwen3.8-Flash-Next has.
+
+    Its sequences are copied only whole, but their last positions can be removed.
+    """
+    return _is_instance(memory, "llama_memory_hybrid_idx")
+
+
 def _call_getter(this: int, class_name: str, method: str) -> int:
     """Call the C++ method `class_name::method() const`, which returns a pointer."""
     mangled_name = f"_ZNK{len(class_name)}{class_name}{len(method)}{method}Ev"

@@ -87,6 +87,8 @@ class LlamaModel:
         self.hidden_size: int = llama.llama_model_n_embd(self.pointer)
         self.input_size: int = llama.llama_model_n_embd_inp(self.pointer)
         """The width of an input embedding. With DeepStack, it exceeds `hidden_size`."""
+        self.output_size: int = llama.llama_model_n_embd_out(self.pointer)
+        """The width of a final hidden state. Flash-Next's has all its residual streams."""
         vocab = llama.llama_model_get_vocab(self.pointer)
         self.vocab_size: int = llama.llama_vocab_n_tokens(vocab)
         self.has_tokenizer: bool = llama.llama_vocab_type(vocab) != llama.LLAMA_VOCAB_TYPE_NONE

@@ -24,6 +24,7 @@ ARCHITECTURES = (
     "qwen35",
     "qwen35moe",
     "qwen3next",
+    "qwen4exp",
     "glm4moe",
     "glm-dsa",
     "deepseek2",

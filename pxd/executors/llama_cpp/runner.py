@@ -19,7 +19,6 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.checks.fast_paths import is_fast_path_allowed
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import Batch, ContextSize, Floats, LlamaContext
-from pxd.executors.llama_cpp.kv_cache import SharedPrefixCache
 from pxd.executors.llama_cpp.library import count_cores, find_gpus
 from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead
@@ -181,7 +180,6 @@ class LlamaRunner:
 
     def _keep_draft_states(self, batch: ForwardBatch, num_drafts: Mapping[int, int]) -> bool:
         """Return whether llama.cpp itself can roll back the draft tokens of `batch`."""
-        assert isinstance(self.kv_cache, SharedPrefixCache), "only that one takes draft tokens"
         return self.kv_cache.keep_draft_states(
             max(num_drafts.values()),
             is_one_call=len(list(self._split_into_calls(batch))) == 1,

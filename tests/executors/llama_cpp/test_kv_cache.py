@@ -32,12 +32,13 @@ LAYERS = 12
 KIND = ["llama.cpp"]
 FAMILIES = [
     *("llama", "qwen35moe", "gpt-oss", "gemma4", "qwen3next", "nemotron_h", "glm-5"),
-    *("deepseek4", "minimax-m3"),
+    *("deepseek4", "minimax-m3", "qwen4exp"),
 ]
 SETTINGS = {
     # Among few keys, rounding would decide which ones an indexer takes.
     "glm-5": {"attention.indexer.top_k": 1024},
     "minimax-m3": {"attention.indexer.top_k": 128},
+    "qwen4exp": {"attention.indexer.top_k": 1024},
 }
 
 
@@ -73,6 +74,7 @@ USUAL_SETUP = {
     "qwen35moe": "two-stages-offloading",
     "gpt-oss": "three-stages",
     "minimax-m3": "one-stage",
+    "qwen4exp": "two-stages-offloading",
 }
 
 

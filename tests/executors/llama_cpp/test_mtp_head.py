@@ -23,7 +23,7 @@ from pxd.models.describe import describe_files
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.wire import MAX_MTP_TOKENS, Drafts, SamplingParams
-from tests.executors.llama_cpp.tiny import FAMILIES, MTP, VOCAB_SIZE, WIDTH, tiny_gguf
+from tests.executors.llama_cpp.tiny import FAMILIES, FLASH_NEXT_MTP, MTP, VOCAB_SIZE, WIDTH, tiny_gguf
 from tests.executors.scheduled import GREEDY, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 
@@ -37,10 +37,14 @@ def with_head(root: Path, family: str, *, own_ends: bool = False) -> Path:
     """Write a file whose head is like its fourth layer."""
     layer: Any = FAMILIES[family].layer
     block = layer(3) | OWN_ENDS if own_ends else layer(3)
+    # Among few keys, rounding would decide which ones an indexer takes.
+    settings: dict[str, Any] = {"attention.indexer.top_k": 1024}
+    if family == "qwen4exp":
+        block |= FLASH_NEXT_MTP
+        settings["attention.compress_ratios"] = [0, 0, 0, 4] * (LAYERS // 4) + [4]
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(FAMILIES, family, FAMILIES[family]._replace(mtp=block))
-        # Among few keys, rounding would decide which ones an indexer takes.
-        return tiny_gguf(family, LAYERS, root, {"attention.indexer.top_k": 1024})
+        return tiny_gguf(family, LAYERS, root, settings)
 
 
 def start(path: Path, bounds: Sequence[int]) -> ScheduledPipeline:
@@ -57,6 +61,7 @@ def plain_drafts(file: Path, text: Sequence[int], lengths: Sequence[int]) -> lis
     target = llama.llama_init_from_model(model, params)
     params.ctx_type = llama.LLAMA_CONTEXT_TYPE_MTP
     head = llama.llama_init_from_model(model, params)
+    width = llama.llama_model_n_embd_out(model)
 
     def run(context: Any, tokens: Sequence[int], hidden: np.ndarray | None = None) -> np.ndarray:
         llama.llama_set_embeddings_nextn(context, True, context == head)
@@ -66,9 +71,9 @@ def plain_drafts(file: Path, text: Sequence[int], lengths: Sequence[int]) -> lis
             batch.embd = hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
         assert llama.llama_decode(context, batch) == 0
         states = llama.llama_get_embeddings_nextn(context)
-        return np.ctypeslib.as_array(states, (1 if context == head else len(ids), WIDTH)).copy()
+        return np.ctypeslib.as_array(states, (1 if context == head else len(ids), width)).copy()
 
-    before, results = np.vstack([np.zeros(WIDTH, np.float32), run(target, text)]), []
+    before, results = np.vstack([np.zeros(width, np.float32), run(target, text)]), []
     for length in lengths:
         llama.llama_memory_clear(llama.llama_get_memory(head), False)
         run(head, text[: length - 1], before)
@@ -88,8 +93,12 @@ def plain_drafts(file: Path, text: Sequence[int], lengths: Sequence[int]) -> lis
 @pytest.mark.parametrize(
     "family",
     extended_except(
-        ["qwen35", "qwen35moe", "qwen3next", "glm4moe", "glm-5", "deepseek-v3", "deepseek32"],
+        [
+            *("qwen35", "qwen35moe", "qwen3next", "qwen4exp"),
+            *("glm4moe", "glm-5", "deepseek-v3", "deepseek32"),
+        ],
         "qwen35",
+        "qwen4exp",
         "glm4moe",
     ),
 )
@@ -114,10 +123,11 @@ def test_drafts_are_those_of_a_plain_loop(
 
 
 @pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
+@pytest.mark.parametrize("family", extended_except(["qwen35", "qwen4exp"], "qwen35"))
 def test_a_hybrid_gives_the_same_tokens_in_one_pass_for_each_step(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounds: Sequence[int]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, bounds: Sequence[int]
 ) -> None:
-    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), bounds)
+    pipeline = start(directory_of(with_head(tmp_path, family), tmp_path), bounds)
     passes, run = [], LlamaContext._run
     monkeypatch.setattr(LlamaContext, "_run", lambda *given: passes.append(run(*given)))
     for sampling in (GREEDY, SEEDED):

@@ -36,7 +36,8 @@ MIN_STAGES = {
     "deepseek-v3": 55, "deepseek4": 39, "gemma3": 22, "gemma4": 46, "gemma4-experts": 28,
     "glm-4.7-flash": 43, "glm-5.2": 21, "gpt-oss": 22, "kimi-linear": 20, "minicpm-v": 20,
     "minimax-m3": 57, "mistral4": 32, "nemotron_h": 8, "nemotron_h_moe": 7, "qwen35": 28,
-    "qwen35moe": 36, "qwen3next": 44, "qwen3vl": 33, "qwen3vlmoe": 45, "smollm3": 9,
+    "qwen35moe": 36, "qwen3next": 44, "qwen3vl": 33, "qwen3vlmoe": 45, "qwen4exp": 40,
+    "smollm3": 9,
 }  # fmt: skip
 """The pieces into which a family's cuts must divide it. The others are cut before any layer."""
 CHUNKS = (0, SHORT_WINDOW + 8, 2 * SHORT_WINDOW + 9, 2 * SHORT_WINDOW + 10, 2 * SHORT_WINDOW + 11)

@@ -6,12 +6,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from pxd.weights.gguf import write_file
+from pxd.weights.gguf import encode_value, write_file
 
 WIDTH, HEAD, FFN, EXPERTS = 64, 32, 32, 4
 SHORT_WINDOW = 24
+UINT64 = 10  # of `gguf_type`
 Shapes = dict[str, tuple[int, ...]]
-"""By a tensor's name, in ggml's order. `.weight` is left out."""
+"""By a tensor's name, in ggml's order. `.weight` is left out. An empty shape omits it."""
 
 _PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
 BYTES = [*map(chr, _PRINTABLE), *map(chr, range(256, 512 - len(_PRINTABLE)))]
@@ -218,6 +219,39 @@ QWEN3, QWEN3_MOE = LLAMA | QK_NORMS, NORMS | ATTENTION | QK_NORMS | MOE
 DEEPSTACK = MROPE | {"n_deepstack_layers": 3}
 QWEN35, QWEN35_MOE = (_qwen_hybrid(mlp, "ssm_alpha", "ssm_beta") for mlp in (MLP, QWEN_MOE))
 DEEPSEEK, DSA = _deepseek(MLA | LOW_RANK_QUERIES), _deepseek(MLA | LOW_RANK_QUERIES | INDEXER)
+STREAMS = 4 * WIDTH
+NGRAM_ROWS = 200
+
+
+def _mixer(name: str) -> Shapes:
+    return {f"{name}_norm": (STREAMS,), f"{name}_down": (STREAMS, 32), f"{name}_up": (32, STREAMS)}
+
+
+def _flash_next(i: int) -> Shapes:
+    shapes = {name: shape for name, shape in QWEN35_MOE(i).items() if name not in POST_NORMS}
+    for name in ("hc_attn", "hc_ffn"):
+        shapes |= _mixer(name) | {f"{name}_inject": (STREAMS, 4)}
+    if i % 4 == 3:
+        shapes |= BLOCK_INDEXER
+    if i == 1:
+        shapes |= {"ple_key": (WIDTH, STREAMS), "ple_value": (WIDTH, WIDTH)}
+        shapes |= _norms("ple_norm_key ple_norm_query ple_norm_conv", STREAMS)
+        shapes["ple_conv1d"] = (4, STREAMS)
+    return shapes
+
+
+FLASH_NEXT = ROUTED | SSM | MROPE | {
+    "hyper_connection.count": 4, "hyper_connection.low_rank": 32,
+    "attention.indexer.head_count": 1, "attention.indexer.key_length": 32,
+    "attention.indexer.top_k": 16, "attention.compress_ratios": lambda i: 4 if i % 4 == 3 else 0,
+    "embedding_length_per_layer_input": 32, "ple.layers": [1], "ple.ngram_size": 3,
+    "ple.heads_per_ngram": 1, "ple.conv_kernel": 4, "ple.eos_token_id": 0,
+    "ple.layer_multipliers": encode_value(UINT64, [3, 5, 7]),
+    "ple.head_offsets": encode_value(UINT64, [0, NGRAM_ROWS]),
+    "ple.head_vocab_sizes": encode_value(UINT64, [NGRAM_ROWS] * 2),
+}  # fmt: skip
+FLASH_NEXT_ENDS = UNTIED | _mixer("output_hc") | {"per_layer_token_embd": (32, 2 * NGRAM_ROWS)}
+FLASH_NEXT_MTP = _mixer("nextn.hc_head") | _norms("nextn.hnorm", STREAMS)
 
 FAMILIES = {
     "llama": Family("llama", (32, 80), LLAMA, others=UNTIED | {"rope_freqs": (HEAD // 2,)}),
@@ -244,6 +278,9 @@ FAMILIES = {
     "qwen35": Family("qwen35", (32, 64), QWEN35, SSM | MROPE, mtp=QWEN35(3)),
     "minicpm-v": Family("qwen35", (24,), QWEN35, SSM | MROPE | {"rope.section_order": "zyxt"}),
     "qwen35moe": Family("qwen35moe", (40, 60), QWEN35_MOE, ROUTED | SSM | MROPE),
+    "qwen4exp": Family(
+        "qwen4exp", (48,), _flash_next, FLASH_NEXT, FLASH_NEXT_ENDS | {"output_norm": ()}
+    ),
     "gpt-oss": Family("gpt-oss", (24, 36), GPT_OSS, ROUTED | GPT_OSS_WINDOW | YARN),
     "gemma3": Family("gemma3", (26, 34, 48), GEMMA | ATTENTION | QK_NORMS, GEMMA_WINDOW, {}),
     "gemma4": Family("gemma4", (48, 60), _gemma4({}), GEMMA4, {"rope_freqs": (HEAD,)}),
@@ -365,7 +402,7 @@ def tiny_gguf(
     """
     architecture, _, layer, defaults, others, mtp = (FAMILIES | LOOPED_FAMILIES)[family]
     blocks = [layer(i) if callable(layer) else layer for i in range(layers)]
-    blocks += [mtp | MTP] if mtp else []
+    blocks += [MTP | mtp] if mtp else []
     counts = {"block_count": len(blocks)} | ({"nextn_predict_layers": 1} if mtp else {})
     metadata: dict[str, Any] = {"general.architecture": architecture}
     for name, value in {**SETTINGS, **counts, **defaults, **settings}.items():
@@ -388,7 +425,7 @@ def tiny_gguf(
     shapes = {"token_embd": (WIDTH, VOCAB_SIZE), "output_norm": (WIDTH,), **others}
     for index, block in enumerate(blocks):
         shapes |= {f"blk.{index}.{name}": shape for name, shape in block.items()}
-    return write_gguf(directory / "model.gguf", metadata, shapes)
+    return write_gguf(directory / "model.gguf", metadata, {k: v for k, v in shapes.items() if v})
 
 
 def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
