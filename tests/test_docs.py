@@ -79,8 +79,7 @@ def test_every_command_in_a_page_exists(tmp_path: Path) -> None:
 
 def test_the_guides_name_models_and_routes_that_exist() -> None:
     text = "\n".join([(ROOT / "README.md").read_text(), *map(docs.read, docs.titles())])
-    from_ollama = {"llama3.2:3b"}
-    assert set(SHORT_NAME.findall(text)) - from_ollama <= {each.name for each in catalog()}
+    assert set(SHORT_NAME.findall(text)) <= {each.name for each in catalog()}
     [routes] = (each for each in docs.read("api").split("\n## ") if each.startswith("Routes"))
     served = {each.path.replace("{id:path}", "NAME") for each in create_app(FakeDaemon()).routes}
     listed = set(re.findall(r"`(?:[A-Z]+ )?(/[\w/]*\w)`", routes))

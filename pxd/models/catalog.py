@@ -19,11 +19,9 @@ from msgspec.structs import replace
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.model_names import (
-    find_similar_names,
     is_quantization,
     normalize_model_name,
     resolve_model_name,
-    suggest_names,
 )
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.models.read_cost import scale_cost
@@ -98,8 +96,10 @@ class Repository(msgspec.Struct, frozen=True):
     checked: bool = True
     """If not, its name and size are from public mentions or estimated, and were never compared with
     the hub. `python -m scripts.lib.catalog --hub` does that."""
-    lacks_chat_template: bool = False
-    """If so, it is never offered. It only gives the cost of the entry's GGUF files."""
+    is_cost_only: bool = False
+    """If so, it is never offered, as it lacks a chat template or no executor is known to run it. It
+    only gives the cost of the entry's GGUF files, with their `is_paged`, `can_snapshot` and
+    `lazy_bytes`."""
 
     @property
     def is_gguf(self) -> bool:
@@ -143,15 +143,19 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     def default_repository(self) -> Repository:
         """The files to assume while the machines are unknown."""
         smallest = self.repositories[0]
-        return self.gguf[0] if smallest.lacks_chat_template else smallest
+        return self.gguf[0] if smallest.is_cost_only else smallest
 
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
-            cost = _estimate_gguf_cost(self.cost(self.repositories[0]), repository.size)
-            # llama.cpp cannot cut DeepSeek V4's compressed KV into blocks.
-            cost = add_cache_reserves(cost, is_paged=self.config["model_type"] != "deepseek_v4")
-            cost = replace(cost, splits=_estimate_gguf_cuts(cost, self.config["model_type"]))
-            width = cost.hidden_size * self.config.get("hc_mult", 1)  # hyper-connections
+            cost = self.cost(self.repositories[0])
+            cost = add_cache_reserves(_estimate_gguf_cost(cost, repository.size - cost.lazy_bytes))
+            text_config = self.config.get("text_config", self.config)
+            is_looped = "loop_config" in text_config
+            cuts = () if is_looped else _estimate_gguf_cuts(cost, self.config["model_type"])
+            cost = replace(cost, splits=cuts)
+            # With hyper-connections, several residual streams pass from layer to layer.
+            num_streams = text_config.get("hc_mult") or text_config.get("hc_count", 1)
+            width = cost.hidden_size * num_streams
             return replace(
                 cost, gguf=True, hidden_size=width, expansion=1.0, refusals=(), shardings=()
             )
@@ -280,21 +284,6 @@ def _abbreviations(model: str) -> Iterator[str]:
     while words and (last in ("instruct", "it", "gguf", "ud") or is_quantization(last.upper())):
         yield "-".join(words)
         last = words.pop()
-
-
-def unknown_model_advice(requested: str, names: Collection[str]) -> str:
-    """Return what to say after "there is no such model": the nearest of `names` and of the
-    well-known models, and how to find others."""
-    if known := find_catalog_entry(requested):
-        return f"`pxd pull {known.name}` downloads it; {suggest_names(requested, names)}"
-    advice = [suggest_names(requested, names)] if names else []
-    known_models = {name: name for name in names}
-    similar = find_similar_names(requested, (entry.name for entry in catalog()))
-    if absent := [name for name in similar if not match_model_name(name, known_models)]:
-        advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
-    advice.append("`pxd search WORDS` searches Hugging Face")
-    advice.append("a file on another machine needs a `pxd pull` there")
-    return "; ".join(advice)
 
 
 def suggest_other_format(model: str, node: NodeRecord, *, is_gguf: bool) -> str:

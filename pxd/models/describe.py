@@ -25,7 +25,15 @@ from pxd.models.config import MAX_LAYERS, ModelConfig, read_json_bytes
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
-from pxd.models.gguf.directory import LAZY_TABLE, MMPROJ, MTP_HEAD, is_gguf, lazy_table_bytes, read_model_header, weight_files
+from pxd.models.gguf.directory import (
+    LAZY_TABLE,
+    MMPROJ,
+    MTP_HEAD,
+    is_gguf,
+    lazy_table_bytes,
+    read_model_header,
+    weight_files,
+)
 from pxd.models.rope_scaling import Yarn
 from pxd.models.shards import (
     INDEX_NAME,

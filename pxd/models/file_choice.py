@@ -125,6 +125,14 @@ def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoi
     return _pick_best(choices) or _choose_fallback(entry, nodes, gguf)
 
 
+def can_hold_any_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> bool:
+    """Whether some files of a model fit the nodes. This is much quicker than `choose_files`."""
+    return any(
+        can_hold_model(_build_plan_inputs(repository, entry.cost(repository), nodes))
+        for repository in (*entry.gguf[-1:], *entry.repositories)
+    )
+
+
 def _find_fast_safetensors(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repository | None:
     """Return the smallest safetensors for the nodes' fast executor, if all have the same one."""
     fast_executors = {_fast_executor(node) for node in nodes}
@@ -142,7 +150,7 @@ def _choose_fallback(
     """Choose any usable safetensors that fit, else any of `gguf` that fits, else the smallest GGUF
     file, which is listed last."""
     safetensors = plan_files(entry, choose_safetensors(entry, nodes), nodes)
-    if safetensors.repository.lacks_chat_template:
+    if safetensors.repository.is_cost_only:
         return _pick_best(gguf) or plan_files(entry, entry.gguf[-1], nodes)
     if safetensors.plan.pipelines or not gguf:
         return safetensors

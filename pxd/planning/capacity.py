@@ -329,7 +329,9 @@ class StageSizes:
 
     def _host_bytes_left(self, budget: Budget, start: int, end: int) -> int:
         """Return the RAM for a stage's experts; negative if not even its lazy table fits there."""
-        table_bytes = self.model.loaded_table_bytes(start, end) if budget.memory_kind == "card" else 0
+        if budget.memory_kind != "card":
+            return budget.host_expert_bytes
+        table_bytes = self.model.loaded_table_bytes(start, end)
         return budget.host_expert_bytes - max(0, table_bytes - budget.host_table_bytes)
 
     def max_host_layers(self, budget: Budget, start: int, end: int) -> int:

@@ -1,6 +1,6 @@
 """Finds out which executors run each repository of pxd/models/catalog.json, and writes it there.
 
-An executor must describe the real configuration and find a cut in it. It must also load a small
+PyTorch must describe the real configuration and find a cut in it. It and MLX must load a small
 model of that configuration, with random weights under the repository's kind of tensor names.
 Of the makers' quantisations, only MXFP4 is loaded; tests/executors/loading/test_formats.py has the
 others.
@@ -36,7 +36,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import catalog
 from pxd.models.describe import describe_files
 from pxd.models.shards import INDEX_NAME
-from pxd.planning.cost.config import cost_from_config
+from pxd.planning.cost.config import cost_from_config, with_windows_as_state
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
 from pxd.store.importers.file_names import all_part_paths
@@ -196,11 +196,13 @@ def _refusal(kind: str, directory: Path) -> str:
         if kind == "sglang":
             _describe_for_sglang(directory / "real")
             return ""
-        description = backend.describe(directory / "real")
+        # MLX compares the tensors with its model, and the real configuration comes without any.
+        description = backend.describe(directory / ("small" if kind == "mlx" else "real"))
         if description.unsupported:
             return description.unsupported
-        caches = description.kv_bytes_per_token, description.state_bytes
-        (directory / CACHES).write_text(json.dumps(caches))
+        if kind != "mlx":
+            caches = description.kv_bytes_per_token, description.state_bytes
+            (directory / CACHES).write_text(json.dumps(caches))
         backend.engine().load(spec, lambda _: None)
     except ExecutorError as error:
         return str(error)
@@ -236,6 +238,8 @@ def _describe_encoder(entry: Config) -> None:
 
 def _fetch(entry: Config) -> None:
     for repository in entry["repositories"]:
+        if repository.get("is_cost_only"):
+            continue
         file = Path(hf_hub_download(repository["id"], "config.json"))
         entry["config"], repository["quantization"] = split_config(json.loads(file.read_text()))
         repository.pop("checked", None)
@@ -256,9 +260,10 @@ def _stored_cost(repository: str, directory: Path) -> Config:
         for file in get_safetensors_metadata(repository).files_metadata.values()
         for name, each in file.tensors.items()
     }
-    kv, state = map(tuple, json.loads((directory / CACHES).read_text()))
-    cost = refine_with_tensors(cost_from_config(config), config, tensors)
-    cost = msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
+    cost = with_windows_as_state(refine_with_tensors(cost_from_config(config), config, tensors))
+    if (directory / CACHES).exists():
+        kv, state = map(tuple, json.loads((directory / CACHES).read_text()))
+        cost = msgspec.structs.replace(cost, kv_bytes_per_token=kv, state_bytes=state)
     stored: Config = msgspec.to_builtins(catalog.StoredCost.compress(cost))
     return stored
 
@@ -280,6 +285,8 @@ def main() -> None:
                 _fetch(entry)
             if encoder_task(entry["config"]):
                 _describe_encoder(entry)
+        # A cost that only stands for GGUF files is written by hand, from llama.cpp's simulation.
+        chosen = [entry for entry in chosen if not entry["repositories"][0].get("is_cost_only")]
         chosen = [entry for entry in chosen if not encoder_task(entry["config"])]
         for entry in chosen:
             for repository in entry["repositories"]:
@@ -290,8 +297,7 @@ def main() -> None:
             subprocess.run(command, check=True)
         for repository in (each for entry in chosen for each in entry["repositories"]):
             directory = Path(root, repository["id"])
-            kinds = () if repository.get("lacks_chat_template") else EXECUTORS
-            repository["executors"] = [kind for kind in kinds if (directory / kind).exists()]
+            repository["executors"] = [kind for kind in EXECUTORS if (directory / kind).exists()]
             if given.hub:
                 repository["cost"] = _stored_cost(repository["id"], directory)
     lines = ",\n".join(f"  {json.dumps(entry)}" for entry in entries)

@@ -11,15 +11,19 @@ from pathlib import Path
 import msgspec
 import pytest
 import typer
+from msgspec.structs import replace
 from rich.text import Text
 
 import pxd as package
 from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app
+from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
 from pxd.views.status_types import EssentialNode, LocalModelView, Recommendation
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
 from tests.serving.status.machines import machine
+from tests.serving.views import Member
 
 from .tools import command, pxd, run, write_daemon_file
 
@@ -328,6 +332,24 @@ def test_commands_import_little(
     imported = set(result.stdout.splitlines()[-1].split()[1:])
     assert "typer" in imported
     assert not imported & HEAVY
+
+
+@pytest.mark.parametrize("is_slow", [True, False], ids=["slow-cpu", "fast-mac"])
+def test_search_offers_a_small_model_if_its_first_choice_is_too_slow(
+    server: LiveServer, default_instance: Path, monkeypatch: pytest.MonkeyPatch, is_slow: bool
+) -> None:
+    write_daemon_file(default_instance, server.url)
+    spec = replace(CPU, tflops=0.05, bandwidth=8) if is_slow else find_machine("m4-max-64")
+    found = recommend({"a": Member(make_hypothetical_node("a", spec))})
+
+    async def recommendations(_: FakeDaemon) -> list[Recommendation]:
+        return found
+
+    monkeypatch.setattr(FakeDaemon, "recommendations", recommendations)
+    output = " ".join(pxd("search").stdout.split())
+    [offered] = (model for model in found if f"`pxd run {model.name}`" in output)
+    assert (f"{found[0].name} is too slow for a coding agent" in output) == is_slow
+    assert offered.size < 4e9 if is_slow else offered == found[0]
 
 
 def test_no_recommended_name_or_number_is_cut_at_80_columns(

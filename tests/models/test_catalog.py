@@ -15,6 +15,7 @@ from pxd.models.catalog import (
     match_model_name,
 )
 from pxd.models.file_choice import choose_files
+from pxd.models.name_advice import unknown_model_advice
 from pxd.planning.cost.config import cost_from_config
 
 PUBLISHED = {
@@ -22,12 +23,12 @@ PUBLISHED = {
     "deepseek-v4:flash": 284,
     "qwen3.8:27b": 27,
     "glm-5.2": 744,
-    "glm-5.1": 744,
+    "glm-5.3-flash": 313,  # 320 with its MTP head
+    "qwen3.8-flash-next": 125,  # without its table of n-grams
+    "inkling-2-mini": 26.4,
     "kimi-k2.5": 1026,
-    "kimi-k2": 1026,
     "qwen3.5:397b": 397,
     "minimax-m2.7": 229,
-    "deepseek-v3.1": 671,
     "qwen3-coder:480b": 480,
     "qwen3.5:122b": 122,
     "gemma4:31b": 30.7,
@@ -44,6 +45,10 @@ PUBLISHED = {
     "gpt-oss:20b": 20.9,
     "qwen3.5:9b": 9,
     "qwen3:8b": 8.19,
+    "deepseek-r1:8b": 8.19,
+    "mistral:7b": 7.25,
+    "gemma3:4b": 3.88,
+    "llama3.2:3b": 3.21,
     "qwen3:4b": 4.02,
     "qwen3:0.6b": 0.596,
     "smolvlm:256m": 0.256 - 0.093,  # without its vision encoder
@@ -158,7 +163,8 @@ def test_the_planner_chooses_the_files(name: str, nodes: list[NodeRecord], expec
 
 def test_gguf_files_have_the_bits_that_their_names_say() -> None:
     for entry in catalog():
-        bits = [8 * each.size / 1e9 / PUBLISHED[entry.name] for each in entry.gguf]
+        sizes = (each.size - entry.cost(each).lazy_bytes for each in entry.gguf)
+        bits = [8 * size / 1e9 / PUBLISHED[entry.name] for size in sizes]
         assert bits == sorted(bits, reverse=True)
         assert all(4.2 < each < 6 for each in bits[:1])
         assert all(each > 2.5 for each in bits)
@@ -169,3 +175,30 @@ def test_a_name_may_lack_its_quantization_if_one_model_matches() -> None:
     assert match_abbreviation("tiny-1b", [name]) == name
     assert match_abbreviation("tiny", [name]) is None
     assert match_abbreviation("tiny-1b", [name, "Tiny-1B-Q4_K_M"]) is None
+
+
+@pytest.mark.parametrize("name", ["llama3.2", "gemma3", "deepseek-r1", "mistral:latest"])
+def test_the_small_models_of_ollama_have_their_usual_names(name: str) -> None:
+    entry = find_catalog_entry(name)
+    assert entry is not None
+    assert choose_files(entry, records(mac(12))).plan.pipelines
+
+
+def test_a_name_that_has_left_the_catalog_still_finds_what_was_pulled() -> None:
+    pulled = {"kimi-k2": "unsloth/Kimi-K2-Instruct-GGUF:UD-Q2_K_XL"}
+    assert match_model_name("kimi-k2:latest", pulled) == "kimi-k2"
+
+
+@pytest.mark.parametrize("requested", ["deepseek-r1:70b", "qwen3.5", "glm-5", "llama3", "gemma"])
+def test_a_hint_offers_only_models_that_fit(requested: str) -> None:
+    def offered(gib: int) -> list[CatalogEntry]:
+        words = unknown_model_advice(requested, (), records(mac(gib))).replace(";", "").split()
+        return [entry for entry in catalog() if entry.name in words]
+
+    assert offered(1000)
+    assert all(choose_files(entry, records(mac(6))).plan.pipelines for entry in offered(6))
+
+
+def test_a_hint_does_not_advise_to_pull_what_does_not_fit() -> None:
+    assert "pxd pull glm-5.3" in unknown_model_advice("glm-5.3", (), records(mac(400)))
+    assert "pxd pull" not in unknown_model_advice("glm-5.3", (), records(mac(24)))

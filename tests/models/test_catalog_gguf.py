@@ -16,7 +16,13 @@ pytest.importorskip("llama_cpp")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    extended_except(["qwen3.5:9b", "gemma4:26b", "gpt-oss:20b", "deepseek-v4:flash"], "qwen3.5:9b"),
+    extended_except(
+        [
+            *("qwen3.5:9b", "gemma4:26b", "gpt-oss:20b"),
+            *("deepseek-v4:flash", "qwen3.8-flash-next", "inkling-2-mini"),
+        ],
+        "qwen3.5:9b",
+    ),
 )
 def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path: Path) -> None:
     entry = find_catalog_entry(name)
@@ -25,5 +31,7 @@ def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path:
     with preview(file) as directory:
         actual = read_planned_cost(directory)
     assert estimate.splits == actual.splits
+    assert (estimate.is_paged, estimate.lazy_bytes) == (actual.is_paged, actual.lazy_bytes)
+    assert estimate.can_snapshot == actual.can_snapshot
     assert sum(estimate.kv_bytes_per_token) == pytest.approx(sum(actual.kv_bytes_per_token), 0.06)
     assert sum(estimate.state_bytes) == pytest.approx(sum(actual.state_bytes), abs=40 << 20)

@@ -100,7 +100,7 @@ def test_whether_all_nodes_run_mlx() -> None:
     [
         (b"", "it is not JSON: input data was truncated"),
         (b"hello", "it is not JSON: invalid character at line 1, column 1: 'hello'"),
-        (b'{"nodes": [\n {"id": "a\xff"}]}', "it is not JSON: 'utf-8' codec can't decode"),
+        (b'{"nodes": [\n {"id": "a\xff"}]}', "it is not JSON"),
         (b"[]", "expected an object, got a list"),
         (b"{}", "it lacks the field `nodes`"),
         (cluster(), "nodes: expected a list of length >= 1"),

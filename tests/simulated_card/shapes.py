@@ -14,9 +14,26 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pxd.models.catalog import catalog
-from pxd.weights.gguf import TYPES, GgufHeader, GgufTensor, encode_header, encode_metadata
+from pxd.weights.gguf import (
+    TYPES,
+    GgufHeader,
+    GgufTensor,
+    encode_header,
+    encode_metadata,
+    encode_value,
+)
 from scripts.packaging.llama_cpp_source import llama_cpp_source
-from tests.executors.llama_cpp.tiny import BYTES, DEEPSEEK4, SPECIAL, TEMPLATE, Shapes
+from tests.executors.llama_cpp.tiny import (
+    BYTES,
+    DEEPSEEK4,
+    FLASH_NEXT,
+    INKLING,
+    SPECIAL,
+    TEMPLATE,
+    UINT64,
+    Shapes,
+    inkling_layer,
+)
 
 Config = dict[str, Any]
 
@@ -26,10 +43,13 @@ MAX_DENSE_MLP = 8192
 I32 = 26
 F32, Q4_0, Q1_0 = 0, 2, 41  # of `ggml_type`
 Q8_0, Q2_K, Q3_K, Q4_K, Q5_K, Q6_K = 8, 10, 11, 12, 13, 14
-Q5_0, IQ2_XXS, MXFP4 = 6, 16, 39
+Q5_0, IQ2_XXS, IQ4_NL, MXFP4 = 6, 16, 20, 39
+NGRAM_TABLE = "per_layer_token_embd"
 TEMPLATES = {
     "qwen35": "Qwen3.5-4B",
     "qwen35moe": "Qwen3.5-4B",
+    "qwen4exp": "Qwen3.5-4B",
+    "inkling2_loop": "thinkingmachines-Inkling-2-Small",
     "gemma4": "google-gemma-4-31B-it",
     "gpt-oss": "openai-gpt-oss-120b",
     "deepseek4": "deepseek-ai-DeepSeek-V4-Flash-0731",
@@ -187,6 +207,85 @@ def _qwen35(config: Config, *, mtp: bool = True, real_size: bool = False) -> Mod
     return ModelShape(architecture, width, vocab_size, settings, layers, output)
 
 
+def _mixer(prefix: str, streams: int, rank: int) -> Shapes:
+    return {
+        f"{prefix}_norm": (streams,),
+        f"{prefix}_down": (streams, rank),
+        f"{prefix}_up": (rank, streams),
+    }
+
+
+def _flash_next(config: Config, *, real_size: bool = False) -> ModelShape:
+    """Qwen3.8-Flash-Next. Its table of n-grams has its real size in any case."""
+    qwen = _qwen35(config, mtp=False, real_size=real_size)
+    width = qwen.width
+    streams = 4 * width
+    num_rows = 20_000_000
+    layers = []
+    for old in qwen.layers:
+        layer = {k: v for k, v in old.items() if k not in ("attn_norm", "post_attention_norm")}
+        for prefix in ("hc_attn", "hc_ffn"):
+            layer |= _mixer(prefix, streams, 320) | {f"{prefix}_inject": (streams, 4)}
+        if "attn_q" in layer:
+            layer |= {"indexer.q_proj": (width, 512), "indexer.k_proj": (width, 128)}
+            layer |= _vectors("indexer.q_norm indexer.k_norm", 128)
+        layers.append(layer)
+    layers[1] |= _vectors("ple_norm_key ple_norm_query ple_norm_conv", streams)
+    layers[1] |= {"ple_key": (width, streams), "ple_value": (width, width)}
+    layers[1]["ple_conv1d"] = (4, streams)
+    settings = FLASH_NEXT | qwen.settings
+    settings |= {
+        "expert_shared_feed_forward_length": config["moe_intermediate_size"],
+        "hyper_connection.low_rank": 320,
+        "attention.indexer.head_count": 4,
+        "attention.indexer.key_length": 128,
+        "attention.indexer.top_k": 2048,
+        "attention.compress_ratios": [4 if "attn_q" in layer else 0 for layer in layers],
+        "embedding_length_per_layer_input": 160,
+        "ple.heads_per_ngram": 8,
+        "ple.head_offsets": encode_value(UINT64, [num_rows * head for head in range(16)]),
+        "ple.head_vocab_sizes": encode_value(UINT64, [num_rows] * 16),
+    }
+    tables = qwen.other_tensors | _mixer("output_hc", streams, 320)
+    tables |= {"output_norm": (), NGRAM_TABLE: (160, 16 * num_rows)}
+    return ModelShape("qwen4exp", width, qwen.vocab_size, settings, layers, tables)
+
+
+def _inkling_mini(*, real_size: bool = False) -> ModelShape:
+    """Inkling-2-Mini. Its middle half runs three times, and its tables have unused rows."""
+    width = 2304
+    inner = 1152
+    vocab_size = 200_058
+    num_rows = 201_024
+    experts = 128 if real_size else NUM_EXPERTS
+    has_window = [index % 6 < 5 for index in range(24)]
+    settings = INKLING | _expert_settings(inner, 8, experts)
+    settings |= {
+        "context_length": 1 << 20,
+        "feed_forward_length": inner,
+        "vocab_size": num_rows,
+        "vocab_size_unpadded": vocab_size,
+        "attention.head_count": 24,
+        "attention.head_count_kv": 8,
+        "attention.key_length": 128,
+        "attention.value_length": 128,
+        "attention.sliding_window": 1024,
+        "attention.relative_extent": 1024,
+        "attention.sliding_window_pattern": has_window,
+        "attn_res.block_size": 6,
+        "loop.start": 6,
+        "loop.end": 18,
+        "loop.gate_rank": 64,
+    }
+    layers = [
+        inkling_layer(index, settings, width=width, has_window=is_windowed)
+        for index, is_windowed in enumerate(has_window)
+    ]
+    tables: Shapes = dict.fromkeys(("token_embd", "output"), (width, num_rows))
+    tables |= _vectors("token_embd_norm output_res_query", width)
+    return ModelShape("inkling2_loop", width, vocab_size, settings, layers, tables)
+
+
 def _small_hybrid() -> ModelShape:
     """Eight layers of Qwen3.6-35B, with a small vocabulary and context, for quick tests."""
     qwen = _qwen35(_text_config("qwen3.6:35b"), mtp=False)
@@ -310,6 +409,10 @@ def catalog_shape(name: str, *, real_size: bool = False) -> ModelShape | None:
             return _gpt_oss(config, real_size=real_size)
         case "deepseek_v4":
             return _deepseek_v4_flash(real_size=real_size)
+        case "qwen4_exp_text":
+            return _flash_next(config, real_size=real_size)
+        case "inkling2_loop_text":
+            return _inkling_mini(real_size=real_size)
     return None
 
 
@@ -350,7 +453,9 @@ def _tokenizer_metadata(vocab_size: int, template: str) -> dict[str, Any]:
 def _smallest_type(name: str, shape: tuple[int, ...]) -> int:
     if name.endswith("tid2eid"):
         return I32
-    if len(shape) == 1 or name.endswith(("bias", "conv1d", "ape")):
+    if name == NGRAM_TABLE:
+        return IQ4_NL
+    if len(shape) == 1 or shape[0] % 32 or name.endswith(("bias", "ape", "_clip", "_query")):
         return F32
     return Q1_0 if shape[0] % 128 == 0 else Q4_0
 
@@ -376,8 +481,8 @@ def write_real_size(name: str, path: Path, size: int | None = None) -> Path:
 
 
 def _type_in_q4(name: str, shape: tuple[int, ...], *, has_experts: bool) -> int:
-    if _smallest_type(name, shape) == I32:
-        return I32
+    if _smallest_type(name, shape) in (I32, IQ4_NL):
+        return _smallest_type(name, shape)
     if _smallest_type(name, shape) == F32 or name.endswith("gate_inp"):
         return F32
     if has_experts and "_exps" not in name:
@@ -391,7 +496,8 @@ def _type_in_q4(name: str, shape: tuple[int, ...], *, has_experts: bool) -> int:
 
 def _requantize(tensors: dict[str, GgufTensor], size: int) -> dict[str, GgufTensor]:
     """Return the tensors of under eight bits, in types with which all together have `size`."""
-    chosen = {name: old for name, old in tensors.items() if old.type not in (I32, F32, Q8_0)}
+    fixed = (I32, F32, Q8_0, IQ4_NL)
+    chosen = {name: old for name, old in tensors.items() if old.type not in fixed}
     excess = sum(tensor.nbytes for tensor in tensors.values()) - size
     factor = 1 - excess / sum(tensor.nbytes for tensor in chosen.values())
     budget = 0.0  # Each tensor makes up for the rounding of those before it.
@@ -412,7 +518,7 @@ def _list_tensors(model: ModelShape) -> Shapes:
     shapes |= model.other_tensors
     for index, layer in enumerate(model.layers):
         shapes |= {f"blk.{index}.{tensor}": shape for tensor, shape in layer.items()}
-    return shapes
+    return {name: shape for name, shape in shapes.items() if shape}
 
 
 def write_sparse_gguf(
@@ -433,7 +539,7 @@ def write_sparse_gguf(
 
     tensors = {}
     for tensor, shape in _list_tensors(model).items():
-        suffix = "" if tensor.endswith(("bias", "ssm_a", ".scale")) else ".weight"
+        suffix = "" if tensor.endswith(("bias", "ssm_a", ".scale", ".weight")) else ".weight"
         tensors[tensor + suffix] = GgufTensor(shape, choose_type(tensor, shape))
 
     return write_header(GgufHeader(encode_metadata(metadata), tensors), path)

@@ -91,14 +91,16 @@ async def test_the_cache_stands_in_for_the_hub(
     assert "Could not look for an update" in (await home.anna.manager.pull(MODEL)).notes[0]
 
 
-async def test_a_short_name_takes_gguf_if_the_hub_has_it(clock: MockClock, home: Home) -> None:
+async def test_a_short_name_whose_file_is_gone_lists_the_others_and_keeps_the_format(
+    clock: MockClock, home: Home
+) -> None:
     home.anna.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
     home.upload(name="Qwen/Qwen3-8B-AWQ")
-    assert "Using Qwen/Qwen3-8B-AWQ" in (await home.anna.manager.pull("qwen3:8b")).notes[0]
+    home.hub.publish("unsloth/Qwen3-8B-GGUF", write_gguf(home.root / "b/a-Q5_K_M.gguf").parent)
+    with pytest.raises(ChoiceError, match=r"one of Q5_K_M.*pxd pull unsloth/Qwen3-8B-GGUF:TAG"):
+        await home.anna.pull("qwen3:8b")
+    assert "qwen3:8b" not in home.table.sources
     home.hub.publish("unsloth/Qwen3-8B-GGUF", write_gguf(home.root / "a/a-UD-Q4_K_XL.gguf").parent)
-    await home.anna.pull("qwen3:8b")
-    assert home.table.sources["qwen3:8b"] == "Qwen/Qwen3-8B-AWQ", "a name keeps its source"
-    await home.anna.remover.remove("qwen3:8b")
     await home.anna.pull("qwen3:8b")
     assert home.table.sources["qwen3:8b"] == "unsloth/Qwen3-8B-GGUF:UD-Q4_K_XL"
 

@@ -24,7 +24,8 @@ from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
-from pxd.models.catalog import candidate_repositories, match_model_name, unknown_model_advice
+from pxd.models.catalog import candidate_repositories, match_model_name
+from pxd.models.name_advice import unknown_model_advice
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.manifest import is_hub_id
 from pxd.views.status_types import ClusterStatus

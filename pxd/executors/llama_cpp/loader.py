@@ -130,7 +130,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
 
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     host_layers = spec.host_layers + 1 if has_mtp_on_host else spec.host_layers
-    model = LlamaModel(source, host_layers=host_layers, progress=progress, mtp=has_mtp, lazy=is_lazy)
+    model = LlamaModel(
+        source, host_layers=host_layers, progress=progress, mtp=has_mtp, lazy=is_lazy
+    )
     mtp_head = _open_mtp_head(model, options, header, stage) if has_mtp else None
 
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.

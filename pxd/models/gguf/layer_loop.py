@@ -43,4 +43,5 @@ def read_layer_loop(header: GgufHeader, num_layers: int) -> LayerLoop:
     if not start < end <= num_layers:
         raise ModelError(f"the GGUF file is damaged: it repeats the layers from {start} to {end}")
     key = ".loop.count" if header.setting("loop.count") else ".num_loops"
-    return LayerLoop(num_layers, range(start, end), read_metadata_value(header, key, _Count, 1) or 1)
+    num_passes = read_metadata_value(header, key, _Count, 1) or 1
+    return LayerLoop(num_layers, range(start, end), num_passes)

@@ -80,14 +80,15 @@ def window_bytes_per_token(cost: ModelCost) -> tuple[int, ...]:
     return tuple(state // window if window else 0 for state, window in layers)
 
 
-def add_cache_reserves(cost: ModelCost, *, is_paged: bool) -> ModelCost:
+def add_cache_reserves(cost: ModelCost) -> ModelCost:
     """Turn a cost with the bare sizes of one request's cache into the cost that plans use."""
+    is_paged_hybrid = cost.is_paged and any(cost.state_bytes) and not any(cost.windows)
     sizes = LayerSizes(
         kv_bytes_per_token=cost.kv_bytes_per_token,
         state_bytes=bare_state_bytes(cost),
         window_bytes_per_token=window_bytes_per_token(cost),
-        is_paged=is_paged,
-        can_snapshot=any(cost.state_bytes) and not any(cost.windows),
+        is_paged=cost.is_paged,
+        can_snapshot=cost.can_snapshot or is_paged_hybrid,
     )
     return replace(
         cost,
@@ -95,6 +96,5 @@ def add_cache_reserves(cost: ModelCost, *, is_paged: bool) -> ModelCost:
         state_bytes=sizes.planned_state_bytes,
         layer_bytes=tuple(map(operator.add, cost.layer_bytes, sizes.planned_overhead_bytes)),
         reserve_bytes=sum(sizes.planned_overhead_bytes),
-        is_paged=is_paged,
         can_snapshot=sizes.can_snapshot,
     )

@@ -15,8 +15,9 @@ import trio
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, validate_settings
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalog import catalog, match_model_name, unknown_model_advice
+from pxd.models.catalog import catalog, match_model_name
 from pxd.models.errors import ModelError
+from pxd.models.name_advice import unknown_model_advice
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
@@ -167,7 +168,7 @@ class SettingsManager:
         with_settings = {name: name for name in (*table.models, *table.alias_targets.values())}
         name = match_model_name(self.resolve(requested_name), with_settings | known)
         if name is None:
-            advice = unknown_model_advice(requested_name, known)
+            advice = unknown_model_advice(requested_name, known, self._cluster.live_records())
             raise ChoiceError("unknown_model", f"there is no model {requested_name!r}; {advice}")
         return name
 

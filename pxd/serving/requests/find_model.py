@@ -15,7 +15,9 @@ from collections.abc import Collection, Mapping
 
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.models.catalog import match_model_name, unknown_model_advice
+from pxd.cluster.records import NodeRecord
+from pxd.models.catalog import match_model_name
+from pxd.models.name_advice import unknown_model_advice
 from pxd.serving.cluster import Cluster
 from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
@@ -90,7 +92,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
         )
     if requested_name in cluster.model_settings.alias_targets.values():
         raise UnknownModel(explain_no_files(requested_name))
-    raise make_unknown_model_error(requested_name, [*(pinned_or_planned | fully_stored)])
+    raise make_unknown_model_error(requested_name, [*(pinned_or_planned | fully_stored)], records)
 
 
 def default_model(
@@ -153,9 +155,12 @@ def _sort_by_recent_use(names: Collection[str], uses: Mapping[str, ModelUse]) ->
     return sorted(names, key=lambda name: (-uses.get(name, ModelUse()).used_at, name))
 
 
-def make_unknown_model_error(name: str, served: Collection[str]) -> UnknownModel:
+def make_unknown_model_error(
+    name: str, served: Collection[str], nodes: Collection[NodeRecord] = ()
+) -> UnknownModel:
     """Return the error for a `name` that is not among the `served` models."""
-    return UnknownModel(f"there is no model {name!r} here; {unknown_model_advice(name, served)}")
+    advice = unknown_model_advice(name, served, nodes)
+    return UnknownModel(f"there is no model {name!r} here; {advice}")
 
 
 def _is_preparing(cluster: Cluster) -> bool:

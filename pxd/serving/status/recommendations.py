@@ -43,12 +43,12 @@ def recommend(members: Members) -> list[Recommendation]:
         choice = _replan_with_measured_links(choice, members)
         model = _build_recommendation(entry, choice, members)
         penalty = 0.0 if model.encoder else choice.penalty
-        # Text models first; then by the bytes of memory missing; then those with enough context for
-        # an agent; then by position in the catalog, moved down by the penalty of the chosen files.
+        # Text models first; then by the bytes of memory missing; then those with the context and
+        # the tools for an agent; then by position in the catalog, moved down by the files' penalty.
         sort_keys[model] = (
             model.encoder,
             model.missing,
-            model.context < AGENT_CONTEXT,
+            model.context < AGENT_CONTEXT or "tools" not in entry.good_at,
             index + penalty,
         )
     return sorted(sort_keys, key=sort_keys.__getitem__)

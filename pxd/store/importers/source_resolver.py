@@ -21,10 +21,10 @@ from pxd.models.catalog import (
     CatalogEntry,
     expand_quantized_name,
     find_catalog_entry,
-    unknown_model_advice,
 )
 from pxd.models.errors import ModelError, NoSuchModel
-from pxd.models.file_choice import choose_files, choose_safetensors
+from pxd.models.file_choice import choose_files
+from pxd.models.name_advice import unknown_model_advice
 from pxd.settings import DEMO_MODEL
 from pxd.store.cluster_view import ClusterView
 from pxd.store.core.manifest import HubPath, Manifest, is_hub_id
@@ -85,7 +85,8 @@ class SourceResolver:
                     f"but pxd cannot run that file: {error}"
                 )
             if entry is None and "/" not in requested:
-                raise ModelError(f"{note}; {unknown_model_advice(requested, ())}")
+                advice = unknown_model_advice(requested, (), self._cluster.live_records())
+                raise ModelError(f"{note}; {advice}")
             log.warning("%s", note)
             notes.append(f"{note}. Using the model from Hugging Face instead.")
         if entry:
@@ -124,7 +125,7 @@ class SourceResolver:
     ) -> tuple[str, Imported]:
         name = expand_quantized_name(normalize_model_name(requested))
         known = sorted(self._cluster.model_settings.sources.keys() - {DEMO_MODEL})
-        advice = unknown_model_advice(requested, known)
+        advice = unknown_model_advice(requested, known, self._cluster.live_records())
         if not is_hub_id(name.partition(":")[0]):
             if "/blob/" in name or "/resolve/" in name:
                 raise ModelError(
@@ -153,15 +154,14 @@ class SourceResolver:
         if not repository.is_gguf:
             return await read(repository.id)
         try:
-            # Only a file that is gone is a reason to change the format; a network error is not.
             source, imported = await read(repository.id)
         except NoSuchModel as error:
-            fallback = await in_thread(choose_safetensors, entry, nodes)
-            if fallback.lacks_chat_template:
-                raise
-            other = fallback.id
-            notes.append(f"Using {other} because {repository.id} is unavailable: {error}.")
-            return await read(other)
+            # The error lists the repository's GGUF files. Which one will do is for the user to say.
+            name = repository.id.partition(":")[0]
+            raise NoSuchModel(
+                f"{entry.name} is not where pxd expects it: {error}. `pxd pull {name}:TAG` takes "
+                "the file of your choice, and `pxd search WORDS` finds other repositories"
+            ) from error
         if (
             choice.kv_bits == 8
             and self._cluster.model_settings.for_model(entry.name).kv_bits is None

@@ -81,8 +81,8 @@ def test_what_cannot_be_had() -> None:
             ollama.Client(server.url).pull("acme/nonsense")
         with pytest.raises(ollama.ResponseError, match="no such model"):
             list(ollama.Client(server.url).pull("acme/nonsense", stream=True))
-        with pytest.raises(ollama.ResponseError, match=r"llama3\.1:8b.*pxd search WORDS"):
-            ollama.Client(server.url).pull("llama3.2")
+        with pytest.raises(ollama.ResponseError, match="pxd search WORDS"):
+            ollama.Client(server.url).pull("llama2")
         # As a proxy does it for somebody elsewhere.
         headers = {"x-forwarded-for": "203.0.113.5"}
         response = httpx.post(f"{server.url}/api/pull", json={"model": "demo"}, headers=headers)

@@ -24,7 +24,7 @@ def find_stand_in(name: str) -> CatalogEntry:
     """Return a model of the catalog. Raises `ValueError` unless its family can be written."""
     entry = find_catalog_entry(name)
     if entry is None or catalog_shape(entry.name) is None:
-        raise ValueError(f"{name} is no Qwen3.5 to 3.8, Gemma 4, gpt-oss or DeepSeek V4")
+        raise ValueError(f"{name} is no Qwen3.5 to 3.8, Gemma 4, gpt-oss, Inkling or DeepSeek V4")
     return entry
 
 

@@ -14,15 +14,21 @@ from pxd.cluster.records import Device
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.llama_cpp import library
+from pxd.executors.llama_cpp.describe import describe
 from pxd.executors.llama_cpp.library import capture_log
+from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.model import _load, estimate_weight_bytes
+from pxd.executors.loading.stage_memory import WeightsDoNotFit
 from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.models.gguf.directory import LAZY_TABLE
+from pxd.process.memory import resident_bytes
 from pxd.weights.gguf import read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.executors.pipeline import new_engine
 from tests.models.gguf_files import directory_of
+from tests.simulated_card.shapes import write_header
 
 TOKENS = list(range(40, 90))
 
@@ -63,6 +69,28 @@ def test_only_the_routed_experts_of_a_stages_first_layers_go_to_the_host(
         header, 2, on_gpu=True
     )
     assert saved == sum(header.tensors[name].nbytes for name in moved)
+
+
+def test_a_lazy_table_takes_memory_only_on_a_first_stage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    header = read_header(tiny_gguf("qwen4exp", 8, tmp_path / "tiny"))
+    table = header.tensors[LAZY_TABLE]._replace(shape=(32, 80_000_000))
+    header = header._replace(tensors={**header.tensors, LAZY_TABLE: table})
+    path = directory_of(write_header(header, tmp_path / "sparse.gguf"), tmp_path)
+    description = describe(path)
+    assert description.lazy_bytes == table.nbytes
+    assert description.embedding_bytes < 1 << 20
+
+    monkeypatch.setattr("pxd.executors.llama_cpp.loader.free_memory", lambda: 2 << 30)
+    resident = resident_bytes()
+    runners = [
+        load_runner(LoadSpec(path=str(path), start=start, end=8), lambda _: None)
+        for start in (0, 4)
+    ]
+    assert resident_bytes() - resident < table.nbytes // 10, runners
+    with pytest.raises(WeightsDoNotFit):
+        load_runner(LoadSpec(path=str(path), start=0, end=4), lambda _: None)
 
 
 @pytest.mark.parametrize(

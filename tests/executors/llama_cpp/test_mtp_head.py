@@ -23,7 +23,14 @@ from pxd.models.describe import describe_files
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.wire import MAX_MTP_TOKENS, Drafts, SamplingParams
-from tests.executors.llama_cpp.tiny import FAMILIES, FLASH_NEXT_MTP, MTP, VOCAB_SIZE, WIDTH, tiny_gguf
+from tests.executors.llama_cpp.tiny import (
+    FAMILIES,
+    FLASH_NEXT_MTP,
+    MTP,
+    VOCAB_SIZE,
+    WIDTH,
+    tiny_gguf,
+)
 from tests.executors.scheduled import GREEDY, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 

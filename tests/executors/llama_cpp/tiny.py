@@ -1,5 +1,6 @@
 """Writes tiny GGUF files with random weights, of any depth, that llama.cpp loads."""
 
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -334,34 +335,46 @@ FAMILIES = {
 }  # fmt: skip
 
 
-def _inkling(i: int) -> Shapes:
-    shapes = ATTENTION | ROUTER | _norms("ffn_res_query ffn_norm") | {
-        "attn_gate": (WIDTH, 64), "attn_q_clip": (HEAD, 2), "attn_sink_proj": (WIDTH, 2),
-        "attn_rel": (WIDTH, 32), "attn_rel_bias": (16, 1024), "attn_rel_clip": (16, 2),
-        "attn_k_conv": (4, HEAD), "attn_v_conv": (4, HEAD), "attn_post_conv": (4, WIDTH),
-        "ffn_post_conv": (4, WIDTH), "ffn_gate_up_exps": (WIDTH, 2 * FFN, EXPERTS),
-        "ffn_down_exps": (FFN, WIDTH, EXPERTS),
+def inkling_layer(i: int, settings: Mapping[str, Any], *, width: int, has_window: bool) -> Shapes:
+    heads = settings["attention.head_count"]
+    kv_heads = settings["attention.head_count_kv"]
+    head = settings["attention.key_length"]
+    inner = settings["expert_feed_forward_length"]
+    experts = settings["expert_count"]
+    rank = settings["loop.gate_rank"]
+    queries = heads * head
+    keys = kv_heads * head
+    shapes = _norms("ffn_res_query ffn_norm", width) | {
+        "attn_q": (width, queries), "attn_k": (width, keys), "attn_v": (width, keys),
+        "attn_output": (queries, width), "attn_gate": (width, queries),
+        "attn_q_clip": (head, heads), "attn_sink_proj": (width, heads),
+        "attn_rel": (width, 16 * heads), "attn_rel_clip": (16, heads),
+        "attn_rel_bias.weight": (16, settings["attention.relative_extent"]),
+        "attn_k_conv": (4, keys), "attn_v_conv": (4, keys), "attn_post_conv": (4, width),
+        "ffn_post_conv": (4, width), "ffn_gate_inp": (width, experts),
+        "ffn_gate_up_exps": (width, 2 * inner, experts), "ffn_down_exps": (inner, width, experts),
     }  # fmt: skip
-    has_window = i % 2 == 0
     if has_window:
-        shapes |= _norms("attn_norm")
+        shapes |= _norms("attn_norm", width)
     else:
-        shapes |= _norms("attn_q_inp_norm attn_k_inp_norm attn_v_inp_norm")
-        shapes |= dict.fromkeys(("attn_k_conv_proj", "attn_v_conv_proj"), (WIDTH, 4))
+        shapes |= _norms("attn_q_inp_norm attn_k_inp_norm attn_v_inp_norm", width)
+        shapes |= dict.fromkeys(("attn_k_conv_proj", "attn_v_conv_proj"), (width, 4 * kv_heads))
     if i > 0:
-        shapes["attn_res_query"] = (WIDTH, 1 if has_window else 3)
-    if 2 <= i < 6:
-        shapes["loop_msg_query"] = (WIDTH, 4)
+        shapes["attn_res_query"] = (width, 1 if has_window else 3)
+    if settings["loop.start"] <= i < settings["loop.end"]:
+        shapes["loop_msg_query"] = (width, 4)
         for name in ("q", "k", "v", "ffn"):
-            shapes[f"loop_{name}_ctrl_down"] = (2 * WIDTH, 32)
-            shapes |= {f"loop_{name}_ctrl_{part}": (32, WIDTH) for part in ("gain", "forget")}
+            shapes[f"loop_{name}_ctrl_down"] = (2 * width, rank)
+            shapes |= {f"loop_{name}_ctrl_{part}": (rank, width) for part in ("gain", "forget")}
     return shapes
 
 
 INKLING = ROUTED | {
     "vocab_size": VOCAB_SIZE + 8, "vocab_size_unpadded": VOCAB_SIZE, "expert_weights_scale": 8.0,
-    "attention.sliding_window": SHORT_WINDOW, "attention.sliding_window_pattern": lambda i: i % 2 == 0,
-    "attention.qk_clip": 22.6, "attention.relative_length": 16, "attention.relative_extent": 1024,
+    "attention.sliding_window": SHORT_WINDOW,
+    "attention.sliding_window_pattern": lambda i: i % 2 == 0,
+    "attention.qk_clip": 22.6, "attention.relative_length": 16,
+    "attention.relative_extent": SHORT_WINDOW,
     "attention.relative_clip": 8.0, "attention.log_scale_floor": 8192,
     "attention.log_scale_alpha": 0.1, "activation.situ_beta": 4.0,
     "activation.situ_linear_beta": 25.0, "attn_res.block_size": 2, "shortconv.l_cache": 4,
@@ -373,7 +386,7 @@ LOOPED_FAMILIES = {
     "inkling": Family(
         "inkling2_loop",
         (8,),
-        _inkling,
+        lambda i: inkling_layer(i, SETTINGS | INKLING, width=WIDTH, has_window=i % 2 == 0),
         INKLING,
         PADDED_TABLES | _norms("token_embd_norm output_res_query"),
     ),
@@ -443,8 +456,11 @@ def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
             values = 1 + 0.1 * values
         else:
             values *= shape[0] ** -0.5
-            values = values if "conv1d" in name or "position" in name else values.astype(np.float16)
-        named = name.endswith((".bias", ".scale", "ssm_a", "ssm_d", ".weight.1", "img_break"))
+            if not re.search("conv1d|_conv$|_clip|_query|_rel_bias|position", name):
+                values = values.astype(np.float16)
+        named = ".weight" in name or name.endswith(
+            ("bias", ".scale", "ssm_a", "ssm_d", "img_break")
+        )
         arrays[name if named else f"{name}.weight"] = values
     path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, metadata, arrays)

@@ -190,7 +190,7 @@ def published(name: str, directory: Path, **changes: Any) -> Path:
         ("qwen3:8b", 144, 0, 1),
         ("qwen3.6:27b", 64, 48 * (3 + 60 / 1024), 1),
         ("gpt-oss:20b", 48, 0, (3072 / 2880) ** 2),
-        ("deepseek-v3.1", 61 * 1.125, 0, 1),
+        ("glm-4.7-flash", 47 * 1.125, 0, 1),
     ],
 )
 def test_sizes(
@@ -206,7 +206,7 @@ def test_sizes(
 def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.hardware.nvidia_capabilities", lambda: [8.6])
     with pytest.raises(ModelRefused, match="RTX 40"):
-        describe_module.describe(published("deepseek-v3.1", tmp_path))
+        describe_module.describe(published("minimax-m2.7", tmp_path))
 
 
 @pytest.mark.usefixtures("installed")

@@ -176,6 +176,14 @@ def test_sampling_settings_and_named_templates_are_kept(tmp_path: Path) -> None:
     assert read_templates(directory).keys() == {"default", "tool_use"}
 
 
+def test_a_diffusion_model_is_not_taken_for_an_encoder(tmp_path: Path) -> None:
+    file = write_gguf(
+        tmp_path / "a.gguf", lambda writer: writer.add_causal_attention(False), architecture="llada"
+    )
+    with pytest.raises(ModelError, match="it is a diffusion model"):
+        directory_of(file, tmp_path)
+
+
 def test_a_decoder_for_embeddings_keeps_its_pooling_and_its_last_token(tmp_path: Path) -> None:
     def pooled(pooling: PoolingType) -> Path:
         def change(writer: GGUFWriter) -> None:

@@ -11,6 +11,7 @@ from pxd.views.status_types import Recommendation
 from pxd.views.tables import Column, build_table
 
 NUM_SHOWN_BY_DEFAULT = 8
+MAX_SMALL_BYTES = 4 << 30
 
 
 def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
@@ -35,13 +36,29 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
     if any(model.is_dequantized for model in shown):
         print("Some models need more memory than their size, as these machines dequantize them.")
     if shown and not shown[0].missing:
-        print(f"To try the first one: `pxd run {shown[0].name}`")
+        _print_first_step(chat_models)
     if not show_all:
         print("`pxd search --all` shows the rest, and models for document search.")
     elif encoders := [model for model in models if model.encoder]:
         show("", _encoder_table(encoders), "")
         print("These are for document search, and run alongside a chat model.")
     print("`pxd search WORDS` searches Hugging Face. `pxd list` shows your models.")
+
+
+def _print_first_step(models: list[Recommendation]) -> None:
+    """Say how to try the best of `models`, or a small one if that is too slow."""
+    first = models[0]
+    if first.slow:
+        print_wrapped(f"On these machines, {first.name} is too slow for a coding agent.")
+        for model in models:
+            is_faster = model.prompt_tokens_per_s > first.prompt_tokens_per_s
+            if model.size <= MAX_SMALL_BYTES and is_faster:
+                print_wrapped(
+                    f"For a quicker start, try a small one ({format_size(model.size)}): "
+                    f"`pxd run {model.name}`"
+                )
+                return
+    print(f"To try the first one: `pxd run {first.name}`")
 
 
 def _chat_table(models: list[Recommendation]) -> RenderableType:

@@ -1,0 +1,41 @@
+"""Says what to do about a name that means no model of the cluster."""
+
+from collections.abc import Collection
+
+from pxd.cluster.model_names import find_similar_names, suggest_names
+from pxd.cluster.records import NodeRecord
+from pxd.models.catalog import catalog, find_catalog_entry, match_model_name
+from pxd.models.file_choice import can_hold_any_files
+from pxd.settings import GGUF
+
+
+def unknown_model_advice(
+    requested: str, names: Collection[str], nodes: Collection[NodeRecord] = ()
+) -> str:
+    """Return what to say after "there is no such model": the nearest of `names`, the nearest
+    well-known models that fit `nodes`, and how to find others."""
+    if known := find_catalog_entry(requested):
+        if nodes and not can_hold_any_files(known, nodes):
+            return "it does not fit the machines that are online; `pxd search` shows what does"
+        return f"`pxd pull {known.name}` downloads it; {suggest_names(requested, names)}"
+    advice = [suggest_names(requested, names)] if names else []
+    known_models = {name: name for name in names}
+    similar = _find_similar_that_fit(requested, nodes)
+    if absent := [name for name in similar if not match_model_name(name, known_models)]:
+        advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
+    advice.append("`pxd search WORDS` searches Hugging Face")
+    if requested.startswith("/") or requested.endswith(GGUF):
+        advice.append("a file on another machine needs a `pxd pull` there")
+    return "; ".join(advice)
+
+
+def _find_similar_that_fit(requested: str, nodes: Collection[NodeRecord]) -> list[str]:
+    # Planning takes time, so only models with a similar name are planned.
+    entries = {entry.name: entry for entry in catalog()}
+    while True:
+        similar = find_similar_names(requested, entries)
+        too_large = [name for name in similar if not can_hold_any_files(entries[name], nodes)]
+        if not too_large:
+            return similar
+        for name in too_large:
+            del entries[name]
