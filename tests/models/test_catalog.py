@@ -202,3 +202,8 @@ def test_a_hint_offers_only_models_that_fit(requested: str) -> None:
 def test_a_hint_does_not_advise_to_pull_what_does_not_fit() -> None:
     assert "pxd pull glm-5.3" in unknown_model_advice("glm-5.3", (), records(mac(400)))
     assert "pxd pull" not in unknown_model_advice("glm-5.3", (), records(mac(24)))
+
+
+def test_some_executor_runs_each_repository_that_is_offered() -> None:
+    for entry in catalog():
+        assert all(each.executors or each.is_cost_only for each in entry.repositories), entry.name
