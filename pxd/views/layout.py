@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from pxd.planning.layout import HOUSEHOLD_REQUESTS, layout_on
-from pxd.planning.layout_choice import wanted_layout
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import parse_group_id
@@ -27,18 +26,17 @@ class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
 def make_layout_view(
     inputs: PlanInputs,
     placement: Placement,
-    host_layers: Sequence[int],
+    wanted: Layout,
     stages: Sequence[Layout],
     context: int,
     requests: int,
 ) -> LayoutView:
     """Combine the layouts of a pipeline's `stages`, of which `requests` run at once."""
-    full = wanted_layout(inputs, placement, host_layers, context)
     kinds = {offer.id: offer.memory_kind for offer in inputs.offers}
     gave_up: list[str] = []
     for (node_id, _, _), layout in zip(placement, stages, strict=True):
         first_rank, _ = parse_group_id(node_id)[0]
-        gave_up += _list_missing(layout, layout_on(full, kinds.get(first_rank, "cpu")))
+        gave_up += _list_missing(layout, layout_on(wanted, kinds.get(first_rank, "cpu")))
     return LayoutView(
         context=context,
         batch=min(layout.batch for layout in stages),

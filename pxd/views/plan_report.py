@@ -11,6 +11,7 @@ import msgspec
 
 from pxd.planning.capacity import compute_budget, layer_capacity
 from pxd.planning.forecast import forecast
+from pxd.planning.layout_choice import wanted_layout
 from pxd.planning.machines import MachineSpec
 from pxd.planning.model import (
     Allocation,
@@ -159,7 +160,8 @@ def describe_layout(report: PlanReport, pipeline: Allocation) -> LayoutView | No
     requests = lowest_limit(_count_requests(inputs.model, stage, context) for stage in stages)
     layouts = [stage.layout for stage in stages]
     host_layers = [stage.host_layers for stage in stages]
-    return make_layout_view(inputs, pipeline.placement, host_layers, layouts, context, requests)
+    wanted = wanted_layout(inputs, pipeline.placement, host_layers, context)
+    return make_layout_view(inputs, pipeline.placement, wanted, layouts, context, requests)
 
 
 def _count_requests(model: ModelCost, stage: StageAllocation, context: int) -> int:

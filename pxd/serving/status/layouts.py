@@ -3,6 +3,7 @@
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan, StagePlan
+from pxd.planning.layout_choice import wanted_layout
 from pxd.planning.model import Layout
 from pxd.views.layout import LayoutView, make_layout_view
 
@@ -20,8 +21,9 @@ def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutVi
             stages = [_allocated_layout(pipeline.id, stage, members) for stage in pipeline.stages]
             requests = status.capabilities.max_requests
             host_layers = [stage.host_layers for stage in pipeline.stages]
+            wanted = wanted_layout(inputs, pipeline.placement, host_layers, context)
             views.append(
-                make_layout_view(inputs, pipeline.placement, host_layers, stages, context, requests)
+                make_layout_view(inputs, pipeline.placement, wanted, stages, context, requests)
             )
     return views
 
