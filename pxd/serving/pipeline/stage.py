@@ -245,17 +245,17 @@ class Stage:
     async def _report_losses(self) -> None:
         """Tell the head of lost frames, and keep trying while it is out of reach."""
         while True:
-            reason = self._unreported_loss
-            if reason is None:
-                await self._frames_lost.event.wait()
+            changed = self._frames_lost.event
+            if (reason := self._unreported_loss) is None:
+                await changed.wait()
                 continue
             self._unreported_loss = None
-            pipeline_id = self.assignment.pipeline.id
             log.debug("stage %s may have lost frames: %s", self.assignment, reason)
+            pipeline_id = self.assignment.pipeline.id
             await self._send_to_head(
                 FramesLost(pipeline=pipeline_id, reason=self._prefix_name(reason))
             )
-            if self._unreported_loss is not None:
+            if changed.is_set():
                 await trio.sleep(RETRY_REPORT_S)
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
