@@ -67,7 +67,7 @@ async def test_mixed_stages_give_the_tokens_of_either_kind(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("architecture", "advised"), extended_except([("mamba2", True), ("jamba", False)], "mamba2")
+    ("architecture", "advised"), extended_except([("plamo2", True), ("jamba", False)], "plamo2")
 )
 async def test_a_refusal_advises_another_kind_only_if_that_runs_the_model(
     tmp_path: Path, architecture: str, advised: bool

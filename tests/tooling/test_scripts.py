@@ -43,7 +43,9 @@ def test_paths_and_modules_that_scripts_name_exist() -> None:
     gone = []
     for script in scripts:
         text = script.read_text()
-        paths = re.findall(r"(?:(?<=\s)|(?<=\$PWD/))\w*(?:tests|scripts)/[\w/.-]*\w", text)
+        paths = re.findall(
+            r"(?:(?<=\s)|(?<=\$PWD/))\w*(?:tests|scripts)/[\w/.-]*\w(?![\w$*])", text
+        )
         modules = re.findall(r"(?<=\s)(?:tests|scripts)(?:\.\w+)+", text)
         for name in (*paths, *(module.replace(".", "/") for module in modules)):
             if not (ROOT / name).exists() and not (ROOT / f"{name}.py").exists():

@@ -74,7 +74,10 @@ class ModelImageProcessor:
         self._classes = _import_processor_classes(vision.architecture)
 
     def estimate(self, file: bytes) -> int:
-        """Estimate how many tokens an image adds to a prompt, from its header alone."""
+        """Estimate how many tokens an image adds to a prompt, from its header alone.
+
+        For Idefics 3, transformers leaves out the few tokens that mark the tiles.
+        """
         width, height = read_image_size(file)
         counts = self._processor._get_num_multimodal_tokens(image_sizes=[(height, width)])
         return int(counts.num_image_tokens[0])

@@ -64,7 +64,10 @@ def test_tokens_spans_and_arrays_are_those_of_transformers(
     files = [part for part in TWO_IMAGES if isinstance(part, bytes)]
     for file, span in zip(files, expected.spans, strict=True):
         assert model.processor.preprocess(file) == expected.inputs[span.digest]
-        assert span.count <= model.processor.estimate(file) <= span.count + 3
+        tokens = expected.tokens[span.start : span.end]
+        num_placeholders = max(map(tokens.count, set(tokens)))
+        min_estimate = num_placeholders if family == "idefics3" else span.count
+        assert min_estimate <= model.processor.estimate(file) <= span.count + 3
 
 
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "qwen3_5", "gemma3"))

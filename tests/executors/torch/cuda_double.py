@@ -117,6 +117,8 @@ def pretend_cuda(total=24 << 30, free=23 << 30, integrated=False):
     # Libraries must not see the stand-in while they are imported.
     importlib.import_module("pxd.executors.torch.loader")
     card = SimpleNamespace(total_memory=total, is_integrated=integrated, major=8, minor=9)
+    card.memory_clock_rate = 10_501_000
+    card.memory_bus_width = 384
     card.uuid = "00000000-0000-0000-0000-000000000000"
     answers = {
         "is_available": True, "device_count": 1, "current_device": 0, "_lazy_init": None,
