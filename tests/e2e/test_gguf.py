@@ -1,8 +1,6 @@
 """Three daemons run a GGUF model in three parts. One has its files, at a path of its own."""
 
-import os
 import shutil
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -32,9 +30,9 @@ def test_files_are_used_in_place_and_others_fetch_them(
             return daemon
 
         anna = start("anna", "--model", str(file))
-        anna.wait_status(lambda status: status["models"], "the model is chosen")
+        anna.wait_status(lambda status: "not fit" in str(status["models"]), "it is described")
         ben = start("ben", "--model", str(twin), join=anna.ticket())
-        wait_for(lambda: str(twin) in map(os.readlink, _links(ben)), "ben has found its own files")
+        wait_for(lambda: _knows_path(ben, twin), "ben has found its own files")
         # On one machine, all daemons would find the files at the path that the cluster knows.
         shutil.rmtree(file.parent)
         daemons = [anna, ben, start("carl", join=anna.ticket())]
@@ -48,5 +46,7 @@ def test_files_are_used_in_place_and_others_fetch_them(
         assert not in_place[anna.id]
 
 
-def _links(daemon: Daemon) -> Iterator[Path]:
-    return daemon.data_dir.glob("pxd-models/views/[0-9a-f]*/*.gguf")
+def _knows_path(daemon: Daemon, path: Path) -> bool:
+    """On one disk, it may borrow another node's files first, and `path` only once they are gone."""
+    manifests = daemon.data_dir.glob("pxd-models/manifests/*.json")
+    return any(str(path) in manifest.read_text() for manifest in manifests)
