@@ -98,7 +98,9 @@ class RunAhead:
             return forward(step.rows, step.tensor, body)
         self._computed = None
         index = requests.index(early.row.request)
-        before, row, after = step.rows[:index], step.rows[index], step.rows[index + 1 :]
+        before = step.rows[:index]
+        row = step.rows[index]
+        after = step.rows[index + 1 :]
         offset = _TOKEN_BYTES * sum(earlier.count for earlier in before)
         tokens = bytes(body)
         if early.error is not None:

@@ -20,7 +20,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_LAYERS)]
 
 
 class LayerLoop(NamedTuple):
-    """Of `num_layers` stored layers, `looped` run `num_passes` times for each token."""
+    """Says which of a file's layers run `num_passes` times for each token."""
 
     num_layers: int
     looped: range
